@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{BrokerEvent, BrokerHost, ConnectionSink, TenantEventSender, TenantId};
+use broker::{BrokerEvent, ConnectionSink, KernelSlot, TenantEventSender, TenantId};
 use broker_api::{ConnId, Delivery, Notice, Now, Reply, RequestId};
 use libfuzzer_sys::fuzz_target;
 use security::RateLimit;
-use shard_client::{Client, Gateway, Host};
+use shard_client::{Client, Gateway, WorkerSink};
 
 const CONN: ConnId = ConnId { worker: 0, slot: 0, generation: 0 };
 
@@ -30,7 +30,7 @@ impl ConnectionSink for Worker {
     fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
-impl Host for Worker {
+impl WorkerSink for Worker {
     fn reserve(&mut self) -> ConnId {
         CONN
     }
@@ -41,7 +41,7 @@ impl Host for Worker {
 fuzz_target!(|data: &[u8]| {
     let Some((&mode, stream)) = data.split_first() else { return };
     let now = Now { instant: Instant::now(), unix_ms: 0 };
-    let dispatcher = BrokerHost::new(Arc::new(Worker), 1, broker_api::ShardId::META).dispatcher(0);
+    let dispatcher = KernelSlot::new(Arc::new(Worker), 1, broker_api::ShardId::META).dispatcher(0);
     let mut gateway = Gateway::new(0, dispatcher, Arc::default());
     let shard_conn = if mode & 1 == 0 {
         gateway.dial(now, "leader")

@@ -139,7 +139,9 @@ fn tests(files: &[(String, String)]) -> (Vec<Test<'_>>, Vec<String>) {
         for line in text.lines() {
             if let Some(marks) = marks(line) {
                 covers.extend(marks);
-            } else if let Some(name) = function(line).filter(|_| !covers.is_empty()) {
+            } else if !covers.is_empty()
+                && let Some(name) = function(line)
+            {
                 if tests.iter().any(|test| test.name == name) {
                     found.push(format!("{file}: {name}: another test with marks has this name"));
                 }
@@ -156,7 +158,10 @@ fn tests(files: &[(String, String)]) -> (Vec<Test<'_>>, Vec<String>) {
 /// Returns the statement ids in a comment such as `covers: [MQTT-3.1.0-1] [MQTT-3.1.0-2]`.
 fn marks(line: &str) -> Option<impl Iterator<Item = &str>> {
     let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
-    let marks = comment.strip_prefix("covers:").filter(|_| comment.len() < line.len())?;
+    if comment.len() == line.len() {
+        return None;
+    }
+    let marks = comment.strip_prefix("covers:")?;
     let ids = marks.split(['[', ']']).map(str::trim);
     Some(ids.filter(|id| id.starts_with("MQTT")))
 }

@@ -10,6 +10,7 @@ mod layers;
 mod module_layers;
 mod paths;
 mod purity;
+mod readability;
 mod scan;
 mod sources;
 mod statics;
@@ -23,8 +24,8 @@ const USAGE: &str = "\
 usage: cargo xtask <command>
 
   ci-static       check crate and module layers, purity, statics, module comments, file sizes and names,
-                  comparisons with the text of an error, and the tests that the storage and
-                  MQTT conformance pages name
+                  comparisons with the text of an error, readability, and the tests that the
+                  storage and MQTT conformance pages name
   conformance     write the MQTT conformance page from the given files of test output
   kafka-messages  generate the messages of kafka-codec from Kafka's definitions
 ";

@@ -21,9 +21,14 @@ pub(crate) fn is_test_file(path: &str) -> bool {
 /// Splits the code before the test module into tokens. Comments are skipped, and a string becomes
 /// one quotation mark.
 pub(crate) fn tokens(source: &str) -> Vec<Token> {
+    tokens_with_tests(before_tests(source))
+}
+
+/// Like [`tokens`], but includes the test module.
+pub(crate) fn tokens_with_tests(source: &str) -> Vec<Token> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let mut tokens = Vec::new();
-    for (index, line) in code_only(before_tests(source), false).lines().enumerate() {
+    for (index, line) in code_only(source, false).lines().enumerate() {
         let mut rest = line.trim_start();
         while let Some(first) = rest.chars().next() {
             let length = if is_word(first) {

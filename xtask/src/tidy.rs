@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::{
-    conformance, error_text, forbidden_text, layers, module_layers, purity, sources, statics,
-    storage_proof,
+    conformance, error_text, forbidden_text, layers, module_layers, purity, readability, sources,
+    statics, storage_proof,
 };
 
 /// Returns one line per problem.
@@ -23,10 +23,12 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
             found.extend(sources::findings(path, text));
             found.extend(statics::findings(path, text));
             found.extend(error_text::findings(path, text));
+            found.extend(readability::findings(path, text));
             rust_files.push((path.clone(), text.clone()));
         }
     }
     found.extend(sources::dead_files(&rust_files));
+    found.extend(readability::paragraph_findings(&rust_files));
     found.extend(module_layers::findings(&files));
     found.extend(storage_proof::findings(&files));
     found.extend(conformance::findings(&files));

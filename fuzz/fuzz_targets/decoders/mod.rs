@@ -15,7 +15,7 @@ use model::record::{Exchange, Properties, RawProperties, Record};
 use model::render;
 use model::subject::Subject;
 use security::{Mechanism, ScramServer};
-use storage::batch::{self, CheckLimits};
+use storage::batch::{self, BuiltBy, CheckLimits};
 use storage::compression::{self, Codec, DecodeLimits};
 use storage_journal::parts;
 
@@ -64,8 +64,8 @@ pub(crate) fn record_batches(data: &[u8]) {
     let records = batch::records(&sealed).expect("a valid batch has records");
     assert_eq!(records.len(), checked.count as usize);
     for record in &records {
-        let _ =
-            [false, true].map(|is_trusted| storage::record::decode(&subject(), record, is_trusted));
+        let _ = [BuiltBy::Client, BuiltBy::Broker]
+            .map(|built_by| storage::record::decode(&subject(), record, built_by));
     }
 }
 

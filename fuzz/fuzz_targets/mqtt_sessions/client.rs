@@ -50,7 +50,8 @@ impl Client {
             if self.version.is_none() {
                 self.version = Some(connect.version);
                 let none = Properties::default();
-                let own = connect.properties.as_deref().filter(|_| connect.version.is_v5());
+                let own =
+                    if connect.version.is_v5() { connect.properties.as_deref() } else { None };
                 let own = own.unwrap_or(&none);
                 self.window = own.receive_maximum.map_or(usize::MAX, |most| most.get().into());
                 self.packet_bytes_max =

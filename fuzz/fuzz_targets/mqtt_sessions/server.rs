@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{
-    Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
-    Quota, RateLimit,
+    BrokerEvent, ConnectionSink, DefaultStream, EventSender, Quota, RateLimit, TenantBroker,
+    TenantHandle, TenantOptions,
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Reply, RequestId, Session,
@@ -67,7 +67,7 @@ struct Connection {
 pub struct Server {
     node: Arc<Node>,
     queue: Arc<EventQueue>,
-    handle: BrokerHandle,
+    handle: TenantHandle,
     events: Events,
     connections: BTreeMap<u32, Connection>,
     next: u32,
@@ -85,7 +85,7 @@ impl Server {
         let limits = Limits { max_message_bytes: 4096, ..Limits::default() };
         let node = Arc::new(Node { cluster_id: "fuzz".to_owned(), limits, ..Node::default() });
         let queue = Arc::new(EventQueue::default());
-        let options = BrokerOptions {
+        let options = TenantOptions {
             node: Node::clone(&node).into(),
             seed: broker_api::Seed([0; 32]),
             default_stream: DefaultStream {
@@ -110,7 +110,7 @@ impl Server {
             now,
         };
         let engine = Arc::new(MemoryEngine::with_clock(|| CLOCK.get()));
-        let broker = Broker::open(engine, queue.clone(), options).expect("memory is empty");
+        let broker = TenantBroker::open(engine, queue.clone(), options).expect("memory is empty");
         let handle = broker.handle(0);
         let events = Events::default();
         let connections = BTreeMap::new();

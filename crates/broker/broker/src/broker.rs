@@ -21,10 +21,10 @@ use hashbrown::HashSet;
 use model::budget::MemoryAccount;
 use storage::{Engine, LogId};
 
-use self::handle::BrokerHandle;
-use self::options::BrokerOptions;
+use self::handle::TenantHandle;
+use self::options::TenantOptions;
 use self::recovery::{SystemStream, system_stream};
-use self::state::BrokerState;
+use self::state::TenantState;
 
 use crate::auth::authorizer::{Authorizer, PermissionCache};
 use crate::auth::bans::restore_bans;
@@ -70,9 +70,9 @@ use crate::shared::SharedState;
 const SPOOL_LOGS: u32 = 4;
 
 /// The broker of one tenant, shared by all workers.
-pub struct Broker {
+pub struct TenantBroker {
     pub(crate) shared: Arc<SharedState>,
-    state: Mutex<BrokerState>,
+    state: Mutex<TenantState>,
     /// Serializes policy and ban changes.
     pub(crate) change_lock: Mutex<()>,
     /// Serializes the changes of the tenant's settings, and of its policies of queues and exchanges.
@@ -84,7 +84,7 @@ pub struct Broker {
     pub(crate) policy_owner: std::sync::OnceLock<Weak<Self>>,
 }
 
-model::thread_safe!(Broker {
+model::thread_safe!(TenantBroker {
     shared,
     state,
     change_lock,
@@ -94,7 +94,7 @@ model::thread_safe!(Broker {
     policy_owner
 });
 
-impl Broker {
+impl TenantBroker {
     /// Opens a broker and recovers its state from the engine. It blocks, so call it before serving
     /// clients.
     ///
@@ -105,7 +105,7 @@ impl Broker {
     pub fn open(
         engine: Arc<dyn Engine>,
         events: Arc<dyn EventSender>,
-        options: BrokerOptions,
+        options: TenantOptions,
     ) -> Result<Arc<Self>, OpenError> {
         let shard_channels =
             ShardChannels::new(ShardId::META, options.node.clone(), Box::new(|_, _| {}));
@@ -116,7 +116,7 @@ impl Broker {
     /// Adapts the options and the engine to a shard that is not the tenant's home.
     fn prepare_host(
         engine: Arc<dyn Engine>,
-        options: &mut BrokerOptions,
+        options: &mut TenantOptions,
         shards: &Shards,
     ) -> Arc<dyn Engine> {
         // The unused internal streams of a host must take no log id that the home allocates.
@@ -129,7 +129,7 @@ impl Broker {
     pub(crate) fn open_with_peers(
         mut engine: Arc<dyn Engine>,
         events: Arc<dyn EventSender>,
-        mut options: BrokerOptions,
+        mut options: TenantOptions,
         peers: Arc<Peers>,
         shards: Arc<Shards>,
     ) -> Result<Arc<Self>, OpenError> {
@@ -213,7 +213,7 @@ impl Broker {
         let coordinators = Coordinators::new(options.coordinators);
         let queues = Queues::new(budget, options.seed.short_value(2));
         let secrets = SecureRandom::new(options.seed.derive(3));
-        let mut state = BrokerState::new(
+        let mut state = TenantState::new(
             catalog,
             queues,
             coordinators,
@@ -254,17 +254,18 @@ impl Broker {
     }
 
     /// Returns the handle of an I/O worker.
-    pub fn handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+    pub fn handle(self: &Arc<Self>, worker: u16) -> TenantHandle {
         self.shared.workers.fetch_max(worker + 1, Ordering::Relaxed);
         self.shared.handles.fetch_max(worker + 1, Ordering::Relaxed);
         self.new_handle(worker)
     }
 
-    pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+    /// Creates the handle through which one worker uses this broker, with empty caches.
+    pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> TenantHandle {
         let routes = RouteCache::new(self.shared.resources.budget().clone());
         let permissions = PermissionCache::default();
-        BrokerHandle {
-            local: Arc::new(handle::LocalBroker(self.clone())),
+        TenantHandle {
+            local: Arc::new(handle::WorkerReference(self.clone())),
             broker: self.clone(),
             worker,
             routes,
@@ -319,8 +320,9 @@ impl Broker {
         self.shared.flush_audit(i64::MAX);
     }
 
-    /// Records that the flushes of these brokers of one engine have stored all deliveries. It blocks
-    /// without a state lock, and for two commits, however many brokers there are.
+    /// Stores the rows that tell the next start that these brokers have saved all deliveries. The
+    /// brokers share `engine`, and must have submitted their last flush. The call blocks for two
+    /// commits, however many brokers there are, and holds no state lock while it waits.
     pub(crate) fn record_clean_shutdown(
         engine: &dyn Engine,
         brokers: &[Arc<Self>],
@@ -337,12 +339,12 @@ impl Broker {
             if let Some(row) = queues_row {
                 shutdown_rows.push((broker, row));
             } else if recovery::delays_writes(&broker.lock().catalog) {
-                // Without a row, the next start would assume that delayed writes were lost.
+                // Store an empty row, or the next start would assume that delayed writes were lost.
                 shutdown_rows.push((broker, bytes::Bytes::new()));
             }
         }
 
-        // The empty write completes after the flushes.
+        // Wait for the flushes by submitting an empty write, which completes after them.
         let is_written = !shutdown_rows.is_empty() && write_blocking(engine, Vec::new()).is_ok();
         let mut queue_writes = Vec::new();
         for (broker, row) in shutdown_rows {
@@ -350,6 +352,7 @@ impl Broker {
             queue_writes.push(CleanShutdown::store(&*broker.shared.engine, row, is_flushed));
         }
 
+        // All writes are submitted. Wait for them only now, so that they can share a commit.
         session_writes.into_iter().for_each(|wait| wait());
         queue_writes.into_iter().for_each(|wait| wait());
     }
@@ -473,14 +476,14 @@ impl Broker {
         self.shared.resources.blocked_reason()
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BrokerState> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, TenantState> {
         self.state.lock().expect("the broker lock is poisoned by an earlier panic")
     }
 
     /// Calls `read` under the state lock.
-    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&BrokerState) -> T) -> T {
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&TenantState) -> T) -> T {
         read(&self.lock())
     }
 }
 
-model::opaque_debug!(Broker);
+model::opaque_debug!(TenantBroker);

@@ -250,6 +250,7 @@ impl ConnectionStates {
     pub(crate) fn attribute(&mut self, conn: ConnId, before: usize, after: usize) {
         let state = if after > before { Some(self.entry(conn)) } else { self.get_mut(conn) };
         if let Some(state) = state {
+            // A connection can free more than it has added, such as a queue of another connection.
             let added = (state.added_bytes as usize + after).saturating_sub(before);
             state.added_bytes = u32::try_from(added).unwrap_or(u32::MAX);
         }

@@ -116,8 +116,8 @@ impl Coordinators {
         self.0[index].coordinator.changelog_name()
     }
 
-    /// Reverts the rows of refused writes, and adds to a completed write the replies that no longer
-    /// wait for any write.
+    /// Records the result of a write, and reverts the rows of refused writes in the coordinator.
+    /// Moves the replies that no longer wait for any write to `event.ready_replies`.
     pub(crate) fn release_replies(
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,
@@ -131,7 +131,8 @@ impl Coordinators {
 
         let mut refused = Vec::new();
         let mut error = None;
-        // A row is reverted only after all earlier writes, which can still change its stored value.
+        // Finish the writes in the order of their submission. A row must not be reverted while an
+        // earlier write can still change its stored value.
         while let Some(mut write) = writes.pop_front_if(|write| write.result.is_some()) {
             if let Some(Err(failure)) = write.result.take() {
                 refused.append(&mut write.keys);
@@ -142,14 +143,15 @@ impl Coordinators {
                     error = Some(failure);
                 }
             }
+            // `error` carries over, so a failure also fails the replies behind later writes.
             write.fail_replies(error.as_ref());
-            event.released.extend(write.later_replies);
+            event.ready_replies.extend(write.later_replies);
         }
         if refused.is_empty() {
             return;
         }
 
-        // The replies behind the writes in flight can also show the refused rows.
+        // Also fail the replies that wait for later writes, if they can show the refused rows.
         writes.iter_mut().for_each(|write| write.fail_replies(error.as_ref()));
 
         // A row that a write in flight changes again keeps its newer value.
@@ -195,6 +197,8 @@ impl Coordinators {
         let implied = implied_change(&command);
         coordinator.on_command(cx.now(), from, command.key, command.command, &mut effects);
 
+        // Audit the change that the coordinator reports. If it reports none, audit the one that the
+        // kind of command implies, provided that a row has changed.
         if let Some(change) = effects.change.take() {
             cx.audit(conn, change);
         } else if let Some(change) = implied
@@ -257,23 +261,15 @@ impl Coordinators {
         mut effects: Effects,
     ) {
         let hosted = &mut self.0[index];
-        let table = hosted.coordinator.name();
         for decided in std::mem::take(&mut effects.ends) {
-            let TransactionEnd { producer_id, epoch, is_commit, timed_out, rows } = decided;
-            if let Some(id) = timed_out {
-                report_timeout(cx, &id);
-            }
-            let records = hosted.changelog_records(&rows);
-            let ops = row_ops(table, rows).collect();
-            let end =
-                PendingEnd { coordinator: index, producer_id, epoch, is_commit, ops, records };
-            cx.post(cx.worker(), CoordinatorEvent::End { end: Box::new(end), is_ready: true });
+            hosted.post_transaction_end(cx, index, decided);
         }
 
         if !effects.rows.is_empty() || !effects.best_effort_rows.is_empty() {
             hosted.write_rows(cx, index, effects);
         } else if let Some(write) = hosted.writes.back_mut() {
-            // The replies can reveal a change that a crash or a failover would still undo.
+            // Hold the replies until the newest write in flight is durable, because they can reveal
+            // a change that a crash or a failover would still undo.
             let reads_rows = effects.reads_rows;
             let later = |(to, body)| LaterReply { to, reply: Reply::Coordinator(body), reads_rows };
             write.later_replies.extend(effects.replies.into_iter().map(later));
@@ -399,6 +395,24 @@ struct HostedCoordinator {
 }
 
 impl HostedCoordinator {
+    /// Posts the event that ends a transaction whose outcome the coordinator has decided.
+    fn post_transaction_end(
+        &self,
+        cx: &impl EventContext<CoordinatorEvent>,
+        index: usize,
+        decided: TransactionEnd,
+    ) {
+        let TransactionEnd { producer_id, epoch, is_commit, timed_out, rows } = decided;
+        if let Some(id) = timed_out {
+            report_timeout(cx, &id);
+        }
+
+        let records = self.changelog_records(&rows);
+        let ops = row_ops(self.coordinator.name(), rows).collect();
+        let end = PendingEnd { coordinator: index, producer_id, epoch, is_commit, ops, records };
+        cx.post(cx.worker(), CoordinatorEvent::End { end: Box::new(end), is_ready: true });
+    }
+
     /// Writes the rows of `effects`. Its replies are sent only after the rows are durable.
     fn write_rows(
         &mut self,
@@ -407,6 +421,7 @@ impl HostedCoordinator {
         effects: Effects,
     ) {
         let Effects { mut rows, mut best_effort_rows, replies, .. } = effects;
+        // If all rows are best effort, the replies are sent even if the write is refused.
         let is_best_effort = rows.is_empty();
         rows.append(&mut best_effort_rows);
 
@@ -428,7 +443,7 @@ impl HostedCoordinator {
                 number,
                 is_best_effort,
                 replies,
-                released: Vec::new(),
+                ready_replies: Vec::new(),
                 records,
                 error: result.err().map(|error| write_error(&error)),
             })
@@ -509,7 +524,7 @@ pub(crate) struct CompletedWrite {
     /// The replies that wait for the write.
     pub(crate) replies: Vec<(Requester, Bytes)>,
     /// The replies to other commands that have waited for the write.
-    released: Vec<LaterReply>,
+    ready_replies: Vec<LaterReply>,
     /// The keys and values for the coordinator's changelog.
     pub(crate) records: Vec<(Bytes, Option<Bytes>)>,
     /// The error of the write, which the requests get instead of their replies.
@@ -524,7 +539,7 @@ impl CompletedWrite {
             let reply = error.clone().map_or(Reply::Coordinator(body), Reply::Error);
             cx.sink().reply(to.conn, to.request_id, reply);
         }
-        for LaterReply { to, reply, .. } in self.released {
+        for LaterReply { to, reply, .. } in self.ready_replies {
             cx.sink().reply(to.conn, to.request_id, reply);
         }
     }

@@ -105,7 +105,7 @@ impl DropKind {
 
 /// The object that has dropped a message, or that the message was meant for.
 #[derive(Clone, Copy, Debug, Hash)]
-pub(crate) enum DropSite<'a> {
+pub(crate) enum DropLocation<'a> {
     Address(&'a Address),
     Queue(&'a [u8]),
     Stream(&'a [u8]),
@@ -121,7 +121,7 @@ pub(crate) enum DropSite<'a> {
     ClosedConnection,
 }
 
-impl fmt::Display for DropSite<'_> {
+impl fmt::Display for DropLocation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(to) => f.write_str(&describe_address(to)),
@@ -140,13 +140,14 @@ impl fmt::Display for DropSite<'_> {
     }
 }
 
-/// Counts dropped messages, and logs their site and the reason. The reason should say what to do.
+/// Counts dropped messages, and logs their location and the reason. The reason should say what to
+/// do.
 #[cold]
 pub(crate) fn count_drops(
     cx: &impl Context,
     kind: DropKind,
     messages: usize,
-    site: DropSite<'_>,
+    location: DropLocation<'_>,
     reason: &str,
 ) {
     // Each kind has its own throttle, so that expected drops do not suppress the warnings.
@@ -159,13 +160,15 @@ pub(crate) fn count_drops(
 
     let tenant = cx.tenant();
     let throttle = &THROTTLES[kind as usize];
-    let Some(suppressed) = throttle.admit((tenant, site, reason), cx.now().unix_ms) else { return };
+    let Some(suppressed) = throttle.admit((tenant, location, reason), cx.now().unix_ms) else {
+        return;
+    };
     let action = kind.action();
-    // A subject or a client id can have 64 KiB.
-    let site = format!("{:.512}", site.to_string());
+    // Truncate the location, because a subject or a client id can have 64 KiB.
+    let location = format!("{:.512}", location.to_string());
     if kind.is_warning() {
-        tracing::warn!(tenant, messages, suppressed, "{action} {site}: {reason}");
+        tracing::warn!(tenant, messages, suppressed, "{action} {location}: {reason}");
     } else {
-        tracing::info!(tenant, messages, suppressed, "{action} {site}: {reason}");
+        tracing::info!(tenant, messages, suppressed, "{action} {location}: {reason}");
     }
 }

@@ -71,6 +71,16 @@ impl BrokerEvent {
     }
 }
 
+/// An event that completes a request once revoked direct routes are closed.
+#[derive(Debug)]
+pub(crate) struct EventAfterRevocation {
+    /// The number of the last revocation that the event waits for.
+    pub(crate) revocation: u64,
+    /// The worker that gets the event.
+    pub(crate) worker: u16,
+    pub(crate) event: EventKind,
+}
+
 /// The content of a [`BrokerEvent`].
 #[derive(Debug, derive_more::From)]
 pub(crate) enum EventKind {

@@ -149,39 +149,47 @@ impl IdArchive {
         }
 
         let now = cx.now();
-        let mut pages = Vec::new();
-        if self.expiry_at.is_none_or(|at| at <= now.instant) {
-            // One more page is listed, because its key is the start of the next step.
-            pages = Page::list(cx.engine(), &self.expiry_key, STEP_PAGES + 1);
-            let next = pages.split_off(pages.len().min(STEP_PAGES)).pop();
-            if let Some(next) = next {
-                self.expiry_at = None;
-                self.expiry_key = next.key;
-            } else {
-                self.expiry_at = Some(now.instant + EXPIRY_INTERVAL);
-                self.expiry_key = Bytes::new();
-            }
+        let pages = self.next_pages_to_expire(cx.engine(), now.instant);
+        if !pages.is_empty() {
+            self.is_busy = true;
+            let expired_until_ms = ids.expired_until_ms(now);
+            cx.load(STEP_PAGES * PAGE_BYTES, move |engine, _| {
+                ArchiveEvent::Merged(Box::new(Rewrite::expiring(engine, pages, expired_until_ms)))
+            });
+            return;
         }
 
-        // Idle ids are archived only by a step that has no pages to check for expired ones.
-        let mut idle = Vec::new();
-        if pages.is_empty() {
-            idle = ids.idle(now, &self.last_archived, STEP_IDS);
-            if idle.is_empty() {
-                // The next step starts again at the first id.
-                self.last_archived = Bytes::new();
-                return;
-            }
+        let idle = ids.idle(now, &self.last_archived, STEP_IDS);
+        if idle.is_empty() {
+            // The next step starts again at the first id.
+            self.last_archived = Bytes::new();
+            return;
         }
 
         self.is_busy = true;
         let expired_until_ms = ids.expired_until_ms(now);
         cx.load(STEP_PAGES * PAGE_BYTES, move |engine, _| {
-            ArchiveEvent::Merged(Box::new(match pages.is_empty() {
-                true => Rewrite::adding(engine, idle, expired_until_ms),
-                false => Rewrite::expiring(engine, pages, expired_until_ms),
-            }))
+            ArchiveEvent::Merged(Box::new(Rewrite::adding(engine, idle, expired_until_ms)))
         });
+    }
+
+    /// Returns the next pages to check for expired ids. There are none between two passes.
+    fn next_pages_to_expire(&mut self, engine: &dyn Engine, now: Instant) -> Vec<Page> {
+        if self.expiry_at.is_some_and(|next_pass| now < next_pass) {
+            return Vec::new();
+        }
+
+        // List one more page. If it exists, the next step continues at its key without a pause.
+        let mut pages = Page::list(engine, &self.expiry_key, STEP_PAGES + 1);
+        let extra_page = pages.split_off(pages.len().min(STEP_PAGES)).pop();
+        if let Some(extra_page) = extra_page {
+            self.expiry_at = None;
+            self.expiry_key = extra_page.key;
+        } else {
+            self.expiry_at = Some(now + EXPIRY_INTERVAL);
+            self.expiry_key = Bytes::new();
+        }
+        pages
     }
 
     /// Ends a step that has archived these ids.

@@ -147,8 +147,8 @@ pub struct LagCounter {
     shards: Arc<Shards>,
     counts: Arc<LagCounts>,
     /// The remaining budget.
-    offsets: u64,
-    bytes: usize,
+    offset_budget: u64,
+    byte_budget: usize,
     queries: usize,
     remote_wait: Duration,
 }
@@ -166,8 +166,8 @@ impl LagCounter {
             batches,
             shards,
             counts,
-            offsets: if may_block { SEARCHED_OFFSETS_MAX } else { INLINE_OFFSETS },
-            bytes: if may_block { READ_BYTES_MAX } else { 0 },
+            offset_budget: if may_block { SEARCHED_OFFSETS_MAX } else { INLINE_OFFSETS },
+            byte_budget: if may_block { READ_BYTES_MAX } else { 0 },
             queries: if may_block { QUERIES_MAX } else { 0 },
             remote_wait: OPTIONAL_READ_WAIT,
         }
@@ -191,7 +191,7 @@ impl LagCounter {
             let search = Search { log: unread.log, filters: &unread.filters, reader };
             match self.engine.bounds(unread.log) {
                 Some(bounds) if skips_others(search) => {
-                    self.bound(search, &bounds, unread.offsets.clone())
+                    self.estimate_upper_bound(search, &bounds, unread.offsets.clone())
                 }
                 Some(_) | None => unread.offsets.end - unread.offsets.start,
             }
@@ -235,7 +235,8 @@ impl LagCounter {
 
     /// Counts a range exactly as far as the budget allows, and adds an upper bound for the rest.
     fn count(&mut self, search: Search<'_>, mut offsets: Range<u64>) -> Lag {
-        // A session reads the home's own log, also if that only relays to another shard.
+        // Use the local bounds for a session. It reads the log of this shard even if the partition
+        // is on another one.
         let bounds = match search.reader {
             Reader::Plain => self.shards.bounds(&*self.engine, search.log),
             Reader::Session { .. } => self.engine.bounds(search.log),
@@ -246,11 +247,13 @@ impl LagCounter {
         let first = if search.reader == Reader::Plain { bounds.first } else { 0 };
         offsets = offsets.start.max(first)..offsets.end.min(bounds.end);
         let is_dense = bounds.contiguous_from <= offsets.start;
-        if offsets.is_empty() || (search.filters.is_empty() && is_dense) {
+        let counts_every_offset = search.filters.is_empty() && is_dense;
+        if offsets.is_empty() || counts_every_offset {
             return Lag::exact(offsets.end.saturating_sub(offsets.start));
         }
 
-        // Continue after an earlier count, unless some of its records can have been removed.
+        // Resume from the cached count of the same search. Ignore that count if it reaches beyond
+        // this range, or if records that it includes may have been removed since.
         let key = self.counts.hasher.hash_one((search, offsets.start));
         let is_valid = |known: &Counted| {
             known.end <= offsets.end
@@ -270,7 +273,8 @@ impl LagCounter {
             self.counts.store(key, Counted { end, records, removals: removals(&bounds) });
         }
 
-        Lag::exact(records) + Lag::at_most(self.bound(search, &bounds, end..offsets.end))
+        Lag::exact(records)
+            + Lag::at_most(self.estimate_upper_bound(search, &bounds, end..offsets.end))
     }
 
     /// Counts the first part of a range. Returns the end of that part and its records, or `None` if the
@@ -291,10 +295,12 @@ impl LagCounter {
         // Only a read shows whether a session gets a record, but the index can skip to the next
         // record with a matching subject.
         if is_indexed(search, bounds, offsets.start) {
-            let part = self.affordable(search, offsets.clone())?;
+            let part = self.prefix_within_budget(search, offsets.clone())?;
             let selection = Selection::new(search.log, search.filters);
-            let found = self.run(|storage| selection.offsets(storage, part.clone(), 1))?;
+            let found =
+                self.query_storage(|storage| selection.offsets(storage, part.clone(), 1))?;
             let next = found.first().copied().unwrap_or(part.end);
+            // Charge the budget for the skipped offsets. They contain 0 matching records.
             self.charge(search, next - offsets.start, 0);
             if next > offsets.start {
                 return Some((next, 0));
@@ -305,7 +311,12 @@ impl LagCounter {
     }
 
     /// Returns an upper bound for a range that was not counted.
-    fn bound(&mut self, search: Search<'_>, bounds: &Bounds, offsets: Range<u64>) -> u64 {
+    fn estimate_upper_bound(
+        &mut self,
+        search: Search<'_>,
+        bounds: &Bounds,
+        offsets: Range<u64>,
+    ) -> u64 {
         if offsets.is_empty() || search.reader == Reader::Plain {
             return offsets.end.saturating_sub(offsets.start).min(bounds.records);
         }
@@ -323,9 +334,9 @@ impl LagCounter {
             let end = offsets.end;
             return self.storage().count_all(search.log, offsets).ok().map(|all| (end, all));
         }
-        let part = self.affordable(search, offsets)?;
+        let part = self.prefix_within_budget(search, offsets)?;
         let selection = Selection::new(search.log, search.filters);
-        let records = self.run(|storage| selection.count(storage, part.clone()))?;
+        let records = self.query_storage(|storage| selection.count(storage, part.clone()))?;
         self.charge(search, part.end - part.start, records);
         Some((part.end, records))
     }
@@ -351,26 +362,30 @@ impl LagCounter {
         has_transform: bool,
         offsets: Range<u64>,
     ) -> Option<(u64, u64)> {
-        if self.bytes == 0 {
+        let is_budget_spent = self.byte_budget == 0;
+        if is_budget_spent {
             return None;
         }
 
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
-        let batches = self.run(|storage| storage.engine.read(search.log, offsets.start, limits))?;
+        let batches =
+            self.query_storage(|storage| storage.engine.read(search.log, offsets.start, limits))?;
 
         // Each comparison of a record with a filter costs one byte of the budget.
         let limits = StepLimits {
-            records: self.bytes.div_ceil(search.filters.len().max(1)),
-            bytes: self.bytes,
+            records: self.byte_budget.div_ceil(search.filters.len().max(1)),
+            bytes: self.byte_budget,
         };
         let step = self.batches.decode(&batches, offsets.start, limits);
         let work = step.bytes + step.messages.len() * search.filters.len();
-        self.bytes = self.bytes.saturating_sub(work.max(1));
+        self.byte_budget = self.byte_budget.saturating_sub(work.max(1));
 
         let matches = |message: &Message| {
             let Some(subject) = message.subject() else { return false };
             search.filters.iter().any(|filter| filter.matches(subject))
         };
+        // Count what the session would get: it skips at-most-once messages, and with a subject
+        // transform it matches either the stored or the published subject.
         let mut records = 0;
         for (offset, message) in &step.messages {
             if !offsets.contains(offset)
@@ -390,17 +405,20 @@ impl LagCounter {
     }
 
     /// Runs a search or a read. All of them together wait only briefly for the object store.
-    fn run<T>(&mut self, work: impl FnOnce(Storage<'_>) -> Result<T, ReadError>) -> Option<T> {
+    fn query_storage<T>(
+        &mut self,
+        work: impl FnOnce(Storage<'_>) -> Result<T, ReadError>,
+    ) -> Option<T> {
         let timed = || (work(self.storage()), storage::spend_remote_wait(Duration::ZERO));
         let (result, left) = storage::limit_remote_wait(self.remote_wait, timed);
         self.remote_wait = left.unwrap_or_default();
-        self.offsets = self.offsets.saturating_sub(SEARCH_COST);
+        self.offset_budget = self.offset_budget.saturating_sub(SEARCH_COST);
         result.ok()
     }
 
     /// Returns the first part of a range that the budget covers.
-    fn affordable(&self, search: Search<'_>, offsets: Range<u64>) -> Option<Range<u64>> {
-        let length = self.offsets / search.filters.len().max(1) as u64;
+    fn prefix_within_budget(&self, search: Search<'_>, offsets: Range<u64>) -> Option<Range<u64>> {
+        let length = self.offset_budget / search.filters.len().max(1) as u64;
         if length == 0 || search.filters.len() > CONSUMER_FILTERS_MAX {
             return None;
         }
@@ -410,8 +428,8 @@ impl LagCounter {
 
     fn charge(&mut self, search: Search<'_>, searched: u64, found: u64) {
         let each = if skips_others(search) { found + SEARCH_COST } else { searched };
-        self.offsets =
-            self.offsets.saturating_sub(each.saturating_mul(search.filters.len() as u64));
+        self.offset_budget =
+            self.offset_budget.saturating_sub(each.saturating_mul(search.filters.len() as u64));
     }
 }
 

@@ -1,6 +1,6 @@
 //! The broker core: routing, streams, queues and sessions, independent of any protocol.
 //!
-//! The crate does no I/O and reads no clock. Each I/O worker owns a [`BrokerHandle`], passes it
+//! The crate does no I/O and reads no clock. Each I/O worker owns a [`TenantHandle`], passes it
 //! requests, events and the current time, and receives replies and deliveries through a
 //! [`ConnectionSink`].
 //!
@@ -71,7 +71,7 @@ pub use auth::audit::{Actor, AuditEvent, AuditKind, AuditOptions};
 pub use auth::authenticator::{AuthRequest, AuthResult, Authenticator, LoginStatus};
 pub use auth::caller::{CallerInfo, ServiceCompletion, ServiceHost};
 pub use auth::policy_store::{put_first_user, put_user};
-pub use broker::Broker;
+pub use broker::TenantBroker;
 pub use broker::admin::backlogs::{Backlog, BacklogScope, ConsumerKey};
 pub use broker::admin::clients::ClientInfo;
 pub use broker::admin::lag::{ConsumerLag, ConsumerLags, LogBounds, QueueDepths};
@@ -83,8 +83,8 @@ pub use broker::admin::rules::StoredRule;
 pub use broker::admin::samples::{QueueSample, StreamSample};
 pub use broker::admin::tenant::TenantMeters;
 pub use broker::admin::usage::{ConsumerLoad, ConsumerLoads, RecordBytes};
-pub use broker::handle::BrokerHandle;
-pub use broker::options::{BrokerOptions, DefaultStream};
+pub use broker::handle::TenantHandle;
+pub use broker::options::{DefaultStream, TenantOptions};
 pub use context::metrics::{BrokerStats, StatEntry};
 pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;
@@ -122,8 +122,8 @@ pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{BrowsedPartition, SubjectIndex, SubjectPage, SubjectReader};
 pub use tenants::daily_usage::DailyUsage;
 pub use tenants::dispatcher::TenantDispatcher;
-pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
 pub use tenants::reconcile::promotion::{completed_moves, promote_shard};
 pub use tenants::reconcile::{ShardEngines, copy_metadata, reconcile_shards};
+pub use tenants::slot::{KernelSlot, SlotDispatcher};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

@@ -118,7 +118,7 @@ impl PinLimiter {
         sessions: &mut Sessions,
         queues: &mut Queues,
     ) {
-        let limits = self.due_limits(cx, catalog, home);
+        let limits = self.measure_next_streams(cx, catalog, home);
         let total: u64 = self.pinned_bytes.values().sum();
         set(&cx.counters().pinned_bytes, usize::try_from(total).unwrap_or(usize::MAX));
 
@@ -132,7 +132,7 @@ impl PinLimiter {
     }
 
     /// Measures the logs of the next streams, and returns those that can need a drop or a scan.
-    fn due_limits(
+    fn measure_next_streams(
         &mut self,
         cx: &impl Context,
         catalog: &Catalog,
@@ -150,12 +150,15 @@ impl PinLimiter {
             last_checked = Some(stream.name.clone());
 
             for (partition, log) in stream.logs.iter().map(|log| LogId(*log)).enumerate() {
+                // For a partition on another shard, the local log is only that of its relay.
                 let is_relay_log = stream.shards.get(partition).is_some_and(|shard| *shard != home);
                 let limit = if is_relay_log {
                     self.measure_log(cx, log, &relay_log_retention(&stream.retention))
                 } else {
                     self.measure_log(cx, log, &stream.retention)
                 };
+                // Leave out the spool, the stream that stores messages for queues, because queues
+                // enforce their own limits.
                 if let Some(limit) = limit
                     && limit.is_due()
                     && stream.name != SPOOL
@@ -191,6 +194,7 @@ impl PinLimiter {
         if let Some(max_bytes) = self.session_limits.lowest() {
             limit.scan_bytes = limit.scan_bytes.min(max_bytes / SCANS_PER_LIMIT);
         }
+        // The node sets a limit for offline sessions only while the disk is nearly full.
         limit.is_urgent = self.session_limits.offline_max_bytes.is_some();
         Some(limit)
     }
@@ -203,16 +207,17 @@ impl PinLimiter {
         sessions: &mut Sessions,
         limits: &BTreeMap<LogId, PinLimit>,
     ) {
-        if limits.values().all(|limit| limit.aged == 0) {
+        let has_aged_records = limits.values().any(|limit| limit.drop_below > 0);
+        if !has_aged_records {
             return;
         }
 
         let mut lagging: Vec<(SessionId, LogId, u64)> = Vec::new();
         sessions.for_each_cursor(|id, log, cursor| {
             if let Some(limit) = limits.get(&log)
-                && cursor.floor(commits.get(log)) < limit.aged
+                && cursor.floor(commits.get(log)) < limit.drop_below
             {
-                lagging.push((id, log, limit.aged));
+                lagging.push((id, log, limit.drop_below));
             }
         });
 
@@ -282,20 +287,11 @@ impl PinLimiter {
         refs: &[Reference],
         limits: &BTreeMap<LogId, PinLimit>,
     ) {
-        // In each log, the queue loses the records below the floor.
-        let mut floors: BTreeMap<LogId, u64> = BTreeMap::new();
         let later_refs = queues.get(id).map_or(0, Queue::len).saturating_sub(refs.len()) as u64;
-        for (log, (lowest, count)) in pinned_ranges(refs, later_refs, limits) {
-            let Some(limit) = limits.get(&log) else {
-                debug_assert!(false, "only logs with a limit have a pinned range");
-                continue;
-            };
-            if let Some(floor) = limit.floor(lowest, count.saturating_mul(limit.record_bytes)) {
-                floors.insert(log, floor);
-            }
-        }
+        let mut floors = Self::stream_limit_floors(refs, later_refs, limits);
 
-        // Within the limits of its streams, the limit for offline sessions can still apply.
+        // If no limit of a stream is exceeded, try the limit for offline sessions, which also
+        // applies to the queue of an offline shared subscription.
         let mut reason = STREAM_LIMIT_EXCEEDED;
         if floors.is_empty()
             && let Some(queue) = queues.get(id)
@@ -315,10 +311,31 @@ impl PinLimiter {
             return;
         }
 
+        // Drop the messages from the queue in memory, and then their stored references.
         let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
         let label = format!("queue {}", queue_label(name).escape_ascii());
         self.count_dropped(cx, label, lost as u64, reason);
         cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
+    }
+
+    /// Returns the logs whose limits a queue exceeds, each with the offset below which it loses
+    /// its records. `later_refs` is the number of its references after `refs`.
+    fn stream_limit_floors(
+        refs: &[Reference],
+        later_refs: u64,
+        limits: &BTreeMap<LogId, PinLimit>,
+    ) -> BTreeMap<LogId, u64> {
+        let mut floors = BTreeMap::new();
+        for (log, (lowest, count)) in pinned_ranges(refs, later_refs, limits) {
+            let Some(limit) = limits.get(&log) else {
+                debug_assert!(false, "only logs with a limit have a pinned range");
+                continue;
+            };
+            if let Some(floor) = limit.floor(lowest, count.saturating_mul(limit.record_bytes)) {
+                floors.insert(log, floor);
+            }
+        }
+        floors
     }
 
     /// Counts dropped records and logs a rate-limited warning.
@@ -328,6 +345,7 @@ impl PinLimiter {
         }
         add(&cx.counters().pinned_records_dropped, usize::try_from(records).unwrap_or(usize::MAX));
 
+        // Count by the name of the session or queue. Beyond `NAMED_MAX` names, share one counter.
         let dropped = &mut self.dropped;
         let holder = if dropped.len() < NAMED_MAX || dropped.contains_key(&holder) {
             holder
@@ -338,9 +356,9 @@ impl PinLimiter {
         lost.records += records;
         lost.unlogged += records;
 
-        let quiet =
+        let was_logged_recently =
             lost.logged_at.is_some_and(|logged_at| cx.now().instant < logged_at + LOG_INTERVAL);
-        if !quiet {
+        if !was_logged_recently {
             lost.logged_at = Some(cx.now().instant);
             let records = std::mem::take(&mut lost.unlogged);
             tracing::warn!(
@@ -373,7 +391,8 @@ impl PinLimiter {
     ) -> Vec<ConsumerBacklog> {
         let of_queues = queues.iter().filter(|queue| queue.declaration.durable).map(|queue| {
             let messages = queue.len() as u64 + queue.unacked();
-            // The sizes of restored and unacknowledged messages are not known.
+            // Assume a minimum size per message, because `ready_bytes` lacks the sizes of restored
+            // and unacknowledged messages.
             let bytes = queue.ready_bytes().max(messages * RECORD_BYTES);
             (bytes, messages, "queue", &queue.declaration.name[..])
         });
@@ -450,7 +469,7 @@ struct PinLimit {
     /// The start offset of the log.
     first: u64,
     /// Records below this offset have exceeded the maximum pinned age. It is 0 without that limit.
-    aged: u64,
+    drop_below: u64,
     /// Maximum pinned bytes per session or queue. It is `u64::MAX` without that limit.
     max_bytes: u64,
     /// Records below this offset are due for a scan because of their age.
@@ -480,12 +499,14 @@ impl PinLimit {
 
         let now_ms = engine.clock_ms();
         let age_ms = retention.max_pinned_age_ms.unwrap_or(scan_age_ms);
+        // `aged` is the log's start offset as of `age_ms` ago. The records below it have therefore
+        // been pinned for at least that long.
         let mut aged = history.record(now_ms, first, age_ms);
-        // Records appended this long ago have exceeded the age limit, even if no sample shows it
-        // because the server restarted.
+        // A restart loses the history, so also use the append times. A record that is older than
+        // the retention age plus `age_ms` has been pinned for that long too.
         if let Some(max_age) = max_age(retention) {
-            let old = cx.loader().older_than(log, max_age.saturating_add(age_ms));
-            aged = aged.max(old.min(first));
+            let old_below = cx.loader().older_than(log, max_age.saturating_add(age_ms));
+            aged = aged.max(old_below.min(first));
         }
 
         // Without an age limit, the aged records are scanned instead of dropped.
@@ -496,7 +517,7 @@ impl PinLimit {
         let record_bytes = bounds.bytes.checked_div(bounds.records).unwrap_or(RECORD_BYTES);
         Some(Self {
             first,
-            aged: if has_age_limit { aged } else { 0 },
+            drop_below: if has_age_limit { aged } else { 0 },
             max_bytes,
             scan_below: if has_age_limit { 0 } else { aged },
             scan_bytes,
@@ -513,7 +534,7 @@ impl PinLimit {
 
     /// Returns `true` if a limit may be exceeded.
     fn is_exceeded(self) -> bool {
-        self.aged > 0 || self.pinned_bytes > self.max_bytes
+        self.drop_below > 0 || self.pinned_bytes > self.max_bytes
     }
 
     /// Returns the offset below which a queue must drop its references, given the lowest pinned
@@ -522,7 +543,7 @@ impl PinLimit {
         if bytes.min(self.pinned_bytes) > self.max_bytes {
             return Some(self.first);
         }
-        (lowest < self.aged).then_some(self.aged)
+        (lowest < self.drop_below).then_some(self.drop_below)
     }
 }
 
@@ -586,7 +607,7 @@ mod tests {
     fn queue_drops_all_pinned_over_byte_limit_and_only_aged_otherwise() {
         let limit = PinLimit {
             first: 100,
-            aged: 20,
+            drop_below: 20,
             max_bytes: 1_000,
             scan_below: 0,
             scan_bytes: 1_000,

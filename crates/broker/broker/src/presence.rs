@@ -150,6 +150,7 @@ impl State {
         false
     }
 
+    /// Queues an event, a change of the client's row, or both, and schedules a write on worker 0.
     fn push(
         &mut self,
         cx: &impl EventContext<PresenceEvent>,
@@ -291,22 +292,10 @@ impl Presence {
         let state = &mut *self.lock();
         let id = client.connection;
         if !state.entries.contains_key(&id) {
-            // The previous connection of the session can be on a worker that has yet to close it.
-            if client.is_unique
-                && let Some(&old) = state.by_session.get(&client.name)
-            {
-                state.end(cx, old, DisconnectReason::TakenOver);
-            }
-            if self.wanted.load(Ordering::Relaxed) & EVENTS != 0 {
-                match state.admit(cx, WAITING_BYTES_MAX) {
-                    true => state.insert(Entry::new(client)),
-                    false => state.has_missed_clients = true,
-                }
-            }
-            self.clients.store(state.entries.len(), Ordering::Relaxed);
+            self.add_new_client(cx, state, client);
         }
 
-        // The client has no entry if no events are wanted, or if too many are waiting.
+        // Stop if `add_new_client` added no entry: no events are wanted, or too many are waiting.
         let Some(entry) = state.entries.get_mut(&id) else { return };
         if let Some(earlier) = entry.conn.replace(conn) {
             state.by_conn.remove(&earlier);
@@ -328,6 +317,30 @@ impl Presence {
             let client = entry.client.clone();
             state.push(cx, client, change, row);
         }
+    }
+
+    /// Adds the entry of a client, if events are wanted and not too many are waiting.
+    fn add_new_client(
+        &self,
+        cx: &impl EventContext<PresenceEvent>,
+        state: &mut State,
+        client: KnownClient,
+    ) {
+        // End the session's previous connection first, because its worker may not have closed it.
+        if client.is_unique
+            && let Some(&old) = state.by_session.get(&client.name)
+        {
+            state.end(cx, old, DisconnectReason::TakenOver);
+        }
+
+        let wants_events = self.wanted.load(Ordering::Relaxed) & EVENTS != 0;
+        if wants_events {
+            match state.admit(cx, WAITING_BYTES_MAX) {
+                true => state.insert(Entry::new(client)),
+                false => state.has_missed_clients = true,
+            }
+        }
+        self.clients.store(state.entries.len(), Ordering::Relaxed);
     }
 
     /// Records why a connection is about to end. The first reason counts.
@@ -403,6 +416,7 @@ impl Presence {
         let is_grace_over =
             state.restored_until.is_none_or(|until| until <= cx.now().instant && !is_restoring);
         if is_grace_over {
+            // End some of the earlier broker's clients that still have no connection.
             let rest = state.restored.len().saturating_sub(LOST_PER_SWEEP);
             for id in state.restored.split_off(rest) {
                 if state.entries.get(&id).is_some_and(|entry| entry.conn.is_none()) {
@@ -413,6 +427,8 @@ impl Presence {
             self.clients.store(state.entries.len(), Ordering::Relaxed);
         }
 
+        // While events wait to be stored, only retry their write. Ask the connections to report
+        // again once none waits, so that there is room for the events of the missed clients.
         if !state.waiting.is_empty() {
             cx.post(0, PresenceEvent::Write);
             return false;

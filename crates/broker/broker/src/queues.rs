@@ -94,7 +94,7 @@ pub(crate) struct Queue {
     /// The room of the messages that are on their way, from the first reservation on.
     reserved: Option<Arc<ReservedRoom>>,
     /// The queue can contain messages that expire.
-    timed: bool,
+    may_have_ttls: bool,
     /// The sizes of restored messages were not read, because the queue had no limit in bytes.
     pub(crate) lacks_sizes: bool,
     /// The number of those messages, and the mean size of a sample of them in bytes.
@@ -141,7 +141,7 @@ impl Queue {
 
         Self {
             strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
-            timed: declaration.options().message_ttl_ms.is_some(),
+            may_have_ttls: declaration.options().message_ttl_ms.is_some(),
             opened_ms: clock_ms,
             declaration,
             owner,
@@ -216,7 +216,7 @@ impl Queue {
     }
 
     /// Returns `true` if the queue rejects another message of this size without dead-lettering it.
-    fn would_drop(&self, bytes: u64) -> bool {
+    fn would_reject_and_discard(&self, bytes: u64) -> bool {
         self.declaration.options().overflow == Overflow::RejectPublish && self.would_reject(bytes)
     }
 
@@ -234,7 +234,7 @@ impl Queue {
     /// Returns `true` if a message that waits can expire, or can cause another to be dropped.
     fn has_limits(&self) -> bool {
         let options = self.declaration.options();
-        self.timed || options.max_messages.is_some() || options.max_bytes.is_some()
+        self.may_have_ttls || options.max_messages.is_some() || options.max_bytes.is_some()
     }
 
     /// Like [`Self::is_over`], for totals that include the messages that clients still hold.
@@ -259,7 +259,7 @@ pub(crate) struct Queues {
     /// Settled references that are not yet written, per queue.
     settled: HashMap<QueueId, Vec<u64>>,
     /// Changes of delivery counts that are not yet written, per queue and oldest first.
-    released: HashMap<QueueId, VecDeque<RefState>>,
+    unwritten_states: HashMap<QueueId, VecDeque<RefState>>,
     failed_flushes: Arc<AtomicUsize>,
     next_transient: u64,
     /// The number of messages that are not stored, including unacknowledged ones.
@@ -396,11 +396,12 @@ impl Queues {
 
     fn remove(&mut self, id: QueueId) -> Option<Queue> {
         let mut queue = self.map.remove(&id)?;
-        self.declared_bytes =
-            self.declared_bytes.saturating_sub(declared_memory(&queue.declaration));
+        let bytes = declared_memory(&queue.declaration);
+        debug_assert!(bytes <= self.declared_bytes, "every declaration is counted");
+        self.declared_bytes = self.declared_bytes.saturating_sub(bytes);
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
-        self.released.remove(&id);
+        self.unwritten_states.remove(&id);
 
         for entry in queue.backlog.take_all() {
             self.release(id, &entry);
@@ -419,7 +420,9 @@ impl Queues {
     pub(crate) fn take_changes(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
         // The references of a deleted queue were deleted with it.
-        for (queue, states) in self.released.drain().filter(|(id, _)| self.map.contains_key(id)) {
+        for (queue, states) in
+            self.unwritten_states.drain().filter(|(id, _)| self.map.contains_key(id))
+        {
             // A reference that is settled in the same write needs no update.
             let settled = self.settled.get_mut(&queue).map(Vec::as_mut_slice).unwrap_or_default();
             settled.sort_unstable();
@@ -447,7 +450,7 @@ impl Queues {
             } else if let Op::UpdateRefs { queue: LogId(id), states } = op
                 && self.map.contains_key(&QueueId(id))
             {
-                let newer = self.released.entry(QueueId(id)).or_default();
+                let newer = self.unwritten_states.entry(QueueId(id)).or_default();
                 for state in states {
                     newer.push_front(state);
                 }
@@ -520,16 +523,21 @@ impl Queues {
         self.entries = self.entries.saturating_sub(1);
         match entry.queue_offset() {
             None => {
+                // An entry without a queue offset is transient: it has no stored reference.
+                debug_assert!(self.transient_entries > 0, "every transient message was counted");
                 self.transient_entries = self.transient_entries.saturating_sub(1);
+                // The cost can differ from the charge if the entry has a stored record, because its
+                // message can have been evicted and loaded again.
                 self.transient_bytes = self.transient_bytes.saturating_sub(entry.cost());
                 if let Some(queue) = self.map.get_mut(&queue) {
                     queue.transient_bytes = queue.transient_bytes.saturating_sub(entry.cost());
                 }
             }
             Some(queue_offset) => {
-                // An unwritten state of this message is obsolete. Only the oldest one is examined:
-                // most deliveries are settled in order, and `take_changes` leaves out the others.
-                if let Some(states) = self.released.get_mut(&queue)
+                // Drop the message's unwritten delivery state, which is
+                // obsolete now. Checking the oldest one is enough: most deliveries are settled in
+                // order, and `take_changes` leaves out the other obsolete states.
+                if let Some(states) = self.unwritten_states.get_mut(&queue)
                     && states.front().is_some_and(|state| state.queue_offset == queue_offset)
                 {
                     states.pop_front();
@@ -557,7 +565,7 @@ impl Queues {
         };
         let expires_ms = entry.expires_ms().unwrap_or(0);
         let state = RefState { queue_offset, deliveries: entry.deliveries, expires_ms };
-        self.released.entry(queue).or_default().push_back(state);
+        self.unwritten_states.entry(queue).or_default().push_back(state);
     }
 
     /// Records how many bytes the reorder buffers hold.

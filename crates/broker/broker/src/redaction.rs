@@ -39,9 +39,11 @@ pub fn redact_row(
     omitted: &mut BTreeSet<String>,
 ) -> Option<Bytes> {
     let (table, key) = storage::row_in_tenant(table, key);
+    // A known key that ends with a slash stands for all keys with that prefix.
     let is_listed =
         |known: &&[u8]| key == *known || (known.ends_with(b"/") && key.starts_with(known));
 
+    // The arms that do not return describe a row that is left out and must be set again.
     let description = match secrets_of(table) {
         Some(Secrets::None) => return Some(value),
         Some(Secrets::Credentials) => return redact_policy_row(key, value, omitted),

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestError, RequestId, ShardId};
+use bytes::Bytes;
 use catalog::Catalog;
 use model::budget::MemoryAccount;
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
+use model::record::Address;
 use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
@@ -28,6 +30,7 @@ use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::publish::pending::PendingCreate;
 use crate::routing::reply_alias::ReplyTarget;
+use crate::routing::router::Route;
 use crate::sharding::shards::seals::Availability;
 use crate::shared::SharedState;
 use crate::streams::gate::{self, Access, Denied, Permit, can_access_stream};
@@ -451,4 +454,22 @@ impl<E: Into<EventKind>> EventContext<E> for RequestContext<'_> {
     ) {
         self.shared.submit(ops, mode, worker, move |result| then(result).into());
     }
+}
+
+/// Reconstructs the routing headers of a dead letter, if its route depends on them.
+pub(crate) fn routing_headers_of(
+    cx: &RequestContext<'_>,
+    route: &Route,
+    copy: &Message,
+) -> Vec<(Bytes, Bytes)> {
+    if route.conditional.is_empty() {
+        return Vec::new();
+    }
+    let mut protocols = cx.shared.protocols.0.iter();
+    protocols.find_map(|protocol| protocol.routing_headers(copy)).unwrap_or_default()
+}
+
+/// Reconstructs the extra addresses of a dead letter or a delayed message.
+pub(crate) fn extra_addresses_of(cx: &RequestContext<'_>, message: &Message) -> Vec<Address> {
+    cx.shared.protocols.0.iter().flat_map(|protocol| protocol.extra_addresses(message)).collect()
 }

@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use broker_api::{
-    AppliedPolicies, Declare, ExchangeDeclaration, PolicyValue, Protocol, QueueDeclaration,
-    ResourcePolicy,
+    AppliedPolicies, Declare, ExchangeDeclaration, PolicyKind, PolicyValue, Protocol,
+    QueueDeclaration, ResourcePolicy,
 };
 use bytes::Bytes;
 use catalog::row::{Reader, Writer};
@@ -71,19 +71,18 @@ impl ResourcePolicies {
     /// Returns the policies with one of them replaced or removed, and the operation that stores this.
     pub(crate) fn with(
         &self,
-        (name, is_operator): (&str, bool),
+        (name, kind): (&str, PolicyKind),
         policy: Option<ResourcePolicy>,
     ) -> (Self, Op) {
-        let kind = if is_operator { 'o' } else { 'u' };
+        let prefix = if kind == PolicyKind::Operator { 'o' } else { 'u' };
         let table = table::POLICIES;
-        let key = Bytes::from(format!("{kind}{name}"));
+        let key = Bytes::from(format!("{prefix}{name}"));
         let op = match &policy {
             Some(policy) => Op::Put { table, key, value: encode(policy) },
             None => Op::Remove { table, key },
         };
 
-        let others =
-            self.0.iter().filter(|other| other.name != name || other.is_operator != is_operator);
+        let others = self.0.iter().filter(|other| other.name != name || other.kind != kind);
         (Self::sorted(others.cloned().chain(policy.map(Arc::new)).collect()), op)
     }
 
@@ -187,12 +186,13 @@ fn encode(policy: &ResourcePolicy) -> Bytes {
 
 fn decode(key: &[u8], row: Bytes) -> Option<ResourcePolicy> {
     let text = |row: &mut Reader| String::from_utf8(row.bytes().ok()?.to_vec()).ok();
+    // The key is one letter for the kind of policy, followed by its name.
     let (kind, name) = std::str::from_utf8(key).ok()?.split_at_checked(1)?;
     let row = &mut Reader::new(row).ok()?;
 
     let mut policy = ResourcePolicy {
         name: name.to_owned(),
-        is_operator: kind == "o",
+        kind: if kind == "o" { PolicyKind::Operator } else { PolicyKind::User },
         pattern: security::NameRegex::parse_policy(&text(row)?).ok()?,
         apply_to: text(row)?,
         priority: row.number().ok()?.cast_signed(),
@@ -201,9 +201,11 @@ fn decode(key: &[u8], row: Bytes) -> Option<ResourcePolicy> {
 
     while !row.is_done() {
         let key = text(row)?;
-        let value = match row.flags().ok()? {
-            [true] => PolicyValue::Number(row.number().ok()?.cast_signed()),
-            [false] => PolicyValue::Text(text(row)?),
+        let [is_number] = row.flags().ok()?;
+        let value = if is_number {
+            PolicyValue::Number(row.number().ok()?.cast_signed())
+        } else {
+            PolicyValue::Text(text(row)?)
         };
         policy.definition.insert(key, value);
     }

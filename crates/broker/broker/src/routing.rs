@@ -6,6 +6,7 @@ pub(crate) mod bindings;
 pub(crate) mod cache;
 pub(crate) mod captures;
 mod changes;
+pub(crate) mod conditional;
 pub(crate) mod cost;
 pub(crate) mod direct;
 pub(crate) mod exchange_rules;

@@ -238,7 +238,8 @@ impl Scheduler {
                 self.memory = index.memory();
                 self.index = Some(index);
 
-                // The round's own write counts as one more part, even if it is empty.
+                // The round ends when each due message and the write of `ops` have finished.
+                // Without any `ops`, that last part finishes at once.
                 self.unfinished = due.len() + 1;
                 if ops.is_empty() {
                     self.finish_one(cx)
@@ -248,7 +249,8 @@ impl Scheduler {
                 return due;
             }
             SchedulerEvent::Loaded(_, Err(error)) => {
-                // The failed read has invalidated the index, so any message can be due by now.
+                // Drop the index, which the failed read has invalidated. If no due time is known,
+                // assume that a message is due now.
                 self.first_due_ms.get_or_insert_with(|| cx.engine().clock_ms());
                 if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
                     tracing::warn!(suppressed, %error, "failed to read delayed messages; retrying");
@@ -256,11 +258,12 @@ impl Scheduler {
                 self.end_round(cx, timers, can_store);
             }
             SchedulerEvent::Written { is_stored } => {
-                // After a failure, the log has messages that the index no longer lists.
+                // Drop the index after a failed write, so that the next round rebuilds it. The log
+                // still has messages that were already taken from the index.
                 if !is_stored {
                     self.index = None;
                 }
-                // The next round indexes the records that this write has appended.
+                // Ask for another round at once, to index the records that the write has appended.
                 self.wake_at(cx, timers, cx.engine().clock_ms());
                 self.finish_one(cx);
             }
@@ -293,7 +296,8 @@ impl Scheduler {
         let next_round_ms = match &self.index {
             Some(index) => {
                 self.first_due_ms = index.first_due_ms();
-                // The messages in lost objects can come back at any time.
+                // Keep retrying while messages are in lost objects, which can come back at any
+                // time.
                 let retry_ms = index.has_lost_messages().then_some(clock_ms + RETRY_MIN_MS);
                 [index.first_due_ms(), requested_ms, retry_ms].into_iter().flatten().min()
             }

@@ -52,6 +52,7 @@ use self::offline::OfflineSessions;
 use self::restore::StoredSession;
 use self::subscription::StoredSubscription;
 use self::table::{SessionSlot, SessionTable};
+use crate::connections::ConnectionStates;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::context::ids::SessionId;
 use crate::context::lazy_map::LazyMap;
@@ -59,6 +60,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::session_cursor_name;
 use crate::context::timers::add_ms;
 use crate::routing::router::matched;
+use crate::routing::target::hash;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::single_records::LoadedRecords;
 use crate::will::{DueWill, SessionWill};
@@ -256,7 +258,7 @@ pub(crate) struct Sessions {
     /// The server's limit on the expiry interval, in milliseconds.
     max_expiry_ms: Option<u64>,
     /// The offline sessions that have not been checked against that limit.
-    unlimited: Vec<SessionId>,
+    expiry_unchecked: Vec<SessionId>,
 }
 
 impl Sessions {
@@ -339,6 +341,7 @@ impl Sessions {
     pub(crate) fn take_cursors(&mut self, commits: &CommitOffsets, ops: &mut Vec<Op>) {
         self.flushes += 1;
         let flush = self.flushes;
+        // Finish the sessions that earlier flushes left over before taking newly changed ones.
         if self.unflushed.is_empty() {
             self.unflushed = std::mem::take(&mut self.dirty).into_iter().collect();
         }
@@ -361,8 +364,10 @@ impl Sessions {
                 }
             }
 
-            // A session with changed cursors is packed after their write, in `on_flushed`.
-            if ops.len() == ops_before {
+            // Pack the session into its compact offline form if it has nothing to write. Otherwise
+            // `on_flushed` does so after the write.
+            let has_changed_cursors = ops.len() > ops_before;
+            if !has_changed_cursors {
                 self.map.pack(id);
             }
         }
@@ -379,7 +384,7 @@ impl Sessions {
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             let state = cursor.state(commits.get(*log));
-            // A flush that is in flight can still fail.
+            // Also write a state that a flush is already writing, because that flush can fail.
             let is_being_flushed = cursor.flush != 0;
             if is_being_flushed || cursor.persisted.as_ref() != Some(&state) {
                 ops.push(Op::Cursor {
@@ -596,6 +601,20 @@ pub(crate) enum SessionEvent {
     Flush { session: SessionId, log: LogId, worker: u16 },
     /// The transient messages that another worker has sent to the session have arrived.
     Flushed { session: SessionId, log: LogId },
+}
+
+/// Returns the hash of a connection's client id, if it has a session.
+pub(crate) fn client_hash(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    conn: ConnId,
+) -> Option<u64> {
+    sessions.name_of(connections.get(conn)?.session()?).map(hash)
+}
+
+/// Returns `true` if a connection is attached to a session and has a will.
+pub(crate) fn has_will(connections: &ConnectionStates, sessions: &Sessions, conn: ConnId) -> bool {
+    connections.session_of(conn).is_some_and(|id| sessions.has_connected_will(id))
 }
 
 #[cfg(test)]

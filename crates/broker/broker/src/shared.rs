@@ -78,9 +78,9 @@ pub(crate) struct SharedState {
     pub(crate) default_stream: Arc<TargetStream>,
     /// The default stream rejects new records at its limits. This can change at run time.
     pub(crate) default_discards_new: AtomicBool,
-    /// See [`crate::Broker::take_sync_rejections`].
+    /// See [`crate::TenantBroker::take_sync_rejections`].
     pub(crate) sync_rejections: AtomicU64,
-    /// See [`crate::Broker::take_sync_gap`].
+    /// See [`crate::TenantBroker::take_sync_gap`].
     pub(crate) has_sync_gap: AtomicBool,
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,
@@ -146,7 +146,9 @@ impl SharedState {
         self.submit_as(None, ops, mode, worker, then);
     }
 
-    /// Like [`Self::submit`], for a write that may cover several scopes if `kind` is given.
+    /// Submits a write, and posts the event that `then` makes of its result to `worker`. A write
+    /// that covers several scopes, such as a partition and the tables of the tenant, must name its
+    /// `kind`.
     pub(crate) fn submit_as(
         &self,
         kind: Option<CrossScopeWrite>,
@@ -155,9 +157,12 @@ impl SharedState {
         worker: u16,
         then: impl FnOnce(Result<Committed, SubmitError>) -> EventKind + Send + 'static,
     ) {
+        // Debug builds check that the write covers only the scopes that it may.
         self.scopes.check(&ops, kind);
+        // Records that no consumer wants must not count toward the limits of their partition.
         self.partitions.mark_unwanted(&mut ops);
 
+        // Other shards keep copies of some catalog rows, so send them the changes of those.
         let is_catalog_write = kind == Some(CrossScopeWrite::Catalog);
         if HAS_SHARDS
             && is_catalog_write
@@ -167,8 +172,9 @@ impl SharedState {
             return;
         }
 
-        // A partition that moves to another shard is sealed against writes that its copy would
-        // miss. The guard keeps the seals unchanged until the write is submitted.
+        // Refuse a write to a partition that is sealed for a move, because its copy on the new
+        // shard would miss the write. The guard keeps the seals unchanged until the write is
+        // submitted.
         let seals = if is_catalog_write { None } else { self.shards.seals.read() };
         if seals.as_ref().is_some_and(|seals| seals.refuses(&ops, self.shards.is_home())) {
             self.post(worker, then(Err(SubmitError::NotLeader)));
@@ -207,7 +213,7 @@ impl SharedState {
             }
 
             let event = then(result);
-            // A measurement sends its client's reply when it ends.
+            // A measurement counts as a reply, because it answers its client when it ends.
             let leads_to_reply = matches!(
                 event,
                 EventKind::Reply { .. } | EventKind::Stream(StreamEvent::Measure(_))
@@ -216,6 +222,7 @@ impl SharedState {
                 let on_applied = move |_| events.post(worker, BrokerEvent(event));
                 shard_channels.commit(scope, change, Box::new(on_applied));
             } else {
+                // No reply depends on this event, so post it without waiting for the data shards.
                 shard_channels.commit(scope, change, Box::new(drop));
                 events.post(worker, BrokerEvent(event));
             }

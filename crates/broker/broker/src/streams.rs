@@ -1,6 +1,6 @@
 //! Streams and views: lookup, reads, retention, compaction and purging.
 
-pub(crate) mod checkpoints;
+pub(crate) mod bookmarks;
 pub(crate) mod commits;
 pub(crate) mod compaction;
 pub(crate) mod contents;

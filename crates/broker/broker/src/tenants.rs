@@ -7,11 +7,11 @@
 
 pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
-pub(crate) mod host;
 mod meta_copy;
 pub(crate) mod overview;
 pub(crate) mod reconcile;
 mod shares;
+pub(crate) mod slot;
 mod storage_admin;
 
 use std::collections::BTreeMap;
@@ -26,9 +26,9 @@ use storage::{Engine, Op, SubmitError, TenantEngine};
 use thiserror::Error;
 
 use self::meta_copy::MetaCopy;
-use crate::broker::Broker;
-use crate::broker::close::ClosedBroker;
-use crate::broker::options::BrokerOptions;
+use crate::broker::TenantBroker;
+use crate::broker::close::ClosedTenant;
+use crate::broker::options::TenantOptions;
 use crate::context::reserved_logs::RESERVED_LOGS;
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 use crate::event::{BrokerEvent, EventKind, EventSender, LifecycleEvent};
@@ -64,7 +64,7 @@ impl EventSender for TenantSender {
 }
 
 /// Creates the broker options. It is called once per tenant.
-pub type OptionsFactory = Box<dyn Fn() -> BrokerOptions + Send + Sync>;
+pub type OptionsFactory = Box<dyn Fn() -> TenantOptions + Send + Sync>;
 
 /// Maps listener ports to tenants. A client's user or certificate can override the port's tenant.
 pub type TenantPorts = Vec<(u16, String)>;
@@ -103,7 +103,7 @@ impl From<SubmitError> for TenantError {
 
 /// The brokers of all tenants.
 pub struct Tenants {
-    first: Arc<Broker>,
+    first: Arc<TenantBroker>,
     engine: Arc<dyn Engine>,
     events: Arc<dyn TenantEventSender>,
     options: OptionsFactory,
@@ -133,7 +133,8 @@ impl Tenants {
         Self::open_shard(ShardId::META, engine, events, workers, ports, options)
     }
 
-    /// Like [`Self::open`], for the kernel of any shard.
+    /// Opens the brokers of the default tenant and all stored tenants on `shard`, and resumes
+    /// interrupted deletions of tenants.
     ///
     /// # Errors
     ///
@@ -159,7 +160,8 @@ impl Tenants {
         let peers = Arc::new(Peers::new(workers));
         let home = shard_channels.default_home();
         let shards = Shards::new(shard_channels, 0, home);
-        let first = Broker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
+        let first =
+            TenantBroker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
         first.set_workers(workers);
 
         let stored = read_tenants(&*engine)?;
@@ -182,6 +184,7 @@ impl Tenants {
             if !is_deleting {
                 tenants.open_tenant(name, number, home)?;
             } else {
+                // This tenant's deletion was interrupted. `clear_removed` resumes it below.
                 let removed = RemovedTenant { name, number, broker: None };
                 tenants.write_others().removed.push(removed);
             }
@@ -191,7 +194,8 @@ impl Tenants {
             tenants.follow_meta()?;
         }
 
-        // The records of the last clean shutdown must be gone before the first delivery.
+        // Opening a broker removes the rows that describe the last clean shutdown. Wait for those
+        // writes, because the rows are out of date as soon as a message is delivered.
         tenants.await_writes();
         Ok(Arc::new(tenants))
     }
@@ -238,12 +242,12 @@ impl Tenants {
     }
 
     /// Returns the broker of the default tenant, which also stores the users and roles.
-    pub fn first(&self) -> &Arc<Broker> {
+    pub fn first(&self) -> &Arc<TenantBroker> {
         &self.first
     }
 
     /// Returns the broker of a tenant. The empty name is the default tenant.
-    pub fn broker(&self, name: &str) -> Option<Arc<Broker>> {
+    pub fn broker(&self, name: &str) -> Option<Arc<TenantBroker>> {
         if name.is_empty() {
             return Some(self.first.clone());
         }
@@ -296,7 +300,8 @@ impl Tenants {
         let _change_lock = self.lock_for_change()?;
         {
             let others = self.read_others();
-            // A tenant that is being removed keeps its name until its data is deleted.
+            // Check the stored row, because a tenant that is being removed is no longer open, but
+            // keeps its name until its data is deleted.
             if self.engine.get(table::TENANTS, name.as_bytes()).is_some() {
                 return Err(TenantError::Exists(name.to_owned()));
             }
@@ -306,6 +311,7 @@ impl Tenants {
             }
         }
 
+        // The row `NEXT` is no tenant. It holds the next unused number.
         let next = self.engine.get(table::TENANTS, NEXT);
         let number = next.and_then(|next| next[..].try_into().ok()).map_or(1, u32::from_be_bytes);
         if number > TenantEngine::MAX {
@@ -329,12 +335,13 @@ impl Tenants {
         let events = Arc::new(TenantSender(self.events.clone(), number));
         // Streams from the configuration belong to the default tenant only.
         let options =
-            BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
-        // The tenants of a single node stay with its directory when that becomes a data shard.
+            TenantOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
+        // `max` replaces only shard 0, the stored home of a tenant that was created on a single
+        // node. In a cluster, that node's data is on the default tenant's home shard.
         let home = home.max(self.first.home());
         let shards = Shards::new(self.shard_channels().clone(), number, home);
         let peers = self.first.shared.peers.clone();
-        let broker = Broker::open_with_peers(engine, events, options, peers, shards)?;
+        let broker = TenantBroker::open_with_peers(engine, events, options, peers, shards)?;
         broker.set_workers(self.workers);
 
         self.first.share_policy_with(&broker);
@@ -408,7 +415,7 @@ impl Tenants {
             others.removed.push(RemovedTenant {
                 name,
                 number,
-                broker: Some(ClosedBroker::close(broker)),
+                broker: Some(ClosedTenant::close(broker)),
             });
         }
         drop(others);
@@ -416,11 +423,11 @@ impl Tenants {
     }
 
     /// Closes the brokers of all tenants. Waits for a tenant change that is in progress.
-    fn close(&self) -> Vec<ClosedBroker> {
+    fn close(&self) -> Vec<ClosedTenant> {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         let OtherTenants { brokers, removed, .. } = std::mem::take(&mut *self.write_others());
         let open = std::iter::once(self.first.clone()).chain(brokers.into_values());
-        let mut closed: Vec<_> = open.map(ClosedBroker::close).collect();
+        let mut closed: Vec<_> = open.map(ClosedTenant::close).collect();
         closed.extend(removed.into_iter().filter_map(|removed| removed.broker));
         self.shard_channels().close_all();
         announce(&*self.events, self.workers, 0, LifecycleEvent::Closed { from_slot: 0 });
@@ -440,7 +447,7 @@ impl Tenants {
     /// Panics if an earlier tenant change panicked.
     pub fn clear_removed(&self) -> Result<bool, OpenError> {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
-        // Workers take the read lock, so no broker is freed under the write lock.
+        // Take the list out, so that freeing a broker does not hold the lock that the workers need.
         let mut removed = std::mem::take(&mut self.write_others().removed);
         let mut result = Ok(());
         removed.retain_mut(|tenant| {
@@ -448,7 +455,7 @@ impl Tenants {
             if result.is_err() {
                 return true;
             }
-            let is_released = tenant.broker.as_mut().is_none_or(ClosedBroker::release);
+            let is_released = tenant.broker.as_mut().is_none_or(ClosedTenant::release);
             if !is_released {
                 return true;
             }
@@ -464,16 +471,20 @@ impl Tenants {
     /// Deletes all data of a tenant, and then its row.
     fn clear(&self, name: &str, number: TenantId) -> Result<(), OpenError> {
         let engine = TenantEngine::new(self.engine.clone(), number);
-        let logs = next_log(&engine)?;
+        let log_id_end = next_log(&engine)?;
         for log in RESERVED_LOGS.into_iter().filter(|log| engine.bounds(*log).is_some()) {
             write_blocking(&engine, vec![Op::DropLog(log)])?;
         }
 
+        // Delete the remaining data in batches, and wait for each write before the next.
         loop {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The send cannot fail, because the receiver waits below.
-            let is_last_write =
-                engine.clear(logs, CLEAR_BATCH, Box::new(move |result| drop(sender.send(result))));
+            let is_last_write = engine.clear(
+                log_id_end,
+                CLEAR_BATCH,
+                Box::new(move |result| drop(sender.send(result))),
+            );
             receiver.recv().expect("the engine completes every write")?;
             if is_last_write {
                 break;
@@ -488,7 +499,7 @@ impl Tenants {
         }
     }
 
-    fn brokers(&self) -> Vec<Arc<Broker>> {
+    fn brokers(&self) -> Vec<Arc<TenantBroker>> {
         let others = self.read_others();
         std::iter::once(&self.first).chain(others.brokers.values()).cloned().collect()
     }
@@ -534,14 +545,14 @@ impl Tenants {
     /// Records that the stored state tells which messages were delivered. Call it after
     /// [`Self::stop_deliveries`]. It can block.
     pub fn record_clean_shutdown(&self) {
-        Broker::record_clean_shutdown(&*self.engine, &self.brokers(), false);
+        TenantBroker::record_clean_shutdown(&*self.engine, &self.brokers(), false);
     }
 
     /// Like [`Self::record_clean_shutdown`], for clients that stay connected and can still acknowledge
     /// their messages (ADR 118).
     pub fn record_handover(&self) {
         self.store_usage();
-        Broker::record_clean_shutdown(&*self.engine, &self.brokers(), true);
+        TenantBroker::record_clean_shutdown(&*self.engine, &self.brokers(), true);
     }
 
     /// Blocks until the writes that were submitted so far have completed or failed.
@@ -562,7 +573,7 @@ model::opaque_debug!(Tenants);
 #[derive(Debug, Default)]
 pub(crate) struct OtherTenants {
     names: BTreeMap<Arc<str>, TenantId>,
-    pub(crate) brokers: HashMap<TenantId, Arc<Broker>>,
+    pub(crate) brokers: HashMap<TenantId, Arc<TenantBroker>>,
     /// Removed tenants whose data is not yet deleted.
     removed: Vec<RemovedTenant>,
 }
@@ -572,7 +583,7 @@ struct RemovedTenant {
     name: Arc<str>,
     number: TenantId,
     /// `None` if the tenant was removed before the restart.
-    broker: Option<ClosedBroker>,
+    broker: Option<ClosedTenant>,
 }
 
 /// Posts an event to the I/O workers and to the in-process clients, which have the next index.

@@ -9,13 +9,13 @@ use std::time::Instant;
 
 #[cfg(not(feature = "cluster"))]
 pub use broker::ConnectionSink as WorkerSink;
-use broker::{BrokerEvent, HostedDispatcher, RateLimit, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, RateLimit, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, RequestQueue, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use security::Identity;
 #[cfg(feature = "cluster")]
-pub use shard_client::Host as WorkerSink;
+pub use shard_client::WorkerSink;
 
 /// A broker event together with the tenant that it belongs to.
 pub(crate) type TenantEvent = (TenantId, BrokerEvent);
@@ -140,7 +140,7 @@ pub trait BrokerApi: Send + 'static {
 }
 
 /// While the host has no tenants, the worker has no connections and refuses new ones.
-impl BrokerApi for HostedDispatcher {
+impl BrokerApi for SlotDispatcher {
     type Completion = TenantEvent;
 
     fn on_connect(&mut self, now: Now, conn: ConnId, new: NewConnection) -> bool {

@@ -218,7 +218,8 @@ impl Connection {
                 Some(tls) => {
                     let read = tls.read(&mut socket, buffers, buffer);
                     if tls.pending_bytes() > 0 {
-                        // The TLS layer has output of its own, such as a handshake message.
+                        // Create a write buffer, so that the TLS layer's own output is sent, such
+                        // as a handshake message.
                         self.write_buffer.get_or_insert_default();
                     }
                     read
@@ -229,8 +230,9 @@ impl Connection {
             Ok(ReadOutcome { wire: 0, .. }) => Err(CloseReason::PeerClosed),
             Ok(outcome) => {
                 let bytes = self.unframe(&mut buffer[..outcome.bytes])?;
-                // Polling is edge-triggered, and reports the next byte of a drained socket. A
-                // close is not reported again, so a further read must find it.
+                // Clear `readable` for a drained socket, because edge-triggered polling reports new
+                // data. If the peer has closed, leave it set: no further event will come, so the
+                // next read must detect the close.
                 let is_drained = outcome.drained && (outcome.wire as u64) < max_bytes;
                 if is_drained && !self.hangup && !self.is_closed() {
                     self.readable = false;

@@ -346,14 +346,16 @@ impl<C> ConnectionTable<C> {
         let mut bytes = DELIVERY_BYTES + subject_bytes + record_bytes(&message.record);
         if let Matched::Many(numbers) = &delivery.matched {
             bytes = match self.policies.get(usize::from(connection.protocol)) {
-                // Such a protocol sends the message once for each matching subscription.
+                // A protocol that closes slow receivers also sends a separate copy of the message
+                // for each matching subscription. The others send one copy.
                 Some(SlowReceiver::Close) => bytes.saturating_mul(numbers.len()),
                 Some(SlowReceiver::Drop) | None => bytes + SUBSCRIPTION_BYTES * numbers.len(),
             };
         }
 
         let mut inbox = inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot);
-        // An earlier check has found that the inbox reaches no limit up to `admitted_bytes`.
+        // Only transient (live) messages can be dropped. Skip their limit check while the inbox
+        // stays within `admitted_bytes`, a size that an earlier check has found to be safe.
         if inbox.bytes + bytes > inbox.admitted_bytes && delivery.is_live() {
             if !self.admit_transient(conn, &delivery, bytes) {
                 return;
@@ -368,6 +370,7 @@ impl<C> ConnectionTable<C> {
         inbox.deliveries.push(delivery);
         inbox.bytes += bytes;
         self.pending += 1;
+        // A full inbox tells the worker to drain the inboxes before it has finished its reads.
         self.full |= inbox.bytes > INBOX_BYTES;
     }
 }

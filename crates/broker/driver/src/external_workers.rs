@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
-use broker::{BrokerEvent, BrokerHost, TenantId};
+use broker::{BrokerEvent, KernelSlot, TenantId};
 use broker_api::{ConnId, Now, ShardId};
-use shard_client::{Host, Output, ShardRouter};
+use shard_client::{Output, ShardRouter, WorkerSink};
 
 use crate::broker_access::TenantEvent;
 use crate::local_client::LocalClients;
@@ -32,14 +32,14 @@ impl ExternalWorkers {
         Ok(Self { queues, workers })
     }
 
-    /// Creates the local clients of each host. The first host belongs to shard 0, whose
+    /// Creates the local clients of each slot. The first slot belongs to shard 0, whose
     /// [`LocalClients::run`] serves all of them.
-    pub fn local_clients(&self, hosts: &[Arc<BrokerHost>]) -> Vec<Arc<LocalClients>> {
-        let meta = LocalClients::new(&hosts[0], self.queues.clone());
+    pub fn local_clients(&self, slots: &[Arc<KernelSlot>]) -> Vec<Arc<LocalClients>> {
+        let meta = LocalClients::new(&slots[0], self.queues.clone());
         meta.set_quorum(None);
 
         let mut all = vec![meta.clone()];
-        all.extend(hosts[1..].iter().map(|host| meta.add_shard(host.shard(), host)));
+        all.extend(slots[1..].iter().map(|slot| meta.add_shard(slot.shard(), slot)));
         all
     }
 
@@ -73,7 +73,7 @@ pub struct RouterInput(WorkerMessage<TenantEvent>);
 impl RouterInput {
     /// Passes the message to the router.
     #[expect(clippy::wildcard_enum_match_arm, reason = "services send no other message")]
-    pub fn apply(self, now: Now, router: &mut ShardRouter, host: &mut dyn Host) {
+    pub fn apply(self, now: Now, router: &mut ShardRouter, host: &mut dyn WorkerSink) {
         let shard = self.0.shard();
         let (conn, output) = match self.0 {
             WorkerMessage::Deliver(conn, delivery) => (conn, Output::Delivery(delivery)),

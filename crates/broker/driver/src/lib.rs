@@ -70,7 +70,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use broker::HostedDispatcher;
+use broker::SlotDispatcher;
 
 pub use broker_access::{BrokerApi, NewConnection, WorkerSink};
 pub use client_trace::{TraceEvent, TraceFilter};
@@ -139,7 +139,7 @@ impl Driver<TenantEvent> {
     pub fn serve(
         settings: Settings,
         worker_queues: (Polls, Arc<WorkerQueues<TenantEvent>>),
-        brokers: Vec<HostedDispatcher>,
+        brokers: Vec<SlotDispatcher>,
         listeners: Vec<Listener>,
     ) -> io::Result<Self> {
         Self::start_with(settings, worker_queues, brokers, listeners, Worker::pause_accepting)
@@ -156,7 +156,7 @@ impl Driver<TenantEvent> {
     pub fn serve_cluster(
         settings: Settings,
         worker_queues: (Polls, Arc<WorkerQueues<TenantEvent>>),
-        brokers: Vec<HostedDispatcher>,
+        brokers: Vec<SlotDispatcher>,
         listeners: Vec<Listener>,
         local_clients: &Arc<LocalClients>,
         election_timeout: std::time::Duration,

@@ -20,7 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broker::{
-    BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, RateLimit, TenantDispatcher,
+    ConnectionSink, KernelSlot, RateLimit, SlotDispatcher, TenantDispatcher, TenantHandle,
 };
 use broker_api::{
     Call, ConnId, Delivery, Notice, PeerInfo, Reply, ReplyReader, Request, RequestError, RequestId,
@@ -61,13 +61,13 @@ pub struct LocalClients {
 
 #[derive(Debug)]
 struct LocalState {
-    dispatcher: HostedDispatcher,
+    dispatcher: SlotDispatcher,
     sink: LocalSink,
 }
 
 impl LocalState {
     /// Returns the dispatcher and the sink for a connected client.
-    fn of_client(&mut self) -> (&mut TenantDispatcher, &mut LocalSink) {
+    fn dispatcher_and_sink(&mut self) -> (&mut TenantDispatcher, &mut LocalSink) {
         let dispatcher = self.dispatcher.get_mut();
         (dispatcher.expect("a dispatcher stays until its last client is dropped"), &mut self.sink)
     }
@@ -114,7 +114,7 @@ impl LocalState {
             }
         }
 
-        // The message can have returned requests that belong to other shards.
+        // The brokers can have returned requests that belong to other shards. Send those there.
         #[cfg(feature = "cluster")]
         self.forward_moved();
     }
@@ -223,13 +223,14 @@ impl std::error::Error for CallError {}
 
 impl LocalClients {
     /// Creates an empty registry.
-    pub fn new(host: &Arc<BrokerHost>, worker_queues: Arc<WorkerQueues<TenantEvent>>) -> Arc<Self> {
-        Self::for_shard(ShardId::META, host, worker_queues, Arc::default())
+    pub fn new(slot: &Arc<KernelSlot>, worker_queues: Arc<WorkerQueues<TenantEvent>>) -> Arc<Self> {
+        Self::for_shard(ShardId::META, slot, worker_queues, Arc::default())
     }
 
+    /// Creates an empty set of local clients for the brokers of one shard.
     fn for_shard(
         shard: ShardId,
-        host: &Arc<BrokerHost>,
+        slot: &Arc<KernelSlot>,
         worker_queues: Arc<WorkerQueues<TenantEvent>>,
         totals: Arc<ProtocolTotals>,
     ) -> Arc<Self> {
@@ -248,7 +249,7 @@ impl LocalClients {
             routing: shards::LocalRouting::default(),
         };
 
-        let state = Mutex::new(LocalState { dispatcher: host.dispatcher(worker), sink });
+        let state = Mutex::new(LocalState { dispatcher: slot.dispatcher(worker), sink });
         Arc::new(Self {
             state,
             worker_queues,
@@ -302,6 +303,7 @@ impl LocalClients {
             self.worker_queues.notified().await;
             self.worker_queues.receive(self.worker_queues.local_index(), &mut messages);
 
+            // Tell the clients about the messages that were dropped because the queue was full.
             for ((shard, conn), dropped) in self.worker_queues.take_dropped() {
                 self.with_state(shard, |state| {
                     if let Some(client) = state.sink.find(conn) {
@@ -321,7 +323,8 @@ impl LocalClients {
                         state.on_message(message);
                     }
                 });
-                // The messages of an unknown shard are dropped.
+                // `with_state` skips the closure for an unknown shard. Drop its messages, so that
+                // the loop advances.
                 run.for_each(drop);
             }
         }
@@ -404,12 +407,14 @@ impl LocalClient {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.clients.lock();
         let sink = &mut state.sink;
+        // If the client is gone, `sender` is dropped, so the receiver reports an error.
         let Some(client) = sink.find(self.conn) else { return receiver };
 
         // The counters take a slice of requests, so this one is wrapped for the call.
         let requests = [(None, request)];
-        // The server's own clients, such as the publisher of its statistics, have no address.
-        if client.peer.remote.is_some() {
+        // Do not count the server's own clients, such as the publisher of its statistics.
+        let is_internal = client.peer.remote.is_none();
+        if !is_internal {
             self.clients.totals.count_requests(&requests);
         }
         let [(_, request)] = requests;
@@ -424,7 +429,7 @@ impl LocalClient {
             // The request concerns other shards, and has gone to the client's proxy.
             return receiver;
         };
-        let (dispatcher, sink) = state.of_client();
+        let (dispatcher, sink) = state.dispatcher_and_sink();
         dispatcher.request(read_clocks(), self.conn, Some(token), request, sink);
         #[cfg(feature = "cluster")]
         state.forward_moved();
@@ -458,20 +463,20 @@ impl LocalClient {
     /// Returns a permission error if it may not.
     pub fn authorize(&self, action: Action, area: &str) -> Result<(), RequestError> {
         let mut state = self.clients.lock();
-        let (dispatcher, sink) = state.of_client();
+        let (dispatcher, sink) = state.dispatcher_and_sink();
         dispatcher.authorize_admin(read_clocks(), self.conn, action, area, sink)
     }
 
     /// Returns `true` if the client may perform `action` on the area. Unlike [`Self::authorize`], a
     /// denial is not audited.
     pub fn has_permission(&self, action: Action, area: &str) -> bool {
-        self.clients.lock().of_client().0.can_administer(self.conn, action, area)
+        self.clients.lock().dispatcher_and_sink().0.can_administer(self.conn, action, area)
     }
 
     /// Deletes a session of the client's tenant. Returns `false` if the session does not exist.
     pub fn delete_session(&self, session: u64) -> bool {
         let mut state = self.clients.lock();
-        let (dispatcher, sink) = state.of_client();
+        let (dispatcher, sink) = state.dispatcher_and_sink();
         dispatcher.delete_session(read_clocks(), self.conn, session, sink)
     }
 
@@ -479,7 +484,7 @@ impl LocalClient {
     /// subscription does not exist.
     pub fn end_subscription(&self, session: u64, number: u32) -> bool {
         let mut state = self.clients.lock();
-        let (dispatcher, sink) = state.of_client();
+        let (dispatcher, sink) = state.dispatcher_and_sink();
         dispatcher.delete_subscription(read_clocks(), self.conn, session, number, sink)
     }
 
@@ -505,8 +510,12 @@ impl LocalClient {
     }
 
     /// Runs a query on the broker handle of the client's tenant, with the client's connection id.
-    pub fn with_handle<R>(&self, query: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
-        self.clients.lock().of_client().0.with_handle(self.conn, |handle| query(handle, self.conn))
+    pub fn with_handle<R>(&self, query: impl FnOnce(&mut TenantHandle, ConnId) -> R) -> R {
+        self.clients
+            .lock()
+            .dispatcher_and_sink()
+            .0
+            .with_handle(self.conn, |handle| query(handle, self.conn))
     }
 
     /// Waits for the next event. This method is cancel safe.
@@ -581,6 +590,8 @@ fn size_of_delivery(delivery: &Delivery) -> usize {
 }
 
 impl LocalSink {
+    /// Registers a client, and returns its connection id. A reused slot gets a new generation, so
+    /// that the id of its previous client no longer matches.
     fn insert(&mut self, peer: PeerInfo, waker: Arc<Notify>) -> ConnId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(ClientSlot::default());

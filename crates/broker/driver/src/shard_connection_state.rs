@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use broker::HostedDispatcher;
+use broker::SlotDispatcher;
 use broker_api::{ConnId, Login, Request, RequestId, WorkerAddress};
 use shard_client::{FailoverStats, HandoverStep, ShardConnectionId};
 use tokio::sync::{Notify, mpsc};
@@ -43,7 +43,7 @@ pub(crate) enum ShardConnectionCommand {
     /// The result of a round of the gate.
     Confirmed { round: u64, is_leader: bool },
     /// The shard is new. Contains the worker's dispatcher for it.
-    AddShard(Box<HostedDispatcher>, Arc<ShardConnectionReports>),
+    AddShard(Box<SlotDispatcher>, Arc<ShardConnectionReports>),
     /// A local client of the shard uses other shards.
     Proxy(ConnId, ProxyCommand),
     /// The worker may use direct routes. Contains the name of this node.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
+use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
 use broker_api::ShardId;
 use shard_client::HandoverStep;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
 #[derive(Clone, Debug)]
 pub struct DataShard {
     /// The place of the shard's brokers while this node leads it.
-    pub host: Arc<BrokerHost>,
+    pub slot: Arc<KernelSlot>,
     /// The in-process clients of those brokers. [`LocalClients::run`] of shard 0 serves them. They
     /// can neither watch nor trace connections.
     pub local_clients: Arc<LocalClients>,
@@ -33,7 +33,7 @@ pub struct DataShard {
 /// The parts of a data shard that all its handles share.
 #[derive(Clone, Debug)]
 struct ShardParts {
-    host: Arc<BrokerHost>,
+    slot: Arc<KernelSlot>,
     local_clients: Arc<LocalClients>,
     reports: Arc<ShardConnectionReports>,
 }
@@ -97,29 +97,29 @@ impl ShardConnections {
     /// shard, also without a replica of it.
     pub fn add_shard(&self, shard: ShardId) -> DataShard {
         let mut shards = self.registry.shards.lock().unwrap_or_else(PoisonError::into_inner);
-        let ShardParts { host, local_clients, reports } =
+        let ShardParts { slot, local_clients, reports } =
             shards.entry(shard).or_insert_with(|| self.create_shard(shard)).clone();
         let shard_conns =
             Self { shard, reports, local_clients: local_clients.clone(), ..self.clone() };
-        DataShard { host, local_clients, shard_conns }
+        DataShard { slot, local_clients, shard_conns }
     }
 
     /// Creates the parts of a new data shard, and gives each worker its dispatcher.
     fn create_shard(&self, shard: ShardId) -> ShardParts {
         let workers = self.local_clients.workers();
         let events = Arc::new(ShardEvents(self.worker_queues.clone(), shard));
-        let host = BrokerHost::new(events, workers, shard);
+        let slot = KernelSlot::new(events, workers, shard);
         let reports = Arc::new(ShardConnectionReports::new(usize::from(workers)));
 
         for worker in 0..workers {
             let command =
-                ShardConnectionCommand::AddShard(host.dispatcher(worker).into(), reports.clone());
+                ShardConnectionCommand::AddShard(slot.dispatcher(worker).into(), reports.clone());
             self.worker_queues
                 .push(worker, WorkerMessage::ShardConnection(shard, Box::new(command)));
         }
 
-        let local_clients = self.registry.meta_clients.add_shard(shard, &host);
-        ShardParts { host, local_clients, reports }
+        let local_clients = self.registry.meta_clients.add_shard(shard, &slot);
+        ShardParts { slot, local_clients, reports }
     }
 
     /// Makes the workers use the brokers of this process. Call it right after they were opened.

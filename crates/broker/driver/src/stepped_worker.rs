@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::HostedDispatcher;
+use broker::SlotDispatcher;
 
 use crate::broker_access::TenantEvent;
 use crate::memory_network::MemoryNetwork;
@@ -13,7 +13,7 @@ use crate::worker_queue::{Polls, WorkerQueues};
 /// The only worker of a server without listeners.
 #[derive(Debug)]
 pub struct SteppedWorker {
-    worker: Worker<HostedDispatcher>,
+    worker: Worker<SlotDispatcher>,
     worker_queues: Arc<WorkerQueues<TenantEvent>>,
     shared: Arc<Shared>,
 }
@@ -27,7 +27,7 @@ impl SteppedWorker {
     pub fn new(
         settings: Settings,
         (mut polls, worker_queues): (Polls, Arc<WorkerQueues<TenantEvent>>),
-        broker: HostedDispatcher,
+        broker: SlotDispatcher,
     ) -> Self {
         assert_eq!(polls.0.len(), 1, "nothing would run the other workers");
         let poll = polls.0.remove(0);

@@ -49,7 +49,7 @@ pub(crate) struct Worker<R: BrokerApi> {
     read_buffer: ReadBuffer,
     tls_buffers: TlsBuffers,
     /// Number of TLS handshake steps in this iteration.
-    handshakes: u8,
+    tls_handshake_steps: u8,
     /// Reusable outboxes, one per nesting level; see [`Worker::drain_inboxes`].
     outboxes: Vec<Outbox>,
     /// The slots of the connections that are being processed or evicted, the outermost first.
@@ -103,7 +103,7 @@ impl<R: BrokerApi> Worker<R> {
             now: read_clocks(),
             read_buffer: ReadBuffer::default(),
             tls_buffers: TlsBuffers::default(),
-            handshakes: 0,
+            tls_handshake_steps: 0,
             outboxes: Vec::new(),
             processing: Vec::new(),
             acceptor,

@@ -291,6 +291,8 @@ impl<C> WorkerQueues<C> {
             return;
         };
 
+        // Drop transient messages if the queue of the local clients is full. Nothing else limits
+        // them: a full worker queue makes the other workers stop reading, but this queue does not.
         let is_full = || worker_queue.bytes.load(Ordering::Relaxed) > MAX_LOCAL_BYTES;
         if worker == self.local_index() && is_full() {
             self.drop_transient(messages);
@@ -299,6 +301,7 @@ impl<C> WorkerQueues<C> {
                 worker_queue.wake();
                 return;
             }
+            // The caller's size included the dropped messages, so estimate that of the rest.
             bytes = messages.len() * MESSAGE_OVERHEAD;
         }
 

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, BrokerHost, BrokerOptions, DefaultStream, Protocols, TenantId, Tenants};
+use broker::{BrokerEvent, DefaultStream, KernelSlot, Protocols, TenantId, TenantOptions, Tenants};
 use broker_api::{Durability, Protocol};
 use driver::{
     ConnectionLimits, Driver, Listener, ListenerInfo, LocalClients, Settings,
@@ -22,7 +22,7 @@ struct Node {
     address: SocketAddr,
     driver: Driver<(TenantId, BrokerEvent)>,
     shard_conns: ShardConnections,
-    host: Arc<BrokerHost>,
+    slot: Arc<KernelSlot>,
     local_clients: Arc<LocalClients>,
     settings: Settings,
 }
@@ -54,9 +54,9 @@ impl Node {
         let address = socket.local_addr().unwrap();
         let listeners = vec![Listener { socket: socket.into(), info: ListenerInfo::default() }];
         let worker_queues = driver::worker_queues(WORKERS).unwrap();
-        let host = BrokerHost::new(worker_queues.1.clone(), WORKERS, broker_api::ShardId::META);
-        let local_clients = LocalClients::new(&host, worker_queues.1.clone());
-        let brokers = (0..WORKERS).map(|worker| host.dispatcher(worker)).collect();
+        let slot = KernelSlot::new(worker_queues.1.clone(), WORKERS, broker_api::ShardId::META);
+        let local_clients = LocalClients::new(&slot, worker_queues.1.clone());
+        let brokers = (0..WORKERS).map(|worker| slot.dispatcher(worker)).collect();
         let (driver, shard_conns) = Driver::serve_cluster(
             settings.clone(),
             worker_queues,
@@ -67,13 +67,13 @@ impl Node {
         )
         .unwrap();
         driver.start_accepting();
-        Self { address, driver, shard_conns, host, local_clients, settings }
+        Self { address, driver, shard_conns, slot, local_clients, settings }
     }
 
     fn lead(&self) -> Arc<Tenants> {
         let settings = self.settings.clone();
         let options = Box::new(move || options(&settings));
-        let tenants = self.host.open(Arc::new(MemoryEngine::new()), Vec::new(), options).unwrap();
+        let tenants = self.slot.open(Arc::new(MemoryEngine::new()), Vec::new(), options).unwrap();
         let quorum =
             driver::Quorum { confirm: Arc::new(|done| done(true)), is_present: Arc::new(|| true) };
         self.shard_conns.set_epoch(1, quorum);
@@ -99,8 +99,8 @@ impl Node {
     }
 }
 
-fn options(settings: &Settings) -> BrokerOptions {
-    BrokerOptions {
+fn options(settings: &Settings) -> TenantOptions {
+    TenantOptions {
         node: settings.node.clone(),
         seed: broker_api::Seed([1; 32]),
         default_stream: DefaultStream {
@@ -225,7 +225,7 @@ fn nodes_swap_roles_while_a_new_client_waits() {
     first.lead();
     second.follow(&first);
     let old = [Client::connect(&first, b'a'), Client::connect(&second, b'b')];
-    first.host.close();
+    first.slot.close();
     first.shard_conns.clear_epoch();
     wait_for(|| first.shard_conns.workers_without_shard_conn().len() == usize::from(WORKERS));
     let mut waiting = Client::start(&first, b'c');

@@ -25,7 +25,7 @@ pub(crate) fn is_query(request: &Request) -> bool {
                 | ReadRequest::ListOffset(..)
                 | ReadRequest::Records(_)
                 | ReadRequest::Inspect(_)
-        ) | Request::Write(WriteRequest::ReadCheckpoint(_))
+        ) | Request::Write(WriteRequest::ReadBookmark(_))
             | Request::Read(ReadRequest::ApiCall(_))
             | Request::Access(AccessRequest::DescribePolicy)
             | Request::Shard(_)

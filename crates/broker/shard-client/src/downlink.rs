@@ -1,7 +1,7 @@
 //! The leader's end of a shard connection: encodes the output for the connections of one remote
 //! worker.
 //!
-//! A large reply goes into a second stream of frames, which is sent in chunks between the other
+//! A large reply goes into a second stream (`bulk`), which is sent in chunks between the other
 //! frames. An acknowledgement for another connection therefore waits for at most one chunk.
 
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use broker_api::{ConnId, Delivery, Now};
 use hashbrown::HashMap;
 
 use crate::error::ShardConnectionError;
-use crate::frame::{CREDIT_STEP, HandoverStep, Receiver, ToBroker};
+use crate::frame::{CREDIT_STEP, FromLeader, HandoverStep, Receiver};
 use crate::framing::{FrameTooLarge, Target, write_frame, write_with};
 use crate::host::Output;
 use crate::messages::SentMessages;
@@ -61,9 +61,9 @@ pub(crate) struct Downlink {
     /// The ids on this worker of the shard connection's open client connections.
     pub(crate) connections: HashMap<Target, ConnId>,
     /// The cost of the requests for which the shard connection has not got its credit back.
-    pub(crate) owed: usize,
-    /// The part of `owed` that can be returned.
-    pub(crate) credit: usize,
+    pub(crate) spent_credit: usize,
+    /// The part of `spent_credit` that can be returned.
+    pub(crate) credit_to_return: usize,
     messages: SentMessages,
     /// The deliveries that follow the last frame.
     receivers: Vec<Receiver>,
@@ -102,8 +102,8 @@ impl Downlink {
         Self {
             transport: FrameTransport::new(id, node, now, election_timeout * SILENT_TIMEOUTS),
             connections: HashMap::new(),
-            owed: 0,
-            credit: 0,
+            spent_credit: 0,
+            credit_to_return: 0,
             messages: SentMessages::default(),
             receivers: Vec::new(),
             receiver_bytes: 0,
@@ -135,16 +135,19 @@ impl Downlink {
     }
 
     /// Queues the output for a connection.
+    /// A large frame goes to `bulk`, a second stream that is sent in chunks between the other
+    /// frames, so that it does not delay other connections.
     pub(crate) fn send(
         &mut self,
         target: Target,
         unsent: &mut UnsentOutput,
         output: Output,
     ) -> Result<(), FrameTooLarge> {
-        // Output must not overtake the connection's frames that wait in the second stream.
+        // If the connection has frames in `bulk`, this output must go there too, to keep the order.
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
         if output.is_at_most_once() {
+            // Nobody repeats this message, so count it in case the shard connection is lost.
             self.transport.count_live();
         }
 
@@ -156,17 +159,18 @@ impl Downlink {
                 }
                 return Ok(());
             }
-            Output::Delivery(delivery) => ToBroker::Delivery(delivery),
-            Output::Reply(id, reply) => ToBroker::Reply(id, reply),
-            Output::Notice(notice) => ToBroker::Notice(notice),
+            Output::Delivery(delivery) => FromLeader::Delivery(delivery),
+            Output::Reply(id, reply) => FromLeader::Reply(id, reply),
+            Output::Notice(notice) => FromLeader::Notice(notice),
         };
 
-        // The listed deliveries are older than this frame.
+        // First write the deliveries that `deliver` has collected, because they precede this frame.
         self.write_receivers();
         let start = self.transport.buffer.len();
         let bytes = write_frame(&mut self.transport.buffer, target, &frame)?;
         if follows_bulk || bytes > CHUNK_BYTES {
-            // The size is known only after the encoding, so the frame is moved afterward.
+            // Move the frame to the second stream. It was encoded into the main buffer, because its
+            // size was not known before.
             let frame = self.transport.buffer[start..].to_vec();
             self.transport.buffer.truncate(start);
             self.bulk.queued += frame.len() as u64;
@@ -192,6 +196,8 @@ impl Downlink {
     }
 
     /// Queues a delivery, with its message unless the other end has it. Returns the added bytes.
+    /// The message is written at once. The delivery refers to it by number, and waits in
+    /// `receivers` to share a frame with other deliveries.
     fn deliver(&mut self, target: Target, delivery: Delivery) -> Result<usize, FrameTooLarge> {
         let message = &delivery.message;
         let (number, message_bytes) = match self.messages.find(self.now, message) {
@@ -221,10 +227,10 @@ impl Downlink {
             return;
         }
         self.receiver_bytes = 0;
-        let frame = ToBroker::Deliveries(std::mem::take(&mut self.receivers));
+        let frame = FromLeader::Deliveries(std::mem::take(&mut self.receivers));
         self.transport.send(Target::SHARD_CONNECTION, &frame);
         // The next list reuses the allocation.
-        if let ToBroker::Deliveries(mut receivers) = frame {
+        if let FromLeader::Deliveries(mut receivers) = frame {
             receivers.clear();
             self.receivers = receivers;
         }
@@ -235,7 +241,7 @@ impl Downlink {
         self.write_receivers();
         let count = self.messages.evict(self.now);
         if count > 0 {
-            self.transport.send(Target::SHARD_CONNECTION, &ToBroker::Forget(count));
+            self.transport.send(Target::SHARD_CONNECTION, &FromLeader::Forget(count));
         }
     }
 
@@ -245,10 +251,12 @@ impl Downlink {
         self.write_chunk();
     }
 
-    /// Appends the next chunk to the output, once the previous one has been sent.
+    /// Moves up to `CHUNK_BYTES` of the frames in `bulk` to the output, once the previous chunk has
+    /// been sent. A chunk can begin and end in the middle of a frame.
     fn write_chunk(&mut self) {
         let bulk = &mut self.bulk;
-        if bulk.frames.is_empty() || bulk.chunk_end > self.transport.sent() {
+        let has_unsent_chunk = bulk.chunk_end > self.transport.sent();
+        if bulk.frames.is_empty() || has_unsent_chunk {
             return;
         }
 
@@ -280,7 +288,7 @@ impl Downlink {
             self.started_step = Some(step);
             self.write_receivers();
             self.transport.request_receipt();
-            self.transport.send(Target::SHARD_CONNECTION, &ToBroker::Handover(step));
+            self.transport.send(Target::SHARD_CONNECTION, &FromLeader::Handover(step));
         }
     }
 
@@ -289,17 +297,20 @@ impl Downlink {
         self.now = now.instant;
         self.forget_messages();
 
-        debug_assert!(self.credit <= self.owed, "credit is returned only for received requests");
-        if self.credit >= CREDIT_STEP {
-            self.owed -= self.credit;
+        debug_assert!(
+            self.credit_to_return <= self.spent_credit,
+            "credit is returned only for received requests"
+        );
+        if self.credit_to_return >= CREDIT_STEP {
+            self.spent_credit -= self.credit_to_return;
             self.transport.send(
                 Target::SHARD_CONNECTION,
-                &ToBroker::Credit(std::mem::take(&mut self.credit)),
+                &FromLeader::Credit(std::mem::take(&mut self.credit_to_return)),
             );
         }
 
         self.write_chunk();
-        self.transport.poll(now, &ToBroker::KeepAlive)
+        self.transport.poll(now, &FromLeader::KeepAlive)
     }
 
     pub(crate) fn memory(&self) -> usize {

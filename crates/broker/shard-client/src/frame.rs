@@ -56,7 +56,7 @@ pub(crate) enum ToLeader {
     /// A subscriber on the shard connection is slow. Contains the publisher, by its id on the
     /// leader.
     Pace(ConnId),
-    /// The shard connection's answer to [`ToBroker::Describe`].
+    /// The shard connection's answer to [`FromLeader::Describe`].
     Described(u64, Vec<(Target, ConnectionDetails)>),
     /// The worker at this end of the shard connection has completed a step.
     Handover(HandoverStep),
@@ -65,7 +65,7 @@ pub(crate) enum ToLeader {
 /// A frame from the leader.
 #[derive(Debug, Wire)]
 #[wire(inline)]
-pub(crate) enum ToBroker {
+pub(crate) enum FromLeader {
     /// The first frame of a shard connection.
     Welcome {
         epoch: u64,

@@ -102,6 +102,7 @@ impl FrameReader {
         &mut self,
         input: &mut &'a [u8],
     ) -> Result<Option<RawFrame<'a>>, ShardConnectionError> {
+        // Complete the header. This takes nothing if an earlier call has completed it.
         let part = take(input, HEADER_BYTES - self.header_length);
         self.header[self.header_length..][..part.len()].copy_from_slice(part);
         self.header_length += part.len();
@@ -120,14 +121,14 @@ impl FrameReader {
             // The whole body is in this input, so it needs no copy.
             Cow::Borrowed(part)
         } else {
-            let needed = self.body.len() + part.len();
-            if needed > self.body.capacity() {
+            let received_len = self.body.len() + part.len();
+            if received_len > self.body.capacity() {
                 // The buffer grows with the bytes that arrive, not with the announced length.
-                let capacity = (2 * needed).max(RESERVED_BYTES_MAX).min(length);
+                let capacity = (2 * received_len).max(RESERVED_BYTES_MAX).min(length);
                 self.body.reserve_exact(capacity - self.body.len());
             }
             self.body.extend_from_slice(part);
-            if needed < length {
+            if received_len < length {
                 return Ok(None);
             }
             Cow::Owned(std::mem::take(&mut self.body))

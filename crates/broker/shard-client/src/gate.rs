@@ -162,7 +162,8 @@ impl QuorumGate {
 fn needs_quorum(output: &Output) -> bool {
     match output {
         Output::Reply(_, Reply::Read(outcomes)) => {
-            // Without records, the reply only states where the logs end.
+            // Hold a reply with an error or without any records. The latter only states where the
+            // logs end, which a newer leader can have changed.
             outcomes.iter().any(|outcome| outcome.error.is_some())
                 || outcomes.iter().all(|outcome| outcome.batches.is_empty())
         }
@@ -175,7 +176,8 @@ fn needs_quorum(output: &Output) -> bool {
                 | Reply::TailBatch(_)
                 | Reply::Reread(_)
         ),
-        // A retained message claims to be the latest, and a consumer's status that nothing is left.
+        // Hold retained messages and a consumer's status. They claim to be the latest message or
+        // that nothing is left, which only the current leader knows.
         Output::Delivery(delivery) => {
             let envelope = delivery.message.envelope.as_ref();
             delivery.retained

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId};
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 use model::log_throttle::LogThrottle;
@@ -24,7 +24,7 @@ use crate::downlink::Downlink;
 use crate::error::ShardConnectionError;
 use crate::frame::ToLeader;
 use crate::framing::Target;
-use crate::host::{Host, Output};
+use crate::host::{Output, WorkerSink};
 use crate::leader::Leader;
 use crate::messages::publisher_on_leader;
 use crate::resume::{Departure, FailoverStats, Resumption, is_unacknowledged};
@@ -52,7 +52,7 @@ pub struct GatewayStats {
     pub failover: FailoverStats,
 }
 
-/// One worker's way to the brokers. It replaces the worker's [`HostedDispatcher`] in a cluster.
+/// One worker's way to the brokers. It replaces the worker's [`SlotDispatcher`] in a cluster.
 #[derive(Debug)]
 pub struct Gateway {
     worker: u16,
@@ -92,7 +92,7 @@ fn count_unsent(stats: &mut FailoverStats, now: Now) {
 
 impl Gateway {
     /// Creates a gateway that has neither an epoch nor a shard connection.
-    pub fn new(worker: u16, dispatcher: HostedDispatcher, budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(worker: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
         Self {
             worker,
             leader: Leader::new(worker, dispatcher),
@@ -161,7 +161,7 @@ impl Gateway {
     }
 
     /// Sends the output that has waited for a round, or ends the epoch if the round has failed.
-    pub fn on_confirmed(&mut self, round: u64, is_leader: bool, host: &mut dyn Host) {
+    pub fn on_confirmed(&mut self, round: u64, is_leader: bool, host: &mut dyn WorkerSink) {
         if is_leader {
             self.leader.release(round, &mut self.resumption.intercept(host));
             self.finish_handover_after(round);
@@ -206,7 +206,8 @@ impl Gateway {
         );
 
         if self.needs_shard_conn() {
-            // A leader refuses shard connections until its kernel is open.
+            // Let interrupted connections wait longer: a leader exists, although it refuses shard
+            // connections until its kernel is open.
             self.extend_wait(now);
             self.uplink = Some(uplink);
         } else {
@@ -246,9 +247,11 @@ impl Gateway {
         now: Now,
         shard_conn: ShardConnectionId,
         bytes: &[u8],
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
+        // Pass the output through `resumption`, which records what a failover must restore.
         let host = &mut self.resumption.intercept(host);
+        // The bytes come from the leader (the uplink), or from a node for which this one leads.
         let received = match &mut self.uplink {
             Some(uplink) if uplink.transport.id == shard_conn => {
                 uplink.receive(now.instant, bytes, host)
@@ -256,7 +259,7 @@ impl Gateway {
             Some(_) | None => self.leader.receive(now, shard_conn, bytes, host),
         };
 
-        // The leader can have started a step of a handover with these bytes.
+        // If the leader has announced a handover, hold further requests for its successor.
         if let Some(step) = self.uplink.as_ref().and_then(|uplink| uplink.handover) {
             self.resumption.start_handover_step(step);
         }
@@ -312,7 +315,7 @@ impl Gateway {
     }
 
     /// Registers a connection of this worker. Returns `false` if no brokers are available or if the
-    /// local ones refuse it. A refusal by another node arrives through [`Host::on_refused`].
+    /// local ones refuse it. A refusal by another node arrives through [`WorkerSink::on_refused`].
     pub fn connect(&mut self, now: Now, conn: ConnId, client: Client) -> bool {
         if self.departed.contains(&conn) {
             return false;
@@ -332,7 +335,7 @@ impl Gateway {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let is_resumable = self.interrupt_if_lost(now, conn, host);
         if !is_resumable {
@@ -351,7 +354,7 @@ impl Gateway {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let host = &mut self.resumption.intercept(host);
         if let Some(uplink) = &mut self.uplink {
@@ -373,7 +376,7 @@ impl Gateway {
     }
 
     /// Pauses or resumes the deliveries to a connection that can wait.
-    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn Host) {
+    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn WorkerSink) {
         let must_tell_brokers = self.resumption.set_paused(conn, paused);
         if !must_tell_brokers {
             return;
@@ -386,7 +389,7 @@ impl Gateway {
     }
 
     /// Removes a connection after its last request, also after its brokers have closed.
-    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
         self.interrupt_if_lost(now, conn, host);
         match self.resumption.close(now, conn, host) {
             Departure::After(requests) => {
@@ -402,7 +405,7 @@ impl Gateway {
     }
 
     /// Removes a connection from the brokers or the shard connection that know it.
-    fn unregister(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+    fn unregister(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
         if self.leader.serves(conn) {
             self.leader.disconnect(now, conn, &mut self.resumption.intercept(host));
         } else if let Some(uplink) = &mut self.uplink {
@@ -411,12 +414,17 @@ impl Gateway {
     }
 
     /// Handles an event of the local brokers.
-    pub fn on_event(&mut self, now: Now, event: (TenantId, BrokerEvent), host: &mut dyn Host) {
+    pub fn on_event(
+        &mut self,
+        now: Now,
+        event: (TenantId, BrokerEvent),
+        host: &mut dyn WorkerSink,
+    ) {
         self.leader.on_event(now, event, &mut self.resumption.intercept(host));
     }
 
     /// Sends output that the local brokers have made on another worker.
-    pub fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
+    pub fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
         self.leader.forward(conn, output, &mut self.resumption.intercept(host));
     }
 
@@ -432,7 +440,7 @@ impl Gateway {
     }
 
     /// Asks for the details of the remote connections in `count` slots from the slot `from`. Returns
-    /// how often [`Host::on_described`] will be called, unless a shard connection ends first.
+    /// how often [`WorkerSink::on_described`] will be called, unless a shard connection ends first.
     pub fn describe(&mut self, query: u64, from: u32, count: usize) -> usize {
         self.leader.describe(query, from, count)
     }
@@ -464,7 +472,7 @@ impl Gateway {
     }
 
     /// Submits the delayed writes.
-    pub fn end_batch(&mut self, host: &mut dyn Host) {
+    pub fn end_batch(&mut self, host: &mut dyn WorkerSink) {
         self.leader.call(&mut self.resumption.intercept(host), TenantDispatcher::end_batch);
     }
 
@@ -474,7 +482,7 @@ impl Gateway {
     }
 
     /// Runs the timers of the local brokers that are due.
-    pub fn on_timeout(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn on_timeout(&mut self, now: Now, host: &mut dyn WorkerSink) {
         let host = &mut self.resumption.intercept(host);
         self.leader.call(host, |tenants, sink| tenants.on_timeout(now, sink));
     }
@@ -485,7 +493,7 @@ impl Gateway {
     }
 
     /// Gives the next remote connection a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, host: &mut dyn Host) -> bool {
+    pub fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) -> bool {
         let can_run = self.leader.has_ready() && !self.leader.is_congested();
         if can_run {
             self.leader.run_turn(now, &mut self.resumption.intercept(host));
@@ -495,9 +503,10 @@ impl Gateway {
 
     /// Ends an iteration: applies flow control, completes the output of the shard connections, and
     /// checks their timeouts. Pass the bytes that have arrived to [`Gateway::receive`] first.
-    pub fn poll(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn poll(&mut self, now: Now, host: &mut dyn WorkerSink) {
         self.polled_at = Some(now.instant);
         if self.leader.is_closed() {
+            // The local brokers have closed, so stop acting as the leader.
             self.set_epoch(None);
         }
 
@@ -522,6 +531,7 @@ impl Gateway {
             self.close_shard_conn(shard_conn, error);
         }
 
+        // Charge the memory in steps of `CHARGE_BYTES`, so that the account rarely changes.
         let bytes = self.leader.memory() + self.uplink.as_ref().map_or(0, Uplink::memory);
         let bytes = (bytes + self.resumption.memory()).next_multiple_of(CHARGE_BYTES);
         if self.charged_bytes != bytes {
@@ -542,7 +552,7 @@ impl Gateway {
     }
 
     /// Runs the timers, some turns and [`Gateway::poll`], for a caller that needs no time limits.
-    pub fn step(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn step(&mut self, now: Now, host: &mut dyn WorkerSink) {
         if self.broker_deadline().is_some_and(|deadline| deadline <= now.instant) {
             self.on_timeout(now, host);
         }

@@ -9,14 +9,14 @@ use crate::client::{Client, ConnectionDetails};
 
 /// The worker of a [`crate::Gateway`]. As a sink, it gets the output for its own sessions and for
 /// the connections of other workers.
-pub trait Host: ConnectionSink {
+pub trait WorkerSink: ConnectionSink {
     /// Returns an unused connection id of this worker, for a remote connection.
     fn reserve(&mut self) -> ConnId;
 
     /// Keeps the id of a connection that has just closed from being used again before its release.
     fn retain(&mut self, _conn: ConnId) {}
 
-    /// Frees an id that [`Host::reserve`] has returned, or that [`Host::retain`] has kept.
+    /// Frees an id that [`Self::reserve`] has returned, or that [`Self::retain`] has kept.
     fn release(&mut self, conn: ConnId);
 
     /// Passes the output of a shard to a connection on another worker, whose router must get it

@@ -5,15 +5,15 @@ mod served;
 
 use std::collections::BTreeMap;
 
-use broker::{BrokerEvent, ConnectionSink, HostedDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, ConnectionSink, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Notice, Now};
 
 use self::served::{Connections, LeaderSink, RemoteConnection};
 use crate::client::Client;
 use crate::downlink::Downlink;
-use crate::frame::ToBroker;
+use crate::frame::FromLeader;
 use crate::gate::QuorumGate;
-use crate::host::{Host, Output};
+use crate::host::{Output, WorkerSink};
 use crate::transport::ShardConnectionId;
 
 /// The output in the gate above which the worker reads no more requests.
@@ -25,13 +25,13 @@ const REMOTE_BYTES: usize = 512;
 /// The brokers of one worker and their connections. It is idle while this node does not lead.
 #[derive(Debug)]
 pub(crate) struct Leader {
-    dispatcher: HostedDispatcher,
+    dispatcher: SlotDispatcher,
     connections: Connections,
     remote_count: usize,
 }
 
 impl Leader {
-    pub(crate) fn new(worker: u16, dispatcher: HostedDispatcher) -> Self {
+    pub(crate) fn new(worker: u16, dispatcher: SlotDispatcher) -> Self {
         let connections = Connections { worker, ..Connections::default() };
         Self { dispatcher, connections, remote_count: 0 }
     }
@@ -108,7 +108,7 @@ impl Leader {
     #[inline]
     pub(crate) fn call(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
         call: impl FnOnce(&mut TenantDispatcher, &mut dyn ConnectionSink),
     ) {
         if let Some(tenants) = self.dispatcher.get_mut() {
@@ -128,6 +128,7 @@ impl Leader {
     }
 
     /// Registers a connection of any node with the brokers. Returns `false` if they refuse it.
+    /// `remote` is `None` for a client of this node.
     fn register(
         &mut self,
         now: Now,
@@ -142,6 +143,7 @@ impl Leader {
             Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity.clone()),
             None => tenants.on_connect(conn, address, client.port, client.requires_login),
         };
+        // For a client of another node, also tell the brokers which node that is.
         let downlink =
             remote.as_ref().and_then(|remote| self.connections.shard_conns.get(&remote.shard_conn));
         let is_accepted = match downlink {
@@ -158,7 +160,7 @@ impl Leader {
         is_accepted
     }
 
-    pub(crate) fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+    pub(crate) fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
         self.connections.slots.remove(conn);
         self.dispatcher.on_disconnect(now, conn, &mut LeaderSink(&mut self.connections, host));
     }
@@ -167,18 +169,18 @@ impl Leader {
         &mut self,
         now: Now,
         event: (TenantId, BrokerEvent),
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         self.dispatcher.on_event(now, event, &mut LeaderSink(&mut self.connections, host));
     }
 
     /// Sends output that another worker has made.
-    pub(crate) fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
+    pub(crate) fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
         self.connections.send(conn, output, host);
     }
 
     /// Sends the output of a round that a quorum has confirmed.
-    pub(crate) fn release(&mut self, round: u64, host: &mut dyn Host) {
+    pub(crate) fn release(&mut self, round: u64, host: &mut dyn WorkerSink) {
         if self.connections.gate.is_in_flight(round) {
             self.close_unlinked(round);
         }
@@ -196,18 +198,24 @@ impl Leader {
 
     /// Tells the node of a remote publisher to slow it down.
     pub(crate) fn pace(&mut self, publisher: ConnId) {
-        self.connections.send_control(publisher, &ToBroker::Pace);
+        self.connections.send_control(publisher, &FromLeader::Pace);
     }
 
     /// Records whether a client reads slowly.
-    pub(crate) fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn Host) {
+    pub(crate) fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        host: &mut dyn WorkerSink,
+    ) {
         if let Some(served) = self.connections.slots.get_mut(conn) {
             served.is_client_paused = paused;
             self.update_pause(now, conn, host);
         }
     }
 
-    fn update_pause(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+    fn update_pause(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
         // The connection can have ended since its change was recorded.
         let Some(served) = self.connections.slots.get_mut(conn) else { return };
         let paused = served.is_client_paused || served.is_throttled;
@@ -231,17 +239,20 @@ impl Leader {
         let tenant = tenants.tenant_of(conn);
         if remote.tenant != (tenant, quota) {
             remote.tenant = (tenant, quota);
-            self.connections.send_control(conn, &ToBroker::Tenant(tenant, quota));
+            self.connections.send_control(conn, &FromLeader::Tenant(tenant, quota));
         }
     }
 
-    /// Applies the changes of flow control, which cannot be made during a call of the brokers.
-    pub(crate) fn update_flow(&mut self, now: Now, host: &mut dyn Host) {
+    /// Applies the changes of flow control that were recorded since the last poll. They arise while
+    /// the brokers send output, when the brokers cannot be called back.
+    pub(crate) fn update_flow(&mut self, now: Now, host: &mut dyn WorkerSink) {
         let connections = &mut self.connections;
+        // Notify the connections whose broker has closed.
         for conn in std::mem::take(&mut connections.closed) {
             connections.send_admitted(conn, Output::Notice(Notice::BrokerClosed), host);
         }
 
+        // Resume the throttled connections whose output has caught up. The others stay in the list.
         for conn in std::mem::take(&mut connections.throttled) {
             if connections.is_behind(conn) {
                 connections.throttled.push(conn);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  broker node                          leader
-//!  session -> Gateway -> Uplink  ====>  Downlink -> Gateway -> HostedDispatcher
+//!  session -> Gateway -> Uplink  ====>  Downlink -> Gateway -> SlotDispatcher
 //!                                <====  Downlink <- gate <-----'
 //! ```
 //!
@@ -58,7 +58,7 @@ pub use frame::HandoverStep;
 pub use framing::FRAME_BYTES_MAX;
 pub use gate::QuorumGate;
 pub use gateway::{Gateway, GatewayStats, HandoverAction};
-pub use host::{Activity, Host, Output};
+pub use host::{Activity, Output, WorkerSink};
 pub use resume::FailoverStats;
 pub use router::{ShardRouter, ShardRouterStats, copy_subscription};
 pub use transport::{ClosedShardConnection, ShardConnectionId};

@@ -35,7 +35,7 @@ pub(crate) fn publisher_on_leader(publisher: ConnId) -> Option<ConnId> {
 }
 
 /// Keeps the publisher of a received message from being mistaken for a connection of this node.
-pub(crate) fn mark_publisher(message: &mut Message) {
+pub(crate) fn mark_publisher_as_remote(message: &mut Message) {
     if let Some(publisher) = &mut message.publisher {
         publisher.worker |= ON_LEADER;
     }
@@ -108,7 +108,8 @@ impl SentMessages {
                 break;
             }
 
-            // A message that was sent again has a newer number, which must stay.
+            // Remove the lookup by address only if it refers to this entry, whose number is
+            // `first`. If the message was sent again, it refers to the newer entry.
             let address = entry.message.as_ptr().addr();
             if self.numbers.get(&address) == Some(&self.first) {
                 self.numbers.remove(&address);

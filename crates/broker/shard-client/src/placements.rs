@@ -183,7 +183,8 @@ impl Placements {
             return;
         }
 
-        // Each shard that a partition leaves is recorded with the new version.
+        // `former` lists the shards that partitions have left, each with the version of its latest
+        // move. Add those of this change, with the version that the placement gets below.
         let mut former = Vec::new();
         if let Some(known) = of_tenant.by_id.get(&stream.id) {
             former.clone_from(&known.former);
@@ -196,12 +197,12 @@ impl Placements {
         }
 
         self.bytes -= of_tenant.remove(&stream.id);
-        // The name can still belong to an earlier stream with another id.
+        // Also remove an earlier stream that had the same name and another id.
         if let Some(id) = of_tenant.by_name.get(&stream.name).copied() {
             self.bytes -= of_tenant.remove(&id);
         }
 
-        // The name and the filters must not keep their frame alive.
+        // Copy the name and the filters, so that they do not keep their whole frame in memory.
         stream.name = Bytes::copy_from_slice(&stream.name);
         stream.filters.iter_mut().for_each(|filter| *filter = filter.detached());
         self.version += 1;

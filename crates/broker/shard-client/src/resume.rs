@@ -3,6 +3,11 @@
 //! The gateway passes the requests of these connections and the output for them through
 //! [`Resumption`]. It records what the next leader must be told, holds the requests while there is
 //! none, and then yields the steps that restore each connection. It knows no protocol.
+//!
+//! - A *handover* is a planned change of the leader.
+//! - A *report* is the request that describes a client to the brokers.
+//! - The *last messages* of a connection are the unconfirmed publishes that it holds when its
+//!   session ends. They are still sent to the next leader.
 
 mod connection;
 mod intercept;
@@ -23,7 +28,7 @@ use self::requests::{is_unconfirmed, is_urgent};
 use crate::client::Client;
 use crate::destination::is_report;
 use crate::frame::HandoverStep;
-use crate::host::{Host, Output};
+use crate::host::{Output, WorkerSink};
 
 /// The time for which a connection waits for a leader. The leader keeps its session for longer.
 const WAIT_MAX: Duration = Duration::from_secs(15);
@@ -256,13 +261,16 @@ impl Resumption {
     }
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
-    pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
-        let handed_over = self.handed_over;
-        let mut requeues_lost = false;
-        let mut in_flight = 0;
+    pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
+        let handed_over_generation = self.handed_over;
+        let mut requeues_lost_message = false;
+        let mut last_messages_in_flight = 0;
         // The closure returns the end of the wait, or `None` if the connection has failed earlier.
         let result = self.update(conn, |connection| {
-            let is_planned = handed_over.is_some() && connection.generation == handed_over;
+            // The loss is planned if the connection's brokers have completed a handover.
+            let is_planned =
+                handed_over_generation.is_some() && connection.generation == handed_over_generation;
+            // No brokers know the connection from now on.
             connection.generation = None;
             connection.is_suspended = false;
             if connection.phase == Phase::Failed {
@@ -270,8 +278,8 @@ impl Resumption {
             }
 
             let is_closed = connection.is_closed;
-            requeues_lost = !is_closed && connection.holds_transient_requeue();
-            in_flight = connection.last_messages_in_flight();
+            requeues_lost_message = !is_closed && connection.holds_transient_requeue();
+            last_messages_in_flight = connection.last_messages_in_flight();
             connection
                 .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
@@ -281,13 +289,19 @@ impl Resumption {
 
         match result {
             Ok(Some(deadline)) => {
-                self.count_dropped(conn, in_flight, "the leader was lost before it replied");
+                self.count_dropped(
+                    conn,
+                    last_messages_in_flight,
+                    "the leader was lost before it replied",
+                );
                 self.waiting.insert((deadline, conn));
                 if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
                     self.urgent.insert(conn);
                 }
                 self.update_suspension(conn, host);
-                if requeues_lost {
+                if requeues_lost_message {
+                    // A held request requeues a message that was lost with the leader. Close the
+                    // connection, because its client would wait for that message forever.
                     self.close_after_requeue(conn, host);
                 }
             }
@@ -298,7 +312,7 @@ impl Resumption {
 
     /// Closes a connection whose client would wait in vain for a message that it has requeued. Its
     /// other requests still reach the leader.
-    fn close_after_requeue(&mut self, conn: ConnId, host: &mut dyn Host) {
+    fn close_after_requeue(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
         host.notice(conn, Notice::BrokerClosed);
         if let Some(connection) = self.connections.get(&conn)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
@@ -329,22 +343,27 @@ impl Resumption {
     }
 
     /// Closes a connection that cannot be restored.
-    pub(crate) fn fail(&mut self, conn: ConnId, (reason, notice): Failure, host: &mut dyn Host) {
+    pub(crate) fn fail(
+        &mut self,
+        conn: ConnId,
+        (reason, notice): Failure,
+        host: &mut dyn WorkerSink,
+    ) {
         // Only resumable connections have an entry.
         let Some(connection) = self.connections.get(&conn) else { return };
         let address = connection.client.address;
-        let is_closed = connection.is_closed;
+        let has_session = !connection.is_closed;
         if let Some(deadline) = connection.deadline {
             self.waiting.remove(&(deadline, conn));
         }
         let dropped = self.update(conn, ResumableConnection::fail).unwrap_or_default();
         self.stats.dropped_messages += dropped as u64;
 
-        if !is_closed {
+        if has_session {
             self.stats.closed += 1;
             host.notice(conn, notice);
         }
-        if (!is_closed || dropped > 0)
+        if (has_session || dropped > 0)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
         {
             tracing::warn!(
@@ -358,7 +377,7 @@ impl Resumption {
     }
 
     /// Frees a failed connection if it has no session, which would do that.
-    fn finish_failed(&mut self, conn: ConnId, host: &mut dyn Host) {
+    fn finish_failed(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
         let Some(connection) = self.connections.get(&conn) else {
             debug_assert!(false, "the caller has just updated this connection");
             return;
@@ -376,31 +395,38 @@ impl Resumption {
         }
     }
 
-    /// Records a request of a session. Returns it unless it must not be sent now.
+    /// Records a request of a session, and returns it if the caller must send it now. During a
+    /// failover or a handover, most requests are held for the next leader, and this returns `None`.
     #[inline]
     pub(crate) fn on_request(
         &mut self,
         conn: ConnId,
         (id, mut request): NumberedRequest,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Option<NumberedRequest> {
         let is_handover = self.handover.is_some();
+        // The closure cannot use `self`, so it leaves the follow-up work in these flags.
         let mut is_dropped = false;
-        let mut requeues_lost = false;
+        let mut requeues_lost_message = false;
         let mut becomes_urgent = false;
-        let sent = self.update(conn, |connection| {
-            requeues_lost = connection.requeues_lost(&request) && connection.phase != Phase::Failed;
+        let to_send = self.update(conn, |connection| {
+            requeues_lost_message =
+                connection.requeues_lost_message(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
+                // Leave out deliveries that were lost with an earlier leader: this one does not
+                // know them.
                 settle.tags.retain(|tag| *tag != DeliveryTag::LOST);
                 connection.tags.on_settle(settle);
             }
 
+            // In normal operation, record the request and send it at once.
             if connection.phase == Phase::Active && !is_handover {
                 connection.has_reported |= is_report(&request);
                 return Some(connection.send(id, request));
             }
 
-            // A report is never held. The restoration asks the session to repeat it.
+            // Send a report if the connection is restored, and discard it otherwise. It need not be
+            // held, because `has_reported` makes the restoration ask the session to repeat it.
             if is_report(&request) {
                 connection.has_reported = true;
                 let is_restored =
@@ -408,6 +434,7 @@ impl Resumption {
                 return is_restored.then_some((id, request));
             }
 
+            // Any other request cannot be sent now: drop it, answer it here, or hold it.
             if connection.phase == Phase::Failed {
                 is_dropped = is_unconfirmed(&request, &connection.client.routing);
             } else if let Some(id) = id
@@ -422,10 +449,11 @@ impl Resumption {
             None
         })?;
 
-        if requeues_lost {
+        if requeues_lost_message {
             self.close_after_requeue(conn, host);
         }
-        if sent.is_none() {
+        if to_send.is_none() {
+            // The client waits for the held request, so restore this connection before the others.
             if becomes_urgent {
                 self.urgent.insert(conn);
             }
@@ -434,11 +462,11 @@ impl Resumption {
             }
             self.update_suspension(conn, host);
         }
-        sent
+        to_send
     }
 
     /// Stops or resumes the reading of a connection, according to its held requests.
-    fn update_suspension(&mut self, conn: ConnId, host: &mut dyn Host) {
+    fn update_suspension(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
         let Some(connection) = self.connections.get_mut(&conn) else {
             debug_assert!(false, "the caller has just updated this connection");
             return;
@@ -460,15 +488,19 @@ impl Resumption {
 
     /// Removes a connection whose session has ended. If its last requests cannot be sent yet, it
     /// continues to wait under another id.
-    pub(crate) fn close(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Departure {
+    /// The result tells the caller when to disconnect it from the current brokers, and which
+    /// requests to send before that.
+    pub(crate) fn close(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
 
         let is_active = connection.phase == Phase::Active;
         if is_active {
-            // Only a handover holds the requests of an active connection. Its leader still executes
-            // them, but may not store their effects, so it only gets those that the next one cannot.
+            // An active connection holds requests only during a handover. Keep them for the next
+            // leader if possible, because the current one may no longer store their effects.
+            // Otherwise send them to the current one before the disconnect.
             let is_planned = true;
-            let needs_next_leader = connection.queued_bytes > 0 && connection.close();
+            let holds_requests = connection.queued_bytes > 0;
+            let needs_next_leader = holds_requests && connection.close();
             let can_wait =
                 needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
             if !can_wait {
@@ -477,8 +509,9 @@ impl Resumption {
             connection.deadline = Some(now.instant + WAIT_MAX);
         }
 
-        // Only a connection that still waits for a leader has a deadline.
+        // A connection without a deadline does not wait for a leader, so it disconnects at once.
         let Some(deadline) = connection.deadline else { return Departure::After(Vec::new()) };
+        // `close` keeps only the requests that outlive the session. A second call is harmless.
         let needs_next_leader = connection.close();
         if !needs_next_leader {
             return Departure::After(Vec::new());
@@ -491,8 +524,8 @@ impl Resumption {
             | Phase::LoggingIn { .. }
             | Phase::SelectingTenant { .. }
             | Phase::Attaching { is_sent: false } => Vec::new(),
-            // The messages wait, because only a connection gets the replies that report their loss.
-            // The settlements need the consumers that have been restored.
+            // Send the settlements now, while the restored consumers exist. Keep the last messages,
+            // because after a disconnect nobody would get the replies that report their loss.
             Phase::Attaching { is_sent: true }
             | Phase::LimitingPrefetch(_)
             | Phase::Subscribing(_)
@@ -511,15 +544,26 @@ impl Resumption {
             | Phase::Failed => return Departure::After(connection.take_held().collect()),
         };
 
-        // The other requests wait under a new id, because the worker can reuse the slot.
+        self.wait_under_new_id(connection, deadline, host);
+        if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
+    }
+
+    /// Lets the held requests of a closed connection wait for a leader until `deadline`. The
+    /// connection gets a new id, because the worker can reuse its slot.
+    fn wait_under_new_id(
+        &mut self,
+        mut connection: Box<ResumableConnection>,
+        deadline: Instant,
+        host: &mut dyn WorkerSink,
+    ) {
         connection.phase = Phase::Waiting;
         connection.generation = None;
         connection.forget_sent();
+
         let new_conn = host.reserve();
         self.insert(new_conn, connection);
         self.waiting.insert((deadline, new_conn));
         self.urgent.insert(new_conn);
-        if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
     }
 
     /// Starts the waits again, because there is a leader.
@@ -534,8 +578,9 @@ impl Resumption {
         Some((extended.clamp(at, at + EXTENSION_MAX), conn))
     }
 
-    /// Ends the delays that are over and, unless brokers are available, the waits.
-    pub(crate) fn on_timeout(&mut self, now: Now, is_available: bool, host: &mut dyn Host) {
+    /// Releases the held requests of restored connections whose [`RELEASE_DELAY`] is over. If no
+    /// brokers are available, also closes the connections that have waited too long for a leader.
+    pub(crate) fn on_timeout(&mut self, now: Now, is_available: bool, host: &mut dyn WorkerSink) {
         self.unix_ms = now.unix_ms;
         while let Some((_, conn)) = self.delayed.pop_front_if(|(at, _)| *at <= now.instant) {
             if let Some(connection) = self.connections.get_mut(&conn)
@@ -572,20 +617,21 @@ impl Resumption {
             || !self.corrections.is_empty()
     }
 
-    /// Does a small amount of work, and returns the step that results from it, if any. The brokers
-    /// must be available.
+    /// Advances the restoration of one connection, and returns the step that the caller must
+    /// execute on the brokers, which must be available. More work can remain after `None`.
     pub(crate) fn next_step(
         &mut self,
         now: Now,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Option<(ConnId, ResumeStep)> {
+        // Corrections go first. They acknowledge redeliveries that were hidden from the client.
         if let Some((conn, request)) = self.corrections.pop_front() {
             return Some((conn, ResumeStep::Request((None, request))));
         }
         let Some(&conn) = self.ready.front() else { return self.start_next_restoration() };
 
         // The connection stays at the front until it has no further request for now.
-        let was_active =
+        let was_restored_or_removed =
             self.connections.get(&conn).is_none_or(|connection| connection.phase == Phase::Active);
         let next = self.update(conn, ResumableConnection::next_request);
         if let Some(Ok(Some(request))) = next {
@@ -597,8 +643,7 @@ impl Resumption {
             self.fail(conn, failure, host);
             return None;
         }
-        if was_active {
-            // Its restoration has ended before this call, or it has been removed.
+        if was_restored_or_removed {
             return None;
         }
         self.after_last_request(now, conn, host)
@@ -627,23 +672,26 @@ impl Resumption {
         &mut self,
         now: Now,
         conn: ConnId,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Option<(ConnId, ResumeStep)> {
         let connection = self.connections.get(&conn)?;
         let phase = connection.phase;
         let is_paused = connection.is_paused;
+        // A closed connection was kept only to send its last requests, so remove it now.
         if connection.is_closed && matches!(phase, Phase::Active | Phase::Failed) {
             self.remove(conn);
             return Some((conn, ResumeStep::Disconnect));
         }
 
         if phase == Phase::Delayed {
-            // The report follows the restored subscriptions, which must cause no events.
+            // Ask the session to repeat its report only now, after its subscriptions are restored,
+            // so that restoring them causes no client events.
             if connection.has_reported {
                 pass_on(conn, connection.is_closed, Output::Notice(Notice::ReportClient), host);
             }
             self.delayed.push_back((now.instant + RELEASE_DELAY, conn));
         } else if phase == Phase::Active {
+            // The restoration is complete. If the deliveries were paused, tell the new brokers.
             self.stats.resumed += 1;
             self.update_suspension(conn, host);
             return is_paused.then_some((conn, ResumeStep::Pause));
@@ -652,8 +700,9 @@ impl Resumption {
     }
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
-    fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn Host) {
-        // A closed connection has no client that could learn of the loss of its message.
+    fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn WorkerSink) {
+        // Count and log an undelivered message of a closed connection, because no client is left to
+        // learn of the loss.
         let is_undelivered = matches!(
             reply,
             Reply::Error(_) | Reply::Published(broker_api::Published { matched: 0, .. })
@@ -684,6 +733,7 @@ impl Resumption {
             Ok(has_progressed)
         });
         match result {
+            // The restoration has progressed, so the connection may have a next step.
             Some(Ok(true)) => self.ready.push_back(conn),
             Some(Err(failure)) => self.fail(conn, failure, host),
             Some(Ok(false)) | None => {}
@@ -702,7 +752,7 @@ impl Resumption {
 
 /// Sends output to the session of a connection, if it still has one.
 #[inline]
-fn pass_on(conn: ConnId, is_closed: bool, output: Output, host: &mut dyn Host) {
+fn pass_on(conn: ConnId, is_closed: bool, output: Output, host: &mut dyn WorkerSink) {
     if !is_closed {
         output.send(conn, host);
     }

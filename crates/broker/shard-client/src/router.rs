@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Login, Now, Request, RequestId, ShardId};
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
@@ -46,7 +46,7 @@ use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::HandoverStep;
 use crate::gateway::{Gateway, GatewayStats};
-use crate::host::{Host, Output};
+use crate::host::{Output, WorkerSink};
 use crate::placements::Placements;
 use crate::push_subjects::SubscriptionIndex;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
@@ -120,7 +120,7 @@ pub struct ShardRouter {
 
 impl ShardRouter {
     /// Creates a router that knows only shard 0 so far.
-    pub fn new(worker: u16, dispatcher: HostedDispatcher, budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(worker: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
         Self {
             worker,
             paths: ShardPaths::new(worker, Gateway::new(worker, dispatcher, budget.clone())),
@@ -150,7 +150,7 @@ impl ShardRouter {
     }
 
     /// Adds a data shard, before its host opens. A known shard is ignored.
-    pub fn add_shard(&mut self, shard: ShardId, dispatcher: HostedDispatcher) {
+    pub fn add_shard(&mut self, shard: ShardId, dispatcher: SlotDispatcher) {
         let gateway = Gateway::new(self.worker, dispatcher, self.budget.clone());
         self.paths.add(shard, gateway.for_shard(shard, self.paths.meta()));
     }
@@ -178,14 +178,14 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
-        call: impl FnOnce(&mut Gateway, &mut dyn Host),
+        call: impl FnOnce(&mut Gateway, &mut dyn WorkerSink),
     ) {
         self.paths.call(cx, shard, call);
         self.handle_events(cx);
     }
 
     /// Calls the gateway of every shard, and handles their output.
-    fn call_all(&mut self, cx: &mut Context<'_>, call: impl Fn(&mut Gateway, &mut dyn Host)) {
+    fn call_all(&mut self, cx: &mut Context<'_>, call: impl Fn(&mut Gateway, &mut dyn WorkerSink)) {
         for at in 0..self.paths.len() {
             self.paths.call_at(cx, at, &call);
         }
@@ -247,7 +247,7 @@ impl ShardRouter {
         shard: ShardId,
         round: u64,
         is_leader: bool,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let cx = &mut Context { now, host };
         self.call(cx, shard, |gateway, host| gateway.on_confirmed(round, is_leader, host));
@@ -320,7 +320,7 @@ impl ShardRouter {
         now: Now,
         shard_conn: ShardConnectionId,
         bytes: &[u8],
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let cx = &mut Context { now, host };
         if shard_conn.is_direct() {
@@ -401,7 +401,7 @@ impl ShardRouter {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let cx = &mut Context { now, host };
         self.submit(cx, conn, OutgoingRequest::new(id, request));
@@ -409,7 +409,7 @@ impl ShardRouter {
     }
 
     /// Pauses or resumes the deliveries to a connection that can wait, on all its shards.
-    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn Host) {
+    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn WorkerSink) {
         // The connection can have been refused or removed.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.is_paused = paused;
@@ -428,7 +428,7 @@ impl ShardRouter {
     }
 
     /// Removes a connection after its last request, also after [`broker_api::Notice::BrokerClosed`].
-    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
         let cx = &mut Context { now, host };
         if !self.keep_closed(cx, conn) {
             self.remove(cx, conn);
@@ -437,13 +437,13 @@ impl ShardRouter {
     }
 
     /// Lets a local client of a shard's kernel use other shards with its login. The output for it goes
-    /// to [`Host::post`]. An earlier proxy of the client ends.
+    /// to [`WorkerSink::post`]. An earlier proxy of the client ends.
     pub fn open_proxy(
         &mut self,
         now: Now,
         owner: (ShardId, ConnId),
         login: Login,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         self.close_proxy(now, owner, host);
         let conn = host.reserve();
@@ -463,7 +463,7 @@ impl ShardRouter {
         owner: (ShardId, ConnId),
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         if let Some(conn) = self.proxies.get(&owner).copied() {
             self.request(now, conn, id, request, host);
@@ -471,7 +471,7 @@ impl ShardRouter {
     }
 
     /// Ends the proxy of a local client, if it has one.
-    pub fn close_proxy(&mut self, now: Now, owner: (ShardId, ConnId), host: &mut dyn Host) {
+    pub fn close_proxy(&mut self, now: Now, owner: (ShardId, ConnId), host: &mut dyn WorkerSink) {
         if let Some(conn) = self.proxies.remove(&owner) {
             self.disconnect(now, conn, host);
             self.paths.owners.remove(&conn);
@@ -485,7 +485,7 @@ impl ShardRouter {
         now: Now,
         shard: ShardId,
         event: (TenantId, BrokerEvent),
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         self.call(&mut Context { now, host }, shard, |gateway, host| {
             gateway.on_event(now, event, host)
@@ -500,7 +500,7 @@ impl ShardRouter {
         shard: ShardId,
         conn: ConnId,
         output: Output,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         self.call(&mut Context { now, host }, shard, |gateway, host| {
             gateway.forward(conn, output, host)
@@ -564,7 +564,7 @@ impl ShardRouter {
     }
 
     /// See [`Gateway::end_batch`].
-    pub fn end_batch(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn end_batch(&mut self, now: Now, host: &mut dyn WorkerSink) {
         self.call_all(&mut Context { now, host }, |gateway, host| gateway.end_batch(host));
     }
 
@@ -574,7 +574,7 @@ impl ShardRouter {
     }
 
     /// Runs the timers of the local brokers that are due.
-    pub fn on_timeout(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn on_timeout(&mut self, now: Now, host: &mut dyn WorkerSink) {
         self.call_all(&mut Context { now, host }, |gateway, host| {
             if gateway.broker_deadline().is_some_and(|deadline| deadline <= now.instant) {
                 gateway.on_timeout(now, host);
@@ -588,7 +588,7 @@ impl ShardRouter {
     }
 
     /// Gives a remote connection of the next shard a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, host: &mut dyn Host) -> bool {
+    pub fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) -> bool {
         let cx = &mut Context { now, host };
         let mut has_run = false;
         for _ in 0..self.paths.len() {
@@ -605,7 +605,7 @@ impl ShardRouter {
 
     /// Ends an iteration: sends the requests that have waited, keeps the shard channels open, and
     /// polls the gateways. Pass the bytes that have arrived to [`ShardRouter::receive`] first.
-    pub fn poll(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn poll(&mut self, now: Now, host: &mut dyn WorkerSink) {
         let cx = &mut Context { now, host };
         self.poll_closing(cx);
         self.poll_direct(cx);
@@ -648,7 +648,7 @@ impl ShardRouter {
 
     /// Runs the timers, some turns and [`ShardRouter::poll`], for a caller that needs no time
     /// limits.
-    pub fn step(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn step(&mut self, now: Now, host: &mut dyn WorkerSink) {
         self.on_timeout(now, host);
         self.begin_batch();
         for _ in 0..TURNS_PER_STEP {

@@ -30,7 +30,7 @@ pub(crate) enum Merge {
 }
 
 /// Returns the index of a shard's group, which is added if necessary.
-fn group_of<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId) -> usize {
+fn find_or_add_group<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId) -> usize {
     if let Some(index) = groups.iter().position(|(group_shard, _)| *group_shard == shard) {
         return index;
     }
@@ -40,7 +40,7 @@ fn group_of<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId) -> usize {
 
 /// Adds an item to the group of a shard, and returns the index of that group.
 fn add_to_group<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId, item: T) -> usize {
-    let index = group_of(groups, shard);
+    let index = find_or_add_group(groups, shard);
     let (_, items) = &mut groups[index];
     items.push(item);
     index
@@ -66,13 +66,15 @@ pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     (Merge::Read(positions, max_bytes), groups.into_iter().map(part).collect())
 }
 
-/// Merges the replies of a read. As in one kernel, only the first batch can exceed `max_bytes`.
+/// Merges the replies of a split read into one, in the order of `items`. Each item comes with the
+/// index of its reply. Batches beyond `max_bytes` are dropped, but the very first is always kept.
 pub(crate) fn merge_read(
     items: Vec<(ReadItem, usize)>,
     max_bytes: usize,
     replies: Vec<Reply>,
 ) -> Reply {
-    // Each part has its outcomes in the order of its items, and an error for the items without one.
+    // Turn each reply into its outcomes, in the order of the part's items, and the error to
+    // report for an item that has no outcome.
     let outcomes_of = |reply| {
         if let Reply::Read(outcomes) = reply {
             (outcomes.into_iter(), RequestError::ShardUnavailable)
@@ -98,7 +100,8 @@ pub(crate) fn merge_read(
 
         let mut kept_batches = 0;
         for batch in &outcome.batches {
-            if reply_bytes > 0 && reply_bytes + batch.len() > max_bytes {
+            let is_first_batch = reply_bytes == 0;
+            if !is_first_batch && reply_bytes + batch.len() > max_bytes {
                 break;
             }
             reply_bytes += batch.len();
@@ -116,7 +119,7 @@ fn error_of(reply: Reply) -> RequestError {
 }
 
 /// Returns `true` if a part was not answered by a kernel that has its partitions.
-pub(crate) fn is_unanswered(reply: &Reply) -> bool {
+pub(crate) fn is_moved_or_unavailable(reply: &Reply) -> bool {
     matches!(
         reply,
         Reply::Moved(..)
@@ -142,14 +145,14 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
         }
         StartPosition::Offset(partition, _) => {
             let shard = shard_of(partition.unwrap_or(0)).ok_or(RequestError::OutOfRange)?;
-            group_of(&mut groups, shard);
+            find_or_add_group(&mut groups, shard);
         }
         StartPosition::First
         | StartPosition::Last
         | StartPosition::Next
         | StartPosition::Time(_) => {
             for shard in shards {
-                group_of(&mut groups, *shard);
+                find_or_add_group(&mut groups, *shard);
             }
         }
     }
@@ -167,8 +170,9 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
     Ok(groups.into_iter().map(part).collect())
 }
 
-/// Merges the replies of a tail request. Returns `None` if it must be repeated, because a part was not
-/// answered and there is nothing else to report.
+/// Merges the replies of a split tail request. `shards` has the shard of each partition. Returns
+/// the first error reply if there is one, and `None` if the request must be repeated because too
+/// few shards have answered.
 pub(crate) fn merge_tail(
     tail: &Tail,
     shards: &[ShardId],
@@ -184,7 +188,7 @@ pub(crate) fn merge_tail(
             };
             next_offsets.extend(batch.next_offsets.into_iter().filter(is_on_shard));
             messages.extend(batch.messages);
-        } else if is_unanswered(&reply) || matches!(reply, Reply::Done) {
+        } else if is_moved_or_unavailable(&reply) || matches!(reply, Reply::Done) {
             // `Done` is the reply of a part that was told to stop waiting.
             is_complete = false;
         } else {
@@ -192,9 +196,11 @@ pub(crate) fn merge_tail(
         }
     }
 
-    // A poll can report the result of some shards. A start needs the offsets of all of them.
+    // A poll, which reads from known offsets, can be answered if any shard has replied. Any other
+    // request looks up its start offsets, and needs those of all shards.
     if let StartPosition::Offsets(positions) = &tail.from {
-        if next_offsets.is_empty() {
+        let has_any_answer = !next_offsets.is_empty();
+        if !has_any_answer {
             return None;
         }
         add_unanswered_offsets(&mut next_offsets, positions, tail.known_partitions, shards.len());

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{
-    BrokerEvent, BrokerHost, BrokerOptions, ConnectionSink, DefaultStream, Protocols,
-    TenantEventSender, TenantId,
+    BrokerEvent, ConnectionSink, DefaultStream, KernelSlot, Protocols, TenantEventSender, TenantId,
+    TenantOptions,
 };
 use broker_api::{
     AttachSession, ConnId, Delivery, Durability, Expiry, Notice, Now, Publish, QueueRequest, Reply,
@@ -23,7 +23,7 @@ use storage::memory::MemoryEngine;
 
 use crate::frame::{CONNECTION_WINDOW, SHARD_CONNECTION_WINDOW};
 use crate::framing::{Target, write_with};
-use crate::{Client, Gateway, Host, Output, ShardConnectionError, ShardConnectionId};
+use crate::{Client, Gateway, Output, ShardConnectionError, ShardConnectionId, WorkerSink};
 
 #[derive(Default)]
 pub(crate) struct Events(pub(crate) Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
@@ -88,7 +88,7 @@ impl ConnectionSink for Worker {
     }
 }
 
-impl Host for Worker {
+impl WorkerSink for Worker {
     fn reserve(&mut self) -> ConnId {
         let conn = self.new_id();
         self.reserved.push(conn);
@@ -111,8 +111,8 @@ struct Node {
 }
 
 impl Node {
-    fn new(host: &Arc<BrokerHost>) -> Self {
-        let gateway = Gateway::new(0, host.dispatcher(0), Arc::default());
+    fn new(slot: &Arc<KernelSlot>) -> Self {
+        let gateway = Gateway::new(0, slot.dispatcher(0), Arc::default());
         Self { gateway, worker: Worker::default(), shard_conn: ShardConnectionId(0) }
     }
 
@@ -150,8 +150,8 @@ struct Cluster {
     bytes_to_broker: usize,
 }
 
-pub(crate) fn options(now: Now) -> BrokerOptions {
-    BrokerOptions {
+pub(crate) fn options(now: Now) -> TenantOptions {
+    TenantOptions {
         node: broker_api::Node::default().into(),
         seed: broker_api::Seed([1; 32]),
         default_stream: DefaultStream {
@@ -184,13 +184,13 @@ impl Cluster {
     fn new() -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
         let events = Arc::<Events>::default();
-        let host = BrokerHost::new(events.clone(), 1, broker_api::ShardId::META);
+        let slot = KernelSlot::new(events.clone(), 1, broker_api::ShardId::META);
         let ports = vec![(UNKNOWN_PORT, "missing".to_owned())];
         let engine = Arc::new(MemoryEngine::new());
-        host.open(engine.clone(), ports, Box::new(move || options(now))).unwrap();
-        let mut leader = Node::new(&host);
+        slot.open(engine.clone(), ports, Box::new(move || options(now))).unwrap();
+        let mut leader = Node::new(&slot);
         let mut broker =
-            Node::new(&BrokerHost::new(Arc::<Events>::default(), 1, broker_api::ShardId::META));
+            Node::new(&KernelSlot::new(Arc::<Events>::default(), 1, broker_api::ShardId::META));
         leader.gateway.set_epoch(Some(1));
         leader.shard_conn = leader.gateway.accept(now, "broker");
         broker.shard_conn = broker.gateway.dial(now, "leader");

@@ -196,7 +196,8 @@ impl FrameTransport {
         self.sent + self.backlog() as u64
     }
 
-    /// Checks the limits, and sends `keep_alive` when it is due.
+    /// Runs the timers of the connection, and sends `keep_alive` when it is due. Fails if the other
+    /// end has been silent for too long, or if too much output is waiting.
     pub(crate) fn poll(
         &mut self,
         now: Now,
@@ -211,13 +212,15 @@ impl FrameTransport {
             return Err(ShardConnectionError::Backlog);
         }
 
+        // Periodically ask the other end to confirm the live messages that it has received.
         if self.receipt_deadline().is_some_and(|at| now >= at) {
             self.receipt_at = now + RECEIPT_INTERVAL;
             self.request_receipt();
         }
 
         if now >= self.keep_alive_at {
-            // The keep-alives of all nodes are due together, so that an idle worker wakes less often.
+            // Align the next keep-alive to the wall clock, so that those of all nodes are due
+            // together and an idle worker wakes less often.
             let rest_ms = KEEP_ALIVE_MS - unix_ms.unsigned_abs() % KEEP_ALIVE_MS;
             self.keep_alive_at = now + Duration::from_millis(rest_ms);
             self.buffer.shrink_to(IDLE_CAPACITY.max(2 * self.buffer.len()));

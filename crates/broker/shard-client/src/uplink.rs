@@ -18,12 +18,12 @@ use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::{
-    CONNECTION_WINDOW, HandoverStep, Receiver, SHARD_CONNECTION_WINDOW, ToBroker, ToLeader,
+    CONNECTION_WINDOW, FromLeader, HandoverStep, Receiver, SHARD_CONNECTION_WINDOW, ToLeader,
     VERSION, request_cost,
 };
 use crate::framing::{FrameReader, Target, decode, write_frame};
-use crate::host::Host;
-use crate::messages::{ReceivedMessages, mark_publisher};
+use crate::host::WorkerSink;
+use crate::messages::{ReceivedMessages, mark_publisher_as_remote};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
 
@@ -38,7 +38,7 @@ pub(crate) struct Uplink {
     worker: u16,
     connections: HashMap<ConnId, UplinkConnection>,
     /// The cost of the requests for which the shard connection has not got its credit back.
-    owed: usize,
+    spent_credit: usize,
     messages: ReceivedMessages,
     bulk: FrameReader,
     budget: Arc<MemoryBudget>,
@@ -53,7 +53,7 @@ pub(crate) struct Uplink {
 #[derive(Debug, Default)]
 struct UplinkConnection {
     /// The cost of the requests for which the connection has not got its credit back.
-    owed: usize,
+    spent_credit: usize,
     tenant: TenantId,
     /// A frame of the connection was lost, so its later requests must not be executed.
     has_failed: bool,
@@ -75,7 +75,7 @@ impl Uplink {
             transport,
             worker,
             connections: HashMap::new(),
-            owed: 0,
+            spent_credit: 0,
             messages: ReceivedMessages::default(),
             bulk: FrameReader::default(),
             budget,
@@ -98,7 +98,7 @@ impl Uplink {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> bool {
         let Some(linked) =
             self.connections.get_mut(&conn).filter(|connection| !connection.has_failed)
@@ -116,10 +116,12 @@ impl Uplink {
             self.transport.count_live();
         }
 
-        let had_credit = linked.owed < CONNECTION_WINDOW;
-        linked.owed += request_cost(bytes);
-        self.owed += request_cost(bytes);
-        if had_credit && linked.owed >= CONNECTION_WINDOW {
+        // `spent_credit` is the cost of the requests for which the leader has not returned credit
+        // yet.
+        let had_credit = linked.spent_credit < CONNECTION_WINDOW;
+        linked.spent_credit += request_cost(bytes);
+        self.spent_credit += request_cost(bytes);
+        if had_credit && linked.spent_credit >= CONNECTION_WINDOW {
             host.suspend_requests(conn, true);
         }
         true
@@ -138,7 +140,7 @@ impl Uplink {
     }
 
     /// Closes one connection, because a frame of it cannot cross the shard connection.
-    fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display, host: &mut dyn Host) {
+    fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display, host: &mut dyn WorkerSink) {
         if let Some(linked) = self.connections.get_mut(&conn)
             && !linked.has_failed
         {
@@ -155,17 +157,19 @@ impl Uplink {
         &mut self,
         now: Instant,
         mut input: &[u8],
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         while let Some((target, body)) = self.transport.read(now, &mut input)? {
             match target {
                 Target::SHARD_CONNECTION => self.on_shard_conn_frame(decode(body)?, host)?,
                 Target::MESSAGE => {
                     let bytes = body.len();
-                    // A message that cannot be decoded keeps its number, and fails its receivers.
+                    // Store the message for the deliveries that refer to it by number. Store `None`
+                    // if it cannot be decoded, which keeps the numbering and closes only its
+                    // receivers.
                     let mut message = decode::<Message>(body).ok();
                     if let Some(message) = &mut message {
-                        mark_publisher(message);
+                        mark_publisher_as_remote(message);
                     }
                     self.messages.push(message, bytes)?;
                 }
@@ -185,45 +189,47 @@ impl Uplink {
     /// Handles a frame that names no client connection.
     fn on_shard_conn_frame(
         &mut self,
-        frame: ToBroker,
-        host: &mut dyn Host,
+        frame: FromLeader,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         match frame {
-            ToBroker::Welcome { epoch: _ } => self.transport.is_open = true,
-            ToBroker::KeepAlive => {
-                // Keep-alives are periodic, so they also remove unused accounts without a quota.
+            FromLeader::Welcome { epoch: _ } => self.transport.is_open = true,
+            FromLeader::KeepAlive => {
+                // Use this periodic frame to drop the tenants' memory accounts that are not needed.
                 self.accounts.retain(|_, account| {
-                    Arc::strong_count(account) > 1 || account.quota() < account.limit()
+                    let is_in_use = Arc::strong_count(account) > 1;
+                    let has_quota = account.quota() < account.limit();
+                    is_in_use || has_quota
                 });
             }
-            ToBroker::Credit(cost) => self.owed = self.owed.saturating_sub(cost),
-            ToBroker::Deliveries(receivers) => {
+            FromLeader::Credit(cost) => self.spent_credit = self.spent_credit.saturating_sub(cost),
+            FromLeader::Deliveries(receivers) => {
                 receivers.into_iter().for_each(|receiver| self.deliver(receiver, host));
             }
-            ToBroker::Handover(step) => self.handover = Some(step),
-            ToBroker::Forget(count) => self.messages.forget(count)?,
-            ToBroker::Describe(query, targets) => {
+            FromLeader::Handover(step) => self.handover = Some(step),
+            FromLeader::Forget(count) => self.messages.forget(count)?,
+            FromLeader::Describe(query, targets) => {
                 let describe =
                     |target: Target| Some((target, host.describe(target.conn(self.worker))?));
                 let details = targets.into_iter().filter_map(describe).collect();
                 self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Described(query, details));
             }
 
-            ToBroker::Refused
-            | ToBroker::Reply(..)
-            | ToBroker::Notice(_)
-            | ToBroker::Delivery(_)
-            | ToBroker::RateLimit(_)
-            | ToBroker::Tenant(..)
-            | ToBroker::Pace
-            | ToBroker::Overflow => {
+            FromLeader::Refused
+            | FromLeader::Reply(..)
+            | FromLeader::Notice(_)
+            | FromLeader::Delivery(_)
+            | FromLeader::RateLimit(_)
+            | FromLeader::Tenant(..)
+            | FromLeader::Pace
+            | FromLeader::Overflow => {
                 return Err(ShardConnectionError::Violation("a frame has no connection"));
             }
         }
         Ok(())
     }
 
-    fn deliver(&mut self, receiver: Receiver, host: &mut dyn Host) {
+    fn deliver(&mut self, receiver: Receiver, host: &mut dyn WorkerSink) {
         let conn = receiver.target().conn(self.worker);
         match self.messages.get(receiver.message_number()) {
             Some(message) => host.deliver(conn, receiver.into_delivery(message.clone())),
@@ -231,13 +237,15 @@ impl Uplink {
         }
     }
 
+    /// Handles a frame from the leader for one client connection. A frame that cannot be decoded
+    /// fails only that client. A returned error ends the whole shard connection.
     fn on_connection_frame(
         &mut self,
         conn: ConnId,
         body: Cow<'_, [u8]>,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
-        // The connection can have closed while the frame was in flight.
+        // Ignore the frame if its connection has closed while it was in flight.
         let Some(linked) = self.connections.get_mut(&conn) else { return Ok(()) };
         let frame = match decode(body) {
             Ok(frame) => frame,
@@ -248,38 +256,39 @@ impl Uplink {
         };
 
         match frame {
-            ToBroker::Reply(id, reply) => host.reply(conn, id, reply),
-            ToBroker::Notice(notice) => host.notice(conn, notice),
-            ToBroker::Delivery(mut delivery) => {
+            FromLeader::Reply(id, reply) => host.reply(conn, id, reply),
+            FromLeader::Notice(notice) => host.notice(conn, notice),
+            FromLeader::Delivery(mut delivery) => {
                 if let Some(message) = Arc::get_mut(&mut delivery.message) {
-                    mark_publisher(message);
+                    mark_publisher_as_remote(message);
                 }
                 host.deliver(conn, delivery);
             }
-            ToBroker::Credit(cost) => {
-                let had_credit = linked.owed < CONNECTION_WINDOW;
-                linked.owed = linked.owed.saturating_sub(cost);
-                if !had_credit && linked.owed < CONNECTION_WINDOW {
+            FromLeader::Credit(cost) => {
+                // Resume the client's requests if this credit brings it back within its window.
+                let had_credit = linked.spent_credit < CONNECTION_WINDOW;
+                linked.spent_credit = linked.spent_credit.saturating_sub(cost);
+                if !had_credit && linked.spent_credit < CONNECTION_WINDOW {
                     host.suspend_requests(conn, false);
                 }
             }
-            ToBroker::Refused => host.on_refused(conn),
-            ToBroker::RateLimit(limits) => host.set_rate_limit(conn, &limits),
-            ToBroker::Tenant(tenant, quota) => {
+            FromLeader::Refused => host.on_refused(conn),
+            FromLeader::RateLimit(limits) => host.set_rate_limit(conn, &limits),
+            FromLeader::Tenant(tenant, quota) => {
                 linked.tenant = tenant;
                 let create = || Arc::new(MemoryAccount::new(self.budget.clone()));
                 let account = self.accounts.entry(tenant).or_insert_with(create);
                 account.set_quota(quota.unwrap_or(u64::MAX));
             }
-            ToBroker::Pace => host.pace(conn),
-            ToBroker::Overflow => host.on_overflow(conn),
+            FromLeader::Pace => host.pace(conn),
+            FromLeader::Overflow => host.on_overflow(conn),
 
-            ToBroker::Welcome { .. }
-            | ToBroker::KeepAlive
-            | ToBroker::Deliveries(_)
-            | ToBroker::Forget(_)
-            | ToBroker::Handover(_)
-            | ToBroker::Describe(..) => {
+            FromLeader::Welcome { .. }
+            | FromLeader::KeepAlive
+            | FromLeader::Deliveries(_)
+            | FromLeader::Forget(_)
+            | FromLeader::Handover(_)
+            | FromLeader::Describe(..) => {
                 return Err(ShardConnectionError::Violation(
                     "a frame of the shard connection names a client connection",
                 ));
@@ -298,7 +307,7 @@ impl Uplink {
 
     /// Returns `true` if the shard connection has no credit.
     pub(crate) fn is_congested(&self) -> bool {
-        self.owed >= SHARD_CONNECTION_WINDOW
+        self.spent_credit >= SHARD_CONNECTION_WINDOW
     }
 
     /// Returns the tenant of a client connection on the shard connection.

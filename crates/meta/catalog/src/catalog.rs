@@ -545,7 +545,7 @@ impl Catalog {
         if declaration.partitions > PARTITIONS_MAX || !declaration.retention.is_valid() {
             return Err(RequestError::InvalidNumber);
         }
-        // The name of a plain view is not taken, because a new stream replaces that view.
+        // Do not check the names of plain views, because a new stream replaces such a view.
         if self.streams.contains_key(name) || self.filter_views.contains_key(name) {
             return Err(RequestError::Exists);
         }
@@ -573,6 +573,7 @@ impl Catalog {
         /// The levels that can be compared in about 0.2 seconds.
         const OVERLAP_STEPS_MAX: usize = 16 << 20;
 
+        // A stream that declares no filters captures the subject that its name spells.
         let filters = if filters.is_empty() {
             let subject =
                 render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?;

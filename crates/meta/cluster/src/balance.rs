@@ -4,7 +4,7 @@ use std::cmp::{Ordering, Reverse};
 
 use crate::disk::DiskSpace;
 use crate::health::Isolation;
-use crate::shard_view::{ShardLoad, ShardMember, ShardView};
+use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 use crate::table::{FIRST_SHARD, Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::is_same_zone;
@@ -21,7 +21,7 @@ const SIZE_UNIT: u64 = 1 << 30;
 const RATE_UNIT: u64 = 1 << 20;
 
 /// Returns `true` if moving `load` between two nodes clearly narrows the gap between them.
-fn narrows(gap: u64, load: u64) -> bool {
+fn move_narrows_gap(gap: u64, load: u64) -> bool {
     load > 0 && gap > load + load / 2
 }
 
@@ -174,56 +174,75 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Chooses the founder of a shard that is not active yet, and activates or abandons it.
+    /// Chooses the founder of a shard that is not active yet, and later activates or abandons the
+    /// shard. The founder is the replica that starts the shard, on the first node of the plan.
     fn advance(&self, plan: &mut ShardPlan, shard: &ShardView) {
         if plan.phase == Phase::Active {
             return;
         }
+
+        if plan.founder.is_none() {
+            self.choose_founder(plan);
+        } else if shard.leader.is_some() {
+            // Activate a new shard when all its nodes vote. Activate a recovering one at once, so
+            // that its clients need not wait until the data has been copied.
+            let has_all_voters = plan.nodes.iter().all(|node| shard.has_voter(node));
+            if plan.phase == Phase::Recovering || has_all_voters {
+                plan.phase = Phase::Active;
+            }
+        } else if plan.phase == Phase::Forming && plan.id != FIRST_SHARD {
+            self.abandon_if_founder_is_lost(plan);
+        }
+    }
+
+    /// Sets the founder of a shard if a suitable node has reported the id of its replica.
+    fn choose_founder(&self, plan: &mut ShardPlan) {
         let id = plan.id;
-        let replica_of = |name: &str| {
-            self.view.node(name).filter(|node| node.is_online).and_then(|node| node.replica_of(id))
-        };
+        let replica_of = |node: &str| self.online_replica(node, id);
         let first_node = plan.nodes.first().cloned().unwrap_or_default();
 
-        if plan.founder.is_none() && plan.phase == Phase::Recovering {
+        if plan.phase == Phase::Recovering {
             // Only a node that has a detached copy of the data can found the shard again.
             let has_copy = |node: &str| replica_of(node).is_some_and(|replica| replica.is_detached);
             if let Some(node) = self.eligible.iter().copied().find(|node| has_copy(node)) {
                 plan.founder = replica_of(node).and_then(|replica| replica.id);
                 plan.nodes = vec![node.to_owned()];
             }
-        } else if plan.founder.is_none() {
+        } else if self.eligible.contains(&first_node.as_str()) {
             // The first node founds a new shard, once it has reported the id of its replica.
-            if self.eligible.contains(&first_node.as_str()) {
-                plan.founder = replica_of(&first_node).and_then(|replica| replica.id);
-            }
-        } else if shard.leader.is_some() {
-            // The clients of existing data do not wait until it has been copied.
-            let has_all_voters = plan.nodes.iter().all(|node| shard.has_voter(node));
-            if plan.phase == Phase::Recovering || has_all_voters {
-                plan.phase = Phase::Active;
-            }
-        } else if plan.phase == Phase::Forming && id != FIRST_SHARD {
-            // The founder is chosen only once, so the shard cannot form without that replica.
-            let reported_id = replica_of(&first_node).and_then(|replica| replica.id);
-            let is_wiped = reported_id.is_some() && reported_id != plan.founder;
-            if is_wiped || self.table.leaving.contains(&first_node) {
-                plan.phase = Phase::Abandoned;
-                plan.nodes = Vec::new();
-            }
+            plan.founder = replica_of(&first_node).and_then(|replica| replica.id);
         }
     }
 
-    /// Drops the nodes that are being removed, and those that failed before they got their vote.
-    /// Then fills the plan up.
+    /// Abandons a new shard whose founder was wiped or is leaving, because a founder is chosen
+    /// only once.
+    fn abandon_if_founder_is_lost(&self, plan: &mut ShardPlan) {
+        let first_node = plan.nodes.first().cloned().unwrap_or_default();
+        let reported_id = self.online_replica(&first_node, plan.id).and_then(|replica| replica.id);
+        let is_wiped = reported_id.is_some() && reported_id != plan.founder;
+        if is_wiped || self.table.leaving.contains(&first_node) {
+            plan.phase = Phase::Abandoned;
+            plan.nodes = Vec::new();
+        }
+    }
+
+    /// Returns what a node reports about its replica of a shard, if the node is online.
+    fn online_replica(&self, node: &str, shard: u16) -> Option<&ReplicaReport> {
+        self.view.node(node).filter(|node| node.is_online)?.replica_of(shard)
+    }
+
+    /// Removes from a shard's plan the nodes that are leaving the cluster, and those that failed
+    /// before they became voters. Then adds nodes up to the replication factor.
     fn replace_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
-        let is_waiting = plan.phase == Phase::Recovering && plan.founder.is_none();
-        if plan.phase == Phase::Abandoned || is_waiting {
+        // The founder is the replica that creates the shard's Raft group.
+        let awaits_founder = plan.phase == Phase::Recovering && plan.founder.is_none();
+        if plan.phase == Phase::Abandoned || awaits_founder {
             return;
         }
 
-        // While a founded shard has no leader, any of its nodes might be a voter.
-        let are_members_known = shard.leader.is_some() || plan.founder.is_none();
+        // Keep failed nodes while a founded shard has no leader, because any might be a voter.
+        let is_founded = plan.founder.is_some();
+        let are_members_known = shard.leader.is_some() || !is_founded;
         let is_leaving = |node: &str| self.table.leaving.iter().any(|name| name == node);
         let stays = |node: &&String| {
             !is_leaving(node)
@@ -234,11 +253,11 @@ impl<'a> Planner<'a> {
         let mut nodes: Vec<String> = plan.nodes.iter().filter(stays).cloned().collect();
 
         while nodes.len() < self.replication_factor {
-            // A voter that was about to be replaced has the data already.
+            // Prefer a voter that is no longer in the plan, because it has the data already.
             let mut voters = shard.members.iter().filter(|member| member.is_voter);
-            let former =
+            let unplanned_voter =
                 voters.find(|voter| !is_leaving(&voter.node) && !nodes.contains(&voter.node));
-            let replacement = match former {
+            let replacement = match unplanned_voter {
                 Some(voter) => Some(&*voter.node),
                 None => self.best_spare(&nodes, &nodes, |node| self.fits(node, shard)),
             };
@@ -279,8 +298,9 @@ impl<'a> Planner<'a> {
         }
         let id = last_id + 1;
 
-        // The first node founds the shard. The first shard is never abandoned, so it prefers the
-        // leader of shard 0, on which the cluster depends anyway. Other shards avoid that node.
+        // Choose the founder, the node that creates the Raft group, among those that lead the
+        // fewest shards. The first shard is never abandoned, so it prefers the leader of shard 0,
+        // on which the cluster depends anyway. Other shards avoid that node.
         let founder = self.spares(&[]).min_by_key(|&node| {
             let is_meta_leader = self.view.leader.as_deref() == Some(node);
             let is_avoided = if id == FIRST_SHARD { !is_meta_leader } else { is_meta_leader };
@@ -299,6 +319,7 @@ impl<'a> Planner<'a> {
             nodes.push(node.to_owned());
         }
 
+        // The plan's `founder` is the id of a replica, so it is set only once that exists.
         let plan = ShardPlan { id, phase: Phase::Forming, founder: None, nodes, version: 0 };
         self.table.shards.push(plan);
         Ok(id)
@@ -313,7 +334,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Starts the removal of a shard, which makes the homes move their partitions away from it.
+    /// Starts the removal of a shard. The home shard of each tenant then moves its partitions away
+    /// from it. `configured` is the setting `cluster.data_shards`.
     pub(crate) fn retire(&mut self, id: u16, configured: u16) -> Result<(), String> {
         if self.table.removed.iter().any(|(removed, _)| *removed == id) {
             return Ok(());
@@ -387,8 +409,9 @@ impl<'a> Planner<'a> {
         plan.phase == Phase::Active && self.view.shard(plan.id).is_some_and(is_current)
     }
 
-    /// Moves one replica away from a drained or nearly full node, from a zone that has too many of its
-    /// shard, or from a node that has more than another. It waits while another replica is moving.
+    /// Plans the best move of one replica to another node, if any move is useful (see
+    /// [`Self::useful_move`]). Only one replica moves at a time, so it does nothing until every
+    /// shard with a leader is settled, which means that its members match its plan.
     pub(crate) fn move_replica(&mut self) {
         let has_leader = |plan: &&ShardPlan| {
             self.view.shard(plan.id).is_some_and(|shard| shard.leader.is_some())
@@ -415,8 +438,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the cost and the best target of a move of the replica at a position of a plan, or
-    /// `None` if no move of it is possible and useful.
+    /// Evaluates moving the replica on `plan.nodes[slot]` to another node. Returns the cost and the
+    /// best target, or `None` unless the move empties a drained node, spreads the shard over more
+    /// zones, or evens out the load.
     fn useful_move(
         &self,
         plan: &ShardPlan,
@@ -431,16 +455,22 @@ impl<'a> Planner<'a> {
         };
         let target = self.best_spare(&plan.nodes, &others, has_room)?;
 
-        // With one replica more, a move only swaps the counts, so it must even out the sizes.
-        let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
-        let size = shard.load.disk_bytes / SIZE_UNIT;
+        // A move evens out the replica counts if the source has at least two more. With one more,
+        // it only swaps the counts, so it is useful only if it evens out the sizes.
+        let replica_gap = self.replica_count(source).saturating_sub(self.replica_count(target));
+        let shard_size = shard.load.disk_bytes / SIZE_UNIT;
         let size_gap = self.size_on(source).saturating_sub(self.size_on(target));
         let is_full = self.is_nearly_full(source);
-        let is_uneven = is_full || excess >= 2 || (excess == 1 && narrows(size_gap, size));
+        let is_uneven = is_full
+            || replica_gap >= 2
+            || (replica_gap == 1 && move_narrows_gap(size_gap, shard_size));
 
-        // The spread over the zones matters more than an even load.
+        // Move for an even load only if the spread over the zones stays the same. A better spread,
+        // or a source that must give up its replicas, justifies a move by itself.
         let must_go =
             source_node.is_online && (source_node.is_draining || !source_node.roles.engine);
+        // `Less` means that fewer of the other replicas share a zone with the target than with the
+        // source, so that the spread improves.
         let zone_peers = self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
         let is_useful = must_go || zone_peers.is_lt() || (zone_peers.is_eq() && is_uneven);
         if !is_useful {
@@ -451,8 +481,8 @@ impl<'a> Planner<'a> {
             can_stay: !must_go,
             zone_peers,
             source_has_space: !is_full,
-            excess_replicas: Reverse(excess),
-            remaining_gap: size_gap.abs_diff(2 * size),
+            excess_replicas: Reverse(replica_gap),
+            remaining_gap: size_gap.abs_diff(2 * shard_size),
             moves_leader: shard.leader.as_ref() == Some(source),
             shard_bytes: shard.load.bytes,
         };
@@ -468,7 +498,8 @@ impl<'a> Planner<'a> {
             let Some(shard) = self.view.shard(plan.id) else { continue };
             let Some(leader) = &shard.leader else { continue };
 
-            // A node with worse connections would hand the leadership back.
+            // Skip the members with worse connections than the leader, because they would hand the
+            // leadership back.
             let isolation = Isolation::of(self.view, leader);
             let can_lead = |member: &&ShardMember| {
                 member.is_in_sync && Isolation::of(self.view, &member.node) <= isolation
@@ -476,18 +507,20 @@ impl<'a> Planner<'a> {
 
             for member in shard.members.iter().filter(can_lead) {
                 let target = &*member.node;
-                let excess = self.leader_count(leader).saturating_sub(self.leader_count(target));
-                let rate = shard.load.write_rate.unwrap_or(0) / RATE_UNIT;
+                let leader_gap =
+                    self.leader_count(leader).saturating_sub(self.leader_count(target));
+                let shard_rate = shard.load.write_rate.unwrap_or(0) / RATE_UNIT;
                 let rate_gap = match (self.rate_on(leader), self.rate_on(target)) {
                     (Some(on_leader), Some(on_target)) => on_leader.saturating_sub(on_target),
                     (None, _) | (_, None) => 0,
                 };
 
-                let is_uneven = excess >= 2 || (excess == 1 && narrows(rate_gap, rate));
+                let is_uneven =
+                    leader_gap >= 2 || (leader_gap == 1 && move_narrows_gap(rate_gap, shard_rate));
                 if is_uneven && self.eligible.contains(&target) {
                     // One node loses the rate of the shard and the other gains it.
-                    let remaining_gap = rate_gap.abs_diff(2 * rate);
-                    let cost = (Reverse(excess), remaining_gap, shard.load.bytes);
+                    let remaining_gap = rate_gap.abs_diff(2 * shard_rate);
+                    let cost = (Reverse(leader_gap), remaining_gap, shard.load.bytes);
                     transfers.push((cost, plan.id, target));
                 }
             }
@@ -515,8 +548,8 @@ mod tests {
             ..NodeView::default()
         };
         let mut table = ShardTable::default();
-        let mut view = ClusterView::default();
-        view.nodes = names(nodes).into_iter().map(node).collect();
+        let nodes = names(nodes).into_iter().map(node).collect();
+        let mut view = ClusterView { nodes, ..ClusterView::default() };
         for (id, nodes) in (1..).zip(shards.iter().map(|letters| names(letters))) {
             let member =
                 |node| ShardMember { node, is_voter: true, is_in_sync: true, ..<_>::default() };

@@ -21,7 +21,8 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time that an operation waits for the shards to follow their plans.
 pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Changes the committed table, if this node leads shard 0.
+/// Loads the shard table, lets `change` edit it through a planner, and commits and publishes it if
+/// it differs. Returns what `change` returns. Fails unless this node leads shard 0.
 async fn update<T>(
     state: &NodeState,
     change: impl FnOnce(&mut Planner<'_>, &ClusterView) -> Result<T, String>,
@@ -34,14 +35,16 @@ async fn update<T>(
     let failed = |error| OperationError::Failed(format!("the list of shards: {error}"));
     let mut before = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
     let mut table = before.clone();
-    // A table of another cluster comes from the detached directory that founded this one.
+    // If this cluster was founded from a detached directory, the stored table still has the id of
+    // the old cluster. Start the recovery of its shards under the new id.
     if table.cluster_id != cluster_id {
         table.recover(cluster_id);
     }
     state.adopt_table(&before);
 
-    // The nodes know a later version if shard 0 has dropped entries. They would ignore all changes,
-    // so the committed table is stored again with a version above theirs.
+    // The nodes can know a later version than the stored one if shard 0 has dropped entries, and
+    // would then ignore all changes. Raise the version of `before` to theirs. It then differs from
+    // `table`, which is therefore stored below with an even higher version.
     before.version = before.version.max(state.table.borrow().version);
 
     let view = state.publish_own_view();
@@ -87,31 +90,34 @@ impl Observation {
     }
 }
 
-/// Balances the shards whenever this node leads shard 0.
+/// Balances the shards whenever this node leads shard 0. Each round repairs the plans. Replicas and
+/// leaders are moved for balance only once the cluster has been unchanged for `QUIET_PERIOD`.
 pub(crate) async fn run(state: Arc<NodeState>) {
     let mut seen = Observation::default();
-    let mut seen_since = Instant::now();
-    let mut transferred = BTreeMap::<(u16, String), Instant>::new();
+    let mut unchanged_since = Instant::now();
+    // The recent transfers, by shard and new leader. None is repeated within `TRANSFER_INTERVAL`.
+    let mut recent_transfers = BTreeMap::<(u16, String), Instant>::new();
     let mut last_error = None;
     loop {
         state.pause(state.timing.retry() * 2).await;
         if state.leadership.borrow().is_none() {
-            seen_since = Instant::now();
+            unchanged_since = Instant::now();
             continue;
         }
-        transferred.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
+        recent_transfers.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
 
         // This changes the table, and returns a shard with its new leader if one should move.
         let decide = |planner: &mut Planner<'_>, view: &ClusterView| {
             let current = Observation::of(planner, view);
             if seen != current {
                 seen = current;
-                seen_since = Instant::now();
+                unchanged_since = Instant::now();
             }
-            let is_quiet = seen_since.elapsed() >= QUIET_PERIOD;
+            let is_quiet = unchanged_since.elapsed() >= QUIET_PERIOD;
 
             planner.table.numbers.record(&view.nodes);
             planner.repair();
+            // Delay new shards while a node is joining, so that it can get replicas of them.
             if is_quiet || !is_node_joining(view) {
                 planner.grow(state.data_shards);
             }
@@ -124,15 +130,15 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             }
             planner.move_replica();
             let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
-            Ok(transfers.find(|transfer| !transferred.contains_key(transfer)))
+            Ok(transfers.find(|transfer| !recent_transfers.contains_key(transfer)))
         };
 
         let mut result = update(&state, decide).await;
         if let Ok(Some((shard, node))) = result.clone() {
             tracing::info!(shard, node, "moving the leader of a shard to balance the nodes");
             result = transfer(&state, shard, Some(node.clone())).await.map(|()| None);
-            seen_since = Instant::now();
-            transferred.insert((shard, node), seen_since);
+            unchanged_since = Instant::now();
+            recent_transfers.insert((shard, node), unchanged_since);
         }
 
         // An error that persists is logged only once.
@@ -172,7 +178,7 @@ pub(crate) async fn transfer(
 }
 
 /// Waits until the view satisfies a condition. Returns `false` after [`SETTLE_TIMEOUT`].
-async fn settles(state: &NodeState, is_met: impl Fn(&ClusterView) -> bool) -> bool {
+async fn wait_for_view(state: &NodeState, is_met: impl Fn(&ClusterView) -> bool) -> bool {
     let mut view = state.view.subscribe();
     let waiting = tokio::time::timeout(SETTLE_TIMEOUT, view.wait_for(|view| is_met(view)));
     waiting.await.is_ok()
@@ -185,7 +191,7 @@ pub(crate) async fn add_shard(state: &NodeState) -> OperationResult {
         None => planner.add_shard(),
     })
     .await?;
-    if settles(state, |view| view.shard(id).is_some_and(|shard| shard.is_active)).await {
+    if wait_for_view(state, |view| view.shard(id).is_some_and(|shard| shard.is_active)).await {
         return Ok(());
     }
     Err(OperationError::Failed(format!(
@@ -196,7 +202,7 @@ pub(crate) async fn add_shard(state: &NodeState) -> OperationResult {
 /// Retires a data shard, and waits until it is gone.
 pub(crate) async fn remove_shard(state: &NodeState, id: u16) -> OperationResult {
     update(state, |planner, _| planner.retire(id, state.data_shards)).await?;
-    if settles(state, |view| view.shard(id).is_none()).await {
+    if wait_for_view(state, |view| view.shard(id).is_none()).await {
         return Ok(());
     }
     Err(OperationError::Pending(format!(
@@ -232,7 +238,7 @@ pub(crate) async fn evacuate(state: &NodeState, node: &str) -> OperationResult {
                 && shard.members.iter().all(|member| member.node != node)
         })
     };
-    if settles(state, has_left).await {
+    if wait_for_view(state, has_left).await {
         return Ok(());
     }
     Err(OperationError::Pending(format!(

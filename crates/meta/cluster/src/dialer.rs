@@ -17,8 +17,8 @@ use crate::socket::Socket;
 use crate::stream::{PeerStream, within};
 use crate::tls::{self, SERVER_NAME};
 
-/// The longest time for the handshake with a node of another site.
-const SITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time for the handshake with a node of another cluster.
+const OTHER_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens connections in the name of this node.
 #[derive(Clone)]
@@ -97,23 +97,23 @@ impl Transport for Dialer {
     }
 }
 
-/// Opens the connections of [`Purpose::Site`] (ADR 149).
-pub struct SiteDialer(Dialer);
+/// Opens the connections of [`Purpose::OtherCluster`] (ADR 149).
+pub struct OtherClusterDialer(Dialer);
 
-impl std::fmt::Debug for SiteDialer {
+impl std::fmt::Debug for OtherClusterDialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SiteDialer")
     }
 }
 
-impl SiteDialer {
+impl OtherClusterDialer {
     /// Derives the certificates of the node with this name.
     ///
     /// # Errors
     ///
     /// Fails if the secrets are invalid.
     pub fn new(name: &str, secrets: &[String]) -> io::Result<Self> {
-        Dialer::outside(name, secrets, SITE_TIMEOUT).map(Self)
+        Dialer::outside(name, secrets, OTHER_CLUSTER_TIMEOUT).map(Self)
     }
 
     /// Makes one attempt to connect to a cluster port.
@@ -122,6 +122,6 @@ impl SiteDialer {
     ///
     /// Fails if the node does not accept the connection in time.
     pub async fn connect(&self, address: &str) -> io::Result<Connection> {
-        Ok(self.0.dial(address, Service::Handler(Purpose::Site, 0)).await?.into_frames())
+        Ok(self.0.dial(address, Service::Handler(Purpose::OtherCluster, 0)).await?.into_frames())
     }
 }

@@ -21,16 +21,18 @@ use crate::view::{ClusterView, ReplicaRole};
 /// The largest number of addresses that are remembered from the answers of other nodes.
 const HINTS_MAX: usize = 64;
 
-/// Keeps one task for each address, and the view current unless a leader sends it.
+/// Runs a [`probe`] task for each known address of another node, and stops those of obsolete
+/// addresses. It also refreshes this node's view of the cluster, unless a leader sends the view.
 pub(crate) async fn run(state: Arc<NodeState>) {
     let mut tasks = JoinSet::new();
     let mut probes = BTreeMap::<String, AbortHandle>::new();
     let mut leadership = state.leadership.clone();
     loop {
         leadership.mark_unchanged();
-        let leads = state.epoch().is_some();
+        let is_leader = state.epoch().is_some();
         let mut view = state.current_view();
-        if leads || view.leader.as_ref().is_none_or(|leader| *leader == state.own.name) {
+        // Build the view locally, unless another node leads and sends it.
+        if is_leader || view.leader.as_ref().is_none_or(|leader| *leader == state.own.name) {
             view = state.publish_own_view();
         }
 
@@ -42,7 +44,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             let probe = probe(state.clone(), address.clone());
             probes.entry(address).or_insert_with(|| tasks.spawn(probe));
         }
-        // The set keeps an aborted task until it is joined.
+        // Join the aborted tasks, because the set keeps them until then.
         while tasks.try_join_next().is_some() {}
 
         let interval =
@@ -80,10 +82,12 @@ impl Drop for Following<'_> {
     }
 }
 
-/// Reports to one address while no leader is known, or while the leader is there.
+/// Sends this node's report to one address repeatedly, and applies the answers. While no leader is
+/// known, the tasks of all addresses do so. Afterward, only that of the leader's address continues.
 async fn probe(state: Arc<NodeState>, address: String) {
     let mut view = state.view.subscribe();
     let mut stream = None;
+    // This holds a guard while the node at this address is the leader.
     let mut following = None::<Following<'_>>;
     let mut last_error = String::new();
     loop {
@@ -98,9 +102,9 @@ async fn probe(state: Arc<NodeState>, address: String) {
         match report(&state, &address, &mut stream).await {
             Ok(answer) => {
                 last_error.clear();
-                let leader_epoch = accept(&state, answer).await;
+                let leader_epoch = apply_answer(&state, answer).await;
                 match (leader_epoch, &mut following) {
-                    // Replacing the guard would drop the old one, which can give up the view.
+                    // Update the guard in place, because dropping it can discard the leader's view.
                     (Some(epoch), Some(following)) => following.epoch = epoch,
                     (Some(epoch), None) => following = Some(Following { state: &state, epoch }),
                     (None, _) => following = None,
@@ -109,15 +113,8 @@ async fn probe(state: Arc<NodeState>, address: String) {
             Err(error) => {
                 stream = None;
                 following = None;
-                interval = interval * 2;
-                if last_error != error.to_string() {
-                    last_error = error.to_string();
-                    tracing::warn!(address, "cannot reach a node of the cluster: {error}");
-                    // An election ends before the last report of a crashed leader is too old.
-                    if error.kind() == io::ErrorKind::ConnectionRefused {
-                        lock(&state.registry).expire(&address, Instant::now());
-                    }
-                }
+                interval *= 2;
+                on_unreachable(&state, &address, &error, &mut last_error);
             }
         }
 
@@ -126,10 +123,27 @@ async fn probe(state: Arc<NodeState>, address: String) {
         if following.is_some() && !state.current_view().shards.iter().any(is_changing) {
             interval = state.until_tick();
         }
+        // A request for a refresh ends the wait early, but only for the reports to the leader.
         match following {
             Some(_) => drop(timeout(interval, state.refresh.notified()).await),
             None => sleep(interval).await,
         }
+    }
+}
+
+/// Handles a failed report, unless the previous one has failed with the same error.
+fn on_unreachable(state: &NodeState, address: &str, error: &io::Error, last_error: &mut String) {
+    let text = error.to_string();
+    if *last_error == text {
+        return;
+    }
+    *last_error = text;
+    tracing::warn!(address, "cannot reach a node of the cluster: {error}");
+
+    // A refused connection means that the node is down, so expire its last report
+    // now. Otherwise a crashed leader would still seem online after the election.
+    if error.kind() == io::ErrorKind::ConnectionRefused {
+        lock(&state.registry).expire(address, Instant::now());
     }
 }
 
@@ -145,53 +159,25 @@ async fn report(
     within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
 }
 
-/// Uses the answer of a node. Returns its epoch if it is the current leader.
-async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
-    let ReportAnswer { report, cluster_id, voters, view, refusal, table, brokers } = answer;
+/// Applies another node's answer to this node's report. If it is from the current leader, this node
+/// adopts the leader's shard table and view, and returns its epoch. Otherwise it returns `None`.
+async fn apply_answer(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
     let own_id = state.dialer.cluster_id.get();
     let is_other_cluster =
-        own_id.is_some() && cluster_id.is_some() && own_id != cluster_id.as_ref();
+        own_id.is_some() && answer.cluster_id.is_some() && own_id != answer.cluster_id.as_ref();
     if is_other_cluster {
         return None;
     }
 
-    let Some(view) = view else {
-        // The node does not lead, or has refused the report. It still knows other nodes, and the
-        // addresses at which the leader can be.
-        state.adopt_table(&table);
-        for node in brokers.into_iter().filter(|node| node.name != state.own.name) {
-            lock(&state.registry).record_relayed(node, Instant::now());
-        }
-        if report.node.name != state.own.name {
-            // A report that conflicts with that of another node is ignored.
-            let _ = lock(&state.registry).record(report, Instant::now());
-        }
-
-        let mut hints = lock(&state.hints);
-        let space = HINTS_MAX.saturating_sub(hints.len());
-        hints.extend(voters.into_iter().take(space));
-        if refusal.is_some() {
-            state.set_refusal(refusal);
-        }
+    // Only a leader sends a view. Any other answer just names more nodes to ask.
+    let Some(view) = answer.view else {
+        learn_other_nodes(state, answer);
         return None;
     };
 
-    // A leader has answered. A new replica joins its cluster, and an existing one checks that it is
-    // still a member.
-    let cluster_id = *state.dialer.cluster_id.get_or_init(|| cluster_id.unwrap_or_default());
-    state.adopt_table(&table);
-    let joined = match &state.shard {
-        Some(shard) if shard.cluster_id().is_none() => {
-            shard.join(u128::from_be_bytes(cluster_id)).await.map_err(|error| error.to_string())
-        }
-        // A replica that has been added can be ahead of the view.
-        Some(shard) if shard.status().committed.is_some_and(|index| index <= view.commit_index) => {
-            let is_member =
-                view.node(&state.own.name).is_some_and(|own| own.replica != ReplicaRole::None);
-            if is_member { Ok(()) } else { Err(REMOVED.to_owned()) }
-        }
-        Some(_) | None => Ok(()),
-    };
+    let cluster_id = *state.dialer.cluster_id.get_or_init(|| answer.cluster_id.unwrap_or_default());
+    state.adopt_table(&answer.table);
+    let joined = join_or_check_membership(state, u128::from_be_bytes(cluster_id), &view).await;
     state.set_refusal(joined.err());
 
     // The view is obsolete if this node leads by now, or knows a later leader.
@@ -201,4 +187,46 @@ async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
     lock(&state.hints).clear();
     lock(&state.registry).copy_from(&view, Instant::now());
     Some(state.publish(view).epoch)
+}
+
+/// Uses the answer of a node that does not lead, or has refused the report. It still knows other
+/// nodes, and the addresses at which the leader can be.
+fn learn_other_nodes(state: &NodeState, answer: ReportAnswer) {
+    let ReportAnswer { report, voters, refusal, table, brokers, .. } = answer;
+    state.adopt_table(&table);
+    for node in brokers.into_iter().filter(|node| node.name != state.own.name) {
+        lock(&state.registry).record_relayed(node, Instant::now());
+    }
+    if report.node.name != state.own.name {
+        // A report that conflicts with that of another node is ignored.
+        let _ = lock(&state.registry).record(report, Instant::now());
+    }
+
+    let mut hints = lock(&state.hints);
+    let space = HINTS_MAX.saturating_sub(hints.len());
+    hints.extend(voters.into_iter().take(space));
+    if refusal.is_some() {
+        state.set_refusal(refusal);
+    }
+}
+
+/// Makes a new replica join the leader's cluster, or checks that an existing one is still a member.
+async fn join_or_check_membership(
+    state: &NodeState,
+    cluster_id: u128,
+    view: &ClusterView,
+) -> Result<(), String> {
+    match &state.shard {
+        Some(shard) if shard.cluster_id().is_none() => {
+            shard.join(cluster_id).await.map_err(|error| error.to_string())
+        }
+        // Check the membership only if the view is at least as new as this replica's log. An older
+        // view can lack a replica that was just added.
+        Some(shard) if shard.status().committed.is_some_and(|index| index <= view.commit_index) => {
+            let is_member =
+                view.node(&state.own.name).is_some_and(|own| own.replica != ReplicaRole::None);
+            if is_member { Ok(()) } else { Err(REMOVED.to_owned()) }
+        }
+        Some(_) | None => Ok(()),
+    }
 }

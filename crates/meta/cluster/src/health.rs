@@ -52,9 +52,11 @@ fn voters_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, Vec<&ShardM
 ///
 /// # Errors
 ///
-/// Returns the first shard that would not. No voter of a shard without a leader counts as in sync.
+/// Returns the first shard that would lose its quorum. Only voters that are in sync count, and a
+/// shard without a leader has none.
 pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk> {
-    // A former voter is listed as a learner before the change is committed.
+    // Refuse while a shard of this node changes its voters. The view already lists a former voter
+    // as a learner, but the change needs its vote until it is committed.
     let is_needed = |member: &ShardMember| member.node == name && member.is_changing_voters;
     if let Some((shard, _)) = members_by_shard(view).find(|(_, all)| all.iter().any(is_needed)) {
         return Err(QuorumRisk::ChangingVoters(shard));
@@ -70,7 +72,9 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         let nodes = others.filter_map(|voter| view.node(&voter.node));
         let remaining = nodes.filter(|node| stays(node) && !has_fault(node)).count();
 
-        if remaining * 2 <= voters.len() && voters.iter().any(|voter| voter.node == name) {
+        let is_voter = voters.iter().any(|voter| voter.node == name);
+        let keeps_majority = remaining * 2 > voters.len();
+        if is_voter && !keeps_majority {
             return Err(QuorumRisk::NoMajority { shard, voters: voters.len(), remaining });
         }
     }
@@ -91,14 +95,22 @@ pub fn check_replicas(view: &ClusterView, name: &str) -> Result<(), String> {
             .to_owned());
     }
 
-    let is_copying = node.id.is_some() && (node.replica == ReplicaRole::None || !node.is_in_sync);
-    // The leader of a data shard notices only after a lease that a replica has lost its data.
-    let is_empty = |id| id != 0 && node.replica_of(id).is_none_or(|own| own.members.is_empty());
+    // The node's own `id`, `replica` and `is_in_sync` describe its replica of shard 0.
+    let has_storage = node.id.is_some();
+    let is_copying_shard_0 = has_storage && (node.replica == ReplicaRole::None || !node.is_in_sync);
+
+    // Also check the node's own report of each data shard, because the leader notices only after a
+    // lease that a replica has lost its data. Such a replica is missing or knows no members.
+    let has_lost_data =
+        |id| id != 0 && node.replica_of(id).is_none_or(|replica| replica.members.is_empty());
     let is_behind = |(id, voters): &(u16, Vec<&ShardMember>)| {
-        voters.iter().any(|voter| voter.node == name && (!voter.is_in_sync || is_empty(*id)))
+        voters.iter().any(|voter| voter.node == name && (!voter.is_in_sync || has_lost_data(*id)))
     };
-    let lagging_shard =
-        if is_copying { Some(0) } else { voters_by_shard(view).find(is_behind).map(|(id, _)| id) };
+    let lagging_shard = if is_copying_shard_0 {
+        Some(0)
+    } else {
+        voters_by_shard(view).find(is_behind).map(|(id, _)| id)
+    };
 
     match lagging_shard {
         Some(shard) => Err(format!("this node's replica of shard {shard} is not in sync")),

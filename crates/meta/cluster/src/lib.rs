@@ -65,7 +65,7 @@ mod zones;
 pub use balance::DATA_SHARDS_MAX;
 pub use clocks::SystemClocks;
 pub use consensus::{Leadership, Timing};
-pub use dialer::SiteDialer;
+pub use dialer::OtherClusterDialer;
 pub use disk::DiskSpace;
 pub use health::{QuorumRisk, check_replicas, check_stoppable, critical_zones};
 pub use message::Purpose;

@@ -20,7 +20,7 @@ use crate::removal::{REMOVED, is_removed};
 use crate::socket::Socket;
 use crate::state::{NodeState, lock};
 use crate::stream::{PeerStream, within};
-use crate::view::{NodeView, ReplicaRole};
+use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::{operations, replicas};
 
 /// The limits on connections that have not completed their handshake. Beyond them the oldest one is
@@ -124,7 +124,8 @@ impl Acceptor {
 
         let state = &self.state;
         match accepted {
-            // The peer logs the refusal.
+            // This node has refused the service. Log nothing here, because the peer logs the
+            // reason.
             Ok(None) => {}
             Ok(Some((stream, Service::Control))) => drop(Box::pin(answer(state, stream)).await),
             Ok(Some((stream, Service::Raft(id, _)))) => {
@@ -145,18 +146,23 @@ impl Acceptor {
     }
 }
 
-/// Decides whether this node accepts a connection for the requested service.
+/// Decides whether this node accepts a connection for the requested service. Returns this node's
+/// greeting, or the reason for the refusal.
 fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     let own_id = state.dialer.cluster_id.get().copied();
     let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
     let has_handler = |purpose: Purpose| lock(&state.handlers).contains_key(&purpose);
 
     let refusal = match hello.service {
-        // A new node learns the id of its cluster on a control connection.
+        // Accept this although one side has no cluster yet, because a new node learns the id of its
+        // cluster on a control connection.
         Service::Control if own_id.is_none() || hello.cluster_id.is_none() => None,
-        // A primary site and its standby are different clusters.
-        Service::Handler(Purpose::Site, _) if has_handler(Purpose::Site) => None,
-        Service::Handler(Purpose::Site, _) => Some("is starting, or has no cluster.other_site"),
+        // Do not compare the ids here, because a primary and its standby are different clusters.
+        Service::Handler(Purpose::OtherCluster, _) if has_handler(Purpose::OtherCluster) => None,
+        Service::Handler(Purpose::OtherCluster, _) => {
+            Some("is starting, or has no cluster.other_site")
+        }
+        // All remaining cases require that both nodes are in the same cluster.
         _ if !is_same_cluster => Some("belongs to another cluster, or to none"),
         Service::Control => None,
         Service::Raft(shard, replica_id) => match state.any_shard(shard) {
@@ -202,30 +208,56 @@ async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
     }
 }
 
-/// Records the report of another node. Only the leader answers with a view or a refusal.
+/// Records the report of another node, and answers with what this node knows of the cluster.
+///
+/// The leader adds its view, or the reason why it refuses the node. Any other node adds the broker
+/// nodes that it has heard from.
 fn answer_report(state: &NodeState, mut report: Report) -> ReportAnswer {
-    // A replica without entries cannot tell that it has been a member.
+    // Mark a removed replica that asks to join as faulty. It cannot report that fault itself,
+    // because it has no entries that show its former membership.
     if report.wants_to_join && report.node.id.is_some_and(|id| is_removed(state, id)) {
         report.node.fault = Some(REMOVED.to_owned());
     }
     let recorded = lock(&state.registry).record(report, Instant::now());
 
-    let leads = state.epoch().is_some();
-    let view = if leads { state.publish_own_view() } else { state.current_view() };
-    let sends_view = leads && recorded.is_ok() && view.leader.is_some();
-    let voters = view.nodes.iter().filter(|node| node.replica == ReplicaRole::Voter);
-    // Brokers without storage do not report to each other, so an answer without a view lists them.
-    let is_relayed =
-        |node: &&NodeView| !leads && !view.shards.is_empty() && node.is_online && node.id.is_none();
+    let is_leader = state.epoch().is_some();
+    if !is_leader {
+        let view = state.current_view();
+        return ReportAnswer { brokers: brokers_to_relay(&view), ..common_answer(state, &view) };
+    }
 
+    let view = state.publish_own_view();
+    let is_still_leader = view.leader.is_some();
+    let mut answer = common_answer(state, &view);
+    match recorded {
+        Ok(()) if is_still_leader => answer.view = Some((*view).clone()),
+        Ok(()) => {}
+        Err(reason) => answer.refusal = Some(reason),
+    }
+    answer
+}
+
+/// Returns the part of the answer to a report that every node sends, whether it leads or not.
+fn common_answer(state: &NodeState, view: &ClusterView) -> ReportAnswer {
+    let voters = view.nodes.iter().filter(|node| node.replica == ReplicaRole::Voter);
     let table = state.table.borrow().clone();
     ReportAnswer {
         table: (*table).clone(),
-        brokers: view.nodes.iter().filter(is_relayed).cloned().collect(),
         report: state.report(),
         cluster_id: state.dialer.cluster_id.get().copied(),
         voters: voters.map(|node| node.address.clone()).collect(),
-        view: sends_view.then(|| (*view).clone()),
-        refusal: if leads { recorded.err() } else { None },
+        brokers: Vec::new(),
+        view: None,
+        refusal: None,
     }
+}
+
+/// Returns the online nodes without storage, if the cluster has data shards. They do not report to
+/// each other, so they need this list while no leader sends them a view.
+fn brokers_to_relay(view: &ClusterView) -> Vec<NodeView> {
+    if view.shards.is_empty() {
+        return Vec::new();
+    }
+    let has_storage = |node: &NodeView| node.id.is_some();
+    view.nodes.iter().filter(|node| node.is_online && !has_storage(node)).cloned().collect()
 }

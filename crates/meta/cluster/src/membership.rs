@@ -28,9 +28,11 @@ pub(crate) enum Step {
     Remove(NodeId),
 }
 
-/// Returns the next change for the node of a report.
+/// Returns the next change of the Raft membership that a reporting node needs, if any. Over several
+/// calls, a node is added as a learner, becomes a voter, and has its former replica removed.
 pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     let node = &report.node;
+    // A node without storage has no replica id, and never becomes a member.
     let id = report.node.id?;
     let Some(member) = status.member(id) else {
         let may_join = report.wants_to_join && status.members.len() < REPLICAS_MAX;
@@ -40,7 +42,8 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
         return Some(Step::AddOrUpdate(id, member_of(node)));
     }
 
-    // A node that has lost its data is still a member under the id of its former replica.
+    // A node that has lost its data is still a member under the id of its former replica. Remove
+    // that member once it has no vote.
     let is_former = |other: &&MemberStatus| other.id != id && other.member.name == node.name;
     let former = status.members.iter().find(is_former);
     if let Some(former) = former.filter(|former| !former.is_voter) {
@@ -48,11 +51,13 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     }
 
     let mut voters = status.voters();
+    // A node without the meta role must give up its vote.
     if !node.roles.meta {
         let had_vote = voters.remove(&id);
         return had_vote.then_some(Step::SetVoters(voters));
     }
 
+    // Give the replica a vote once it is ready, in place of its former replica if there is one.
     if let Some(former) = former {
         voters.remove(&former.id);
     }
@@ -105,15 +110,16 @@ fn has_vote(status: &ShardStatus, name: &str) -> bool {
 }
 
 /// Returns the possible changes of shard 0, each with its description for the log.
-fn meta_steps(state: &NodeState, status: &ShardStatus, own: NodeId) -> Vec<(String, Step)> {
-    let of_report = |report: &Report| {
+fn meta_steps(state: &NodeState, status: &ShardStatus, own_id: NodeId) -> Vec<(String, Step)> {
+    let step_for_report = |report: &Report| {
         let name = &report.node.name;
         let step = next_step(status, report)?;
         let action = match step {
             Step::AddOrUpdate(id, _) if is_removed(state, id) => return None,
             Step::AddOrUpdate(..) => "registered",
             Step::SetVoters(_) if has_vote(status, name) => "changed the vote of",
-            // A further vote depends on the zones of all nodes.
+            // Skip a step that gives a node its first vote. `wanted_voters` below decides that,
+            // because it considers the zones of all nodes.
             Step::SetVoters(_) => return None,
             Step::Remove(_) => "removed the former replica of",
         };
@@ -121,9 +127,9 @@ fn meta_steps(state: &NodeState, status: &ShardStatus, own: NodeId) -> Vec<(Stri
     };
 
     let mut steps: Vec<_> =
-        lock(&state.registry).online(Instant::now()).filter_map(of_report).collect();
+        lock(&state.registry).online(Instant::now()).filter_map(step_for_report).collect();
 
-    let voters = wanted_voters(status, &state.current_view(), own);
+    let voters = wanted_voters(status, &state.current_view(), own_id);
     if voters != status.voters() {
         let names = voters.iter().filter_map(|id| Some(&*status.member(*id)?.member.name));
         let action = format!("changed the voters to {}", Vec::from_iter(names).join(", "));
@@ -159,8 +165,9 @@ pub(crate) fn successors<'a>(
     voters
 }
 
-/// Makes one change at a time while this node leads. It hands the leadership over instead if this
-/// node is draining, or if most voters have been unable to connect to it for two leases.
+/// Changes the members of shard 0, one step per round, while this node leads it. It hands the
+/// leadership over instead if this node is draining, or if most voters have been unable to connect
+/// to it for two leases.
 pub(crate) async fn run(state: Arc<NodeState>) {
     let lease = state.timing.lease();
     let mut reachable_at = Instant::now();
@@ -179,40 +186,51 @@ pub(crate) async fn run(state: Arc<NodeState>) {
         }
 
         let is_cut_off = reachable_at.elapsed() >= lease * 2;
-        if is_cut_off || *state.is_draining.borrow() {
-            // A voter without the engine role would hand the leadership back.
-            let successors = successors(&status, &view, shard.id());
-            let best =
-                successors.first().filter(|to| to.member.is_engine || !state.own.roles.engine);
-            if let Some(best) = best {
-                if is_cut_off {
-                    tracing::warn!(
-                        to = best.member.name,
-                        "transferring the leadership: most voters cannot connect to this node; \
+        let should_hand_over = is_cut_off || *state.is_draining.borrow();
+        if should_hand_over && let Some(best) = best_successor(&state, &status, &view, shard.id()) {
+            if is_cut_off {
+                tracing::warn!(
+                    to = best.member.name,
+                    "transferring the leadership: most voters cannot connect to this node; \
                          check its cluster port"
-                    );
-                }
-                // After a failure, a later round tries again.
-                let _ = shard.transfer_leadership(best.id).await;
-                reachable_at = Instant::now();
-                continue;
+                );
             }
+            // After a failure, a later round tries again.
+            let _ = shard.transfer_leadership(best.id).await;
+            reachable_at = Instant::now();
+        } else {
+            change_members(&state, shard, &status).await;
         }
+    }
+}
 
-        for (action, step) in meta_steps(&state, &status, shard.id()) {
-            let changed = match step {
-                Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,
-                Step::SetVoters(voters) => shard.set_voters(voters).await,
-                Step::Remove(id) => shard.remove(id).await,
-            };
-            match changed {
-                Ok(()) => tracing::info!("{action}"),
-                Err(consensus::ShardError::Refused(_)) => continue,
-                Err(error) => tracing::warn!(%error, "failed to change the members"),
-            }
-            // The other steps were decided on the previous members.
-            break;
+/// Returns the member that should lead instead of this node. A node with the engine role never
+/// chooses one without it, because that one would hand the leadership back.
+fn best_successor<'a>(
+    state: &NodeState,
+    status: &'a ShardStatus,
+    view: &ClusterView,
+    own: NodeId,
+) -> Option<&'a MemberStatus> {
+    let best = successors(status, view, own).first().copied();
+    best.filter(|best| best.member.is_engine || !state.own.roles.engine)
+}
+
+/// Makes the first necessary change of the members that the shard does not refuse.
+async fn change_members(state: &NodeState, shard: &consensus::Shard, status: &ShardStatus) {
+    for (action, step) in meta_steps(state, status, shard.id()) {
+        let changed = match step {
+            Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,
+            Step::SetVoters(voters) => shard.set_voters(voters).await,
+            Step::Remove(id) => shard.remove(id).await,
+        };
+        match changed {
+            Ok(()) => tracing::info!("{action}"),
+            Err(consensus::ShardError::Refused(_)) => continue,
+            Err(error) => tracing::warn!(%error, "failed to change the members"),
         }
+        // Stop here, because the other steps assume the members before this change.
+        break;
     }
 }
 

@@ -25,8 +25,8 @@ pub enum Purpose {
     Backup,
     /// A request for the metrics of the node.
     Metrics,
-    /// The requests between a primary site and its standby, which belong to different clusters.
-    Site,
+    /// The requests between a primary cluster and its standby.
+    OtherCluster,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]

@@ -116,6 +116,8 @@ impl Node {
     pub fn start(options: NodeOptions) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
+        // A node without a replica of shard 0 watches this channel, which never announces a
+        // leadership. The handle keeps the sender, so that the channel stays open.
         let never_leads = watch::Sender::new(None);
         let (start_result, started) = mpsc::channel();
         let (stop, stopped) = oneshot::channel();
@@ -134,11 +136,11 @@ impl Node {
                 Some(state)
             });
 
-            // A runtime cannot be shut down from inside a task.
+            // Stop the Raft threads outside `block_on`, because a task cannot shut down a runtime.
             if let Some(state) = stopped_state {
                 state.threads.shut_down();
             }
-            // A name lookup in progress must not delay the shutdown.
+            // Do not wait for blocking tasks, because a name lookup could delay the shutdown.
             runtime.shutdown_background();
         })?;
 
@@ -386,7 +388,7 @@ async fn start_tasks(
     });
 
     if let Some(storage) = options.shard_storage {
-        // An unreadable copy is replaced by that of another node.
+        // Ignore an unreadable copy of the shard table, because other nodes send theirs.
         if let Some(Ok(table)) = storage.load_table().as_ref().map(ShardTable::decode) {
             state.adopt_table(&table);
         }
@@ -412,7 +414,7 @@ async fn leave(state: &Arc<NodeState>) {
     let ids: Vec<u16> = lock(&state.replicas).keys().copied().chain([0]).collect();
     let mut tasks = JoinSet::new();
     for id in ids {
-        // The node can have no replica of shard 0, and that of a data shard can fail to open.
+        // Skip a replica that is not open: this node lacks shard 0, or a data shard has failed.
         let Some(shard) = state.any_shard(id) else { continue };
         let state = state.clone();
         tasks.spawn(async move {
@@ -422,7 +424,7 @@ async fn leave(state: &Arc<NodeState>) {
                     _ => replicas::transfer(&state, id, None).await,
                 }
             };
-            // Without a successor, the others hold an election after the lease.
+            // Ignore a failed handover, because the others then hold an election after the lease.
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, handing_over).await;
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shard.shutdown()).await;
         });

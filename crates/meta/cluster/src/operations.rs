@@ -43,9 +43,10 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
 
     let mut deadline = None;
     loop {
+        let is_leader = || state.epoch().is_some();
         let result = if let Operation::TransferShard { shard, node } = &operation {
             balancer::transfer(state, *shard, node.clone()).await
-        } else if state.epoch().is_some() {
+        } else if is_leader() {
             execute_as_leader(state, &operation).await
         } else {
             forward(state, &operation).await
@@ -53,7 +54,7 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
 
         // The wait for a leader begins after the first attempt, which can itself take long.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + leader_timeout(state));
-        // This error means that nothing has changed, so the operation can be repeated.
+        // Retry only after `NoLeader`, because that error guarantees that nothing has changed.
         if result != Err(OperationError::NoLeader) || Instant::now() >= deadline {
             state.refresh.notify_waiters();
             return result;
@@ -75,12 +76,14 @@ async fn ask(state: &NodeState, address: &str) -> std::io::Result<ReportAnswer> 
     within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
 }
 
-/// Checks that the peers have no cluster, so that a node that has lost its data does not found a
-/// second one. An empty node needs that answer from a majority, which includes itself.
+/// Checks before the initialization that no peer belongs to a cluster, so that a node that has lost
+/// its data does not found a second one. A node without data waits until a majority has answered,
+/// counting itself. A node with data asks each peer once, and ignores those that do not answer.
 async fn check_peers(state: &NodeState) -> OperationResult {
     let mut silent = lock(&state.seeds).clone();
     silent.remove(&state.own.address);
     let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
+    // This node counts as the first answer.
     let mut answers = 1;
     let deadline = Instant::now() + leader_timeout(state);
 
@@ -89,7 +92,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
             let Ok(answer) = ask(state, &address).await else { continue };
             silent.remove(&address);
             let name = answer.report.node.name;
-            // The list can have this node under another address.
+            // Do not count this node twice if the peers include it under another address.
             if name == state.own.name {
                 continue;
             }
@@ -102,7 +105,8 @@ async fn check_peers(state: &NodeState) -> OperationResult {
             answers += 1;
         }
 
-        if has_data || answers > silent.len() {
+        let has_majority = answers > silent.len();
+        if has_data || has_majority {
             return Ok(());
         }
         if Instant::now() >= deadline {
@@ -279,7 +283,8 @@ impl Leader<'_> {
     /// Checks that every shard keeps its quorum without a node. The error is `Pending` if waiting
     /// can help.
     async fn check_stoppable(&self, name: &str) -> OperationResult {
-        // A node that has just failed still counts as in sync, so the others must answer anew.
+        // Wait for one round of heartbeats, and treat the members that have not answered in it as
+        // offline. A node that has just failed would otherwise still count as in sync.
         let interval = self.state.timing.heartbeat_round();
         tokio::time::sleep(interval).await;
         self.check_known(name)?;
@@ -315,7 +320,7 @@ impl Leader<'_> {
     }
 
     /// Hands over if the node to remove is this one. The caller then asks the next leader.
-    async fn step_aside(&self, name: &str) -> OperationResult {
+    async fn hand_over_if_own_node(&self, name: &str) -> OperationResult {
         if name != self.state.own.name {
             return Ok(());
         }
@@ -326,8 +331,11 @@ impl Leader<'_> {
     /// Removes the replicas of shard 0 that a node has, and prevents them from joining again.
     async fn remove(&self, name: &str) -> OperationResult {
         self.check_known(name)?;
-        self.step_aside(name).await?;
+        // A leader does not remove itself. It hands over and fails with `NoLeader`, so that the
+        // operation is repeated on the next leader.
+        self.hand_over_if_own_node(name).await?;
 
+        // An online node that is not a member of shard 0 has nothing to remove, at least not yet.
         if let Some(node) = self.state.current_view().node(name).filter(|node| node.is_online)
             && self.replicas(name).next().is_none()
         {
@@ -350,6 +358,7 @@ impl Leader<'_> {
         Ok(())
     }
 
+    /// Gives the vote of node `old` in shard 0, if it has one, to node `new`, and removes `old`.
     async fn replace(&self, old: &str, new: &str) -> OperationResult {
         self.check_known(old)?;
         self.check_known(new)?;
@@ -367,7 +376,9 @@ impl Leader<'_> {
             return refused(format!("node \"{new}\" cannot vote, because it lacks the meta role"));
         }
 
-        self.step_aside(old).await?;
+        // If this leader is `old`, it hands over here, and the operation is repeated on the next
+        // leader.
+        self.hand_over_if_own_node(old).await?;
         if had_vote && !voters.contains(&successor.id) {
             voters.insert(successor.id);
             self.shard.set_voters(voters).await?;

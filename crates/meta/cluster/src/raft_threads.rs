@@ -22,9 +22,11 @@ impl RaftThreads {
         Self { first, others: Mutex::new((1..count).map(|_| None).collect()) }
     }
 
-    /// Returns the runtime for the tasks of a shard.
+    /// Returns the runtime for the tasks of a shard, and starts its thread at the first use.
     pub(crate) fn of(&self, shard: u16) -> Handle {
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        // The shards are assigned to the threads in turn. Thread 0 is `first`, and thread `n` is
+        // `others[n - 1]`.
         let index = usize::from(shard) % (others.len() + 1);
         let Some(slot) = index.checked_sub(1).and_then(|index| others.get_mut(index)) else {
             return self.first.clone();

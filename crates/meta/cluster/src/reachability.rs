@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::message::{ControlRequest, Service};
 use crate::state::{NodeState, lock};
 use crate::stream::{PeerStream, within};
-use crate::view::{NodeView, ReplicaRole};
+use crate::view::{ClusterView, NodeView, ReplicaRole};
 
 /// Tests the connections once per election timeout, and reports those that fail.
 pub(crate) async fn run(state: Arc<NodeState>) {
@@ -21,40 +21,54 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     loop {
         tokio::time::sleep(state.until_tick()).await;
         let view = state.current_view();
-        // Without a leader, the view can lack some nodes.
+        // Forget the clocks of the nodes that have left. Do so only while there is a leader,
+        // because the view can otherwise lack nodes that still exist.
         if view.leader.is_some() {
             state.dialer.clocks.retain(|name| view.node(name).is_some());
         }
 
-        let is_tested =
-            |node: &&NodeView| node.replica != ReplicaRole::None && node.name != state.own.name;
-        let mut pings = JoinSet::new();
-        for NodeView { name, address, .. } in view.nodes.iter().filter(is_tested) {
-            let pinging = ping(state.clone(), address.clone(), streams.remove(name));
-            let name = name.clone();
-            pings.spawn(async move { (name, pinging.await) });
-        }
-        // The remaining connections belong to nodes that are no longer tested.
-        streams.clear();
-
-        let can_lead = |name: &str| {
-            !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
-        };
-        let mut unreachable = Vec::new();
-        for (name, result) in pings.join_all().await {
-            match result {
-                Ok(stream) => drop(streams.insert(name, stream)),
-                Err(_) if can_lead(&name) => unreachable.push(name),
-                Err(_) => {}
-            }
-        }
-
-        unreachable.sort_unstable();
+        let unreachable = ping_replicas(&state, &view, &mut streams).await;
         let before = std::mem::replace(&mut *lock(&state.unreachable), unreachable.clone());
         if before != unreachable {
             state.report_soon();
         }
     }
+}
+
+/// Pings the other nodes that have a replica, and leaves the working connections in `streams`.
+/// Returns the sorted names of the nodes to report as unreachable.
+async fn ping_replicas(
+    state: &Arc<NodeState>,
+    view: &ClusterView,
+    streams: &mut BTreeMap<String, PeerStream>,
+) -> Vec<String> {
+    let is_tested =
+        |node: &&NodeView| node.replica != ReplicaRole::None && node.name != state.own.name;
+    let mut pings = JoinSet::new();
+    for NodeView { name, address, .. } in view.nodes.iter().filter(is_tested) {
+        let pinging = ping(state.clone(), address.clone(), streams.remove(name));
+        let name = name.clone();
+        pings.spawn(async move { (name, pinging.await) });
+    }
+    // The remaining connections belong to nodes that are no longer tested.
+    streams.clear();
+
+    // Keep the working connections for the next round. Report a failure only for a node that
+    // can lead a data shard.
+    let can_lead = |name: &str| {
+        !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
+    };
+    let mut unreachable = Vec::new();
+    for (name, result) in pings.join_all().await {
+        match result {
+            Ok(stream) => drop(streams.insert(name, stream)),
+            Err(_) if can_lead(&name) => unreachable.push(name),
+            Err(_) => {}
+        }
+    }
+
+    unreachable.sort_unstable();
+    unreachable
 }
 
 /// Asks a node for its clock, and returns the connection for the next test.

@@ -42,7 +42,8 @@ impl Registry {
             ));
         }
 
-        // Two nodes with one replica id would share a vote, and each would have only some entries.
+        // Refuse a second online node with the same replica id. The two would share a vote, and
+        // each would have only some entries.
         let is_copy =
             |other: &NodeView| new.id.is_some() && other.id == new.id && other.name != new.name;
         if let Some(other) = self.online(now).find(|other| is_copy(&other.node)) {
@@ -53,13 +54,14 @@ impl Registry {
             ));
         }
 
-        // An offline node with the same replica is this node under its former name.
+        // Forget an offline node with the same replica, because it is this node under a former
+        // name.
         self.reports.retain(|_, (_, other)| !is_copy(&other.node));
         if self.reports.len() >= NODES_MAX && !self.reports.contains_key(&new.name) {
             return Err(format!("the cluster has reached its limit of {NODES_MAX} nodes"));
         }
 
-        // A node does not report its own part in the Raft group, so the last known one stays.
+        // Keep the last known Raft role (voter or learner), because a node does not report its own.
         let known = self.reports.get(&new.name).filter(|(_, known)| known.node.id == new.id);
         report.node.replica = known.map_or(new.replica, |(_, known)| known.node.replica);
         self.reports.insert(report.node.name.clone(), (now, report));
@@ -109,7 +111,9 @@ impl Registry {
     /// Combines the reports with the Raft membership. A node without a replica passes `None`, and
     /// keeps the members that it has last heard of.
     pub(crate) fn nodes(&mut self, shard: Option<&ShardStatus>, now: Instant) -> Vec<NodeView> {
+        // A replica that knows no members yet is treated like no replica.
         let shard = shard.filter(|shard| !shard.members.is_empty());
+        // List the nodes that have reported, and delete the expired reports in the same pass.
         let mut nodes = BTreeMap::new();
         self.reports.retain(|name, (reported_at, report)| {
             let silence = now - *reported_at;
@@ -125,12 +129,13 @@ impl Registry {
                 }
             }
 
-            // A node that is no longer listed is also forgotten.
-            let is_listed = node.replica != ReplicaRole::None || silence < FORGET_AFTER;
-            if is_listed {
+            // The report of a member never expires.
+            let is_member = node.replica != ReplicaRole::None;
+            let keeps_report = is_member || silence < FORGET_AFTER;
+            if keeps_report {
                 nodes.insert(name.clone(), node);
             }
-            is_listed
+            keeps_report
         });
 
         // The members without a report are listed too, as offline nodes.
@@ -198,12 +203,14 @@ impl LossTimer {
         }
     }
 
-    /// Sets `is_lost` for the voters that are not in sync and get no further entries.
-    /// This must follow [`Self::mark`].
+    /// Sets `is_lost` for the voters that are not in sync and have received no entry for
+    /// `self.delay`, so that spare nodes replace them. `self.stuck` carries their timers from one
+    /// call to the next. Call [`Self::mark`] first, because it records whether this node leads.
     pub(crate) fn mark_replicas(&mut self, view: &mut ClusterView, now: Instant) {
         let stuck_before = std::mem::take(&mut self.stuck);
-        // Only the leader of shard 0 declares replicas lost.
-        let delay = if self.epoch.is_some() { self.delay } else { None };
+        // Only the leader of shard 0 declares replicas lost. Other nodes just clear `is_lost`.
+        let is_leader = self.epoch.is_some();
+        let lost_after = if is_leader { self.delay } else { None };
         let data = view
             .shards
             .iter_mut()
@@ -215,8 +222,9 @@ impl LossTimer {
             let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
             for member in members {
                 member.is_lost = false;
-                let Some(delay) = delay else { continue };
-                // Without a leader, no replica of the shard can make progress.
+                let Some(lost_after) = lost_after else { continue };
+                // Run the timer only for a lagging voter of a shard with a leader, because no
+                // replica can make progress without one.
                 if !member.is_voter || member.is_in_sync || leader.is_none() {
                     continue;
                 }
@@ -224,12 +232,7 @@ impl LossTimer {
                     continue;
                 };
 
-                let fault = match shard {
-                    0 => node.fault.as_ref(),
-                    _ => node.replica_of(shard).and_then(|replica| replica.fault.as_ref()),
-                };
-                // A node that has lost its disk is copying the shard already.
-                if fault.is_none() && learners.contains(&node.name) {
+                if is_being_replaced(node, shard, &learners) {
                     continue;
                 }
 
@@ -238,7 +241,7 @@ impl LossTimer {
                 let entries = member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag));
                 let unchanged = stuck_before.get(&key).filter(|voter| voter.entries == entries);
                 let since = unchanged.map_or(now, |voter| voter.since);
-                member.is_lost = now - since >= delay;
+                member.is_lost = now - since >= lost_after;
 
                 let was_lost = unchanged.is_some_and(|voter| voter.is_lost);
                 if member.is_lost && !was_lost && node.is_online {
@@ -253,6 +256,16 @@ impl LossTimer {
             }
         }
     }
+}
+
+/// Returns whether the node of a voter is healthy and also a learner. It has then lost its disk,
+/// and its new replica is already copying the shard to replace the voter.
+fn is_being_replaced(node: &NodeView, shard: u16, learners: &[String]) -> bool {
+    let fault = match shard {
+        0 => node.fault.as_ref(),
+        _ => node.replica_of(shard).and_then(|replica| replica.fault.as_ref()),
+    };
+    fault.is_none() && learners.contains(&node.name)
 }
 
 /// Returns the number of committed entries that a member lacks. Only a leader knows it, and only
@@ -277,9 +290,10 @@ pub(crate) fn shard_view(
     let reports = || nodes.iter().filter_map(|node| Some((node, node.replica_of(plan.id)?)));
     let mut view = before.cloned().unwrap_or_default();
 
-    // The last report of a deposed leader stays until that node is offline.
+    // Only a leader reports an epoch. Take the highest one and ignore those before the known epoch,
+    // because the last report of a deposed leader stays until that node is offline.
     let leads = |(node, report): &(&NodeView, &ReplicaReport)| {
-        node.is_online && report.epoch >= Some(view.epoch)
+        node.is_online && report.epoch.is_some_and(|epoch| epoch >= view.epoch)
     };
     let leader = reports().filter(leads).max_by_key(|(_, report)| report.epoch);
 
@@ -287,6 +301,7 @@ pub(crate) fn shard_view(
         view.commit_index = report.commit_index;
         view.members = report.members.clone();
     } else {
+        // Without a leader, take the members from the replica that has committed the most.
         let newest = reports().max_by_key(|(_, report)| report.commit_index);
         if let Some((_, report)) = newest
             && report.commit_index > view.commit_index
@@ -294,7 +309,7 @@ pub(crate) fn shard_view(
             view.commit_index = report.commit_index;
             view.members = report.members.clone();
         }
-        // Only a leader knows the progress of the members.
+        // Clear the progress of the members, because only a leader knows it.
         for member in &mut view.members {
             member.is_in_sync = false;
             member.lag = None;

@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Runs a task for each stored or planned replica, and keeps the node's copy of the table current.
 /// `ids` are the shards that have a directory at the start.
 pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, mut ids: Vec<u16>) {
-    // The replicas prove their cluster with the id of shard 0.
+    // Wait for the id of the cluster, because the id of each Raft group is derived from it.
     let cluster_id = loop {
         match state.dialer.cluster_id.get() {
             Some(id) => break u128::from_be_bytes(*id),
@@ -50,7 +50,8 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
         ids.extend(table.plans().filter(|plan| plan.includes(&state.own.name)).map(|plan| plan.id));
         tasks.retain(|_, task| !task.is_finished());
         for id in ids.drain(..) {
-            // A directory that was moved to another shard's place is recognized by this id.
+            // Give each shard its own group id, which the replica stores. That reveals a directory
+            // that was moved to another shard's place.
             let group = cluster_id ^ u128::from(id);
             let task = ReplicaTask { state: state.clone(), storage: storage.clone(), id, group };
             tasks.entry(id).or_insert_with(|| state.threads.of(id).spawn(task.run()));
@@ -64,7 +65,8 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
             }
         }
 
-        // A replica can be planned again while it is being deleted.
+        // Repeat after a delay even if the table is unchanged. A replica that was planned again
+        // during its deletion needs a new task once the old one has ended.
         let _ = timeout(RETRY_DELAY, tables.changed()).await;
     }
 }
@@ -94,7 +96,8 @@ struct ReplicaTask {
 }
 
 impl ReplicaTask {
-    /// Opens the replica, publishes its epochs until it is obsolete, and then deletes it.
+    /// Opens the replica and runs it until its shard no longer needs it, and then deletes it.
+    /// Meanwhile, it passes each change of the replica's leadership on to the rest of the node.
     async fn run(self) {
         let state = &*self.state;
         let id = self.id;
@@ -109,7 +112,8 @@ impl ReplicaTask {
             loop {
                 published.send_replace(leadership.borrow_and_update().clone());
                 state.report_soon();
-                // Only `follow_plan` may end the selection below, because the deletion follows.
+                // Wait forever if the channel closes. The replica is deleted after the `select!`
+                // below, so only `follow_plan` may end it.
                 if leadership.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -146,6 +150,8 @@ impl ReplicaTask {
                 Err(error) => error,
             };
 
+            // Move a damaged directory aside once other nodes have led the shard for long enough.
+            // The next attempt then opens an empty replica.
             let has_other_leader = other_leader.is_lasting(state.current_view().leader_of(id));
             let is_damaged = error.kind() == io::ErrorKind::InvalidData;
             if has_other_leader && is_damaged {
@@ -201,6 +207,7 @@ impl ReplicaTask {
             Some(group) if group != self.group => Err(io::Error::other(
                 "its directory belongs to another cluster or another shard; move it away",
             )),
+            // The replica is in this group already, or has data that belongs to no cluster.
             Some(_) | None => shard.check_owner(&self.state.own.name).map_err(io::Error::other),
         };
 
@@ -219,14 +226,16 @@ impl ReplicaTask {
             state.pause(state.timing.retry()).await;
             let table = state.table.borrow().clone();
             let view = state.current_view();
+            // This node has an epoch only while it leads the shard.
             let epoch = state.shard_epoch(self.id);
             if epoch.is_none() {
                 best_connected_at = Instant::now();
-            } else if self.hand_over(shard, &view, &mut best_connected_at).await {
+            } else if self.hand_over_if_needed(shard, &view, &mut best_connected_at).await {
                 continue;
             }
 
-            // Without the leader of shard 0, the table and the reports can be outdated.
+            // Do nothing while shard 0 has no leader, because the table and the reports can be
+            // outdated.
             if view.state != ClusterState::Available {
                 continue;
             }
@@ -234,35 +243,54 @@ impl ReplicaTask {
 
             let status = shard.status();
             let may_found = matches!(plan.phase, Phase::Forming | Phase::Recovering);
-            if may_found && plan.founder == Some(shard.id()) && status.last.is_none() {
+            let has_empty_log = status.last.is_none();
+            if may_found && plan.founder == Some(shard.id()) && has_empty_log {
+                // The plan has chosen this replica to create the Raft group.
                 self.found(shard).await;
             } else if shard.cluster_id().is_none() {
+                // The directory has data that belongs to no cluster.
                 self.report_detached(plan);
             } else if is_obsolete(plan, &view, &state.own.name) {
                 match can_delete(shard, plan, &view).await {
                     Some(true) => break,
-                    // The replica has stopped, and reports that until an operator removes it.
+                    // The replica has entries that its shard lacks, so never delete it. It has
+                    // stopped, and reports that until an operator removes it.
                     Some(false) => std::future::pending().await,
                     // The leader cannot tell yet, so the next round asks again.
                     None => {}
                 }
             } else if let Some(epoch) = epoch {
-                let is_as_planned = self.lead(shard, &status, plan, &view).await;
-                let version = plan.version;
-                let is_current =
-                    |done: CompletedPlan| done.epoch == epoch && done.version == version;
-                if !is_as_planned {
-                    completed = None;
-                } else if !completed.is_some_and(is_current) {
-                    completed = Some(CompletedPlan { epoch, version, last_index: status.last });
-                }
+                // As the leader, move the members toward the plan.
+                let is_as_planned =
+                    self.move_members_toward_plan(shard, &status, plan, &view).await;
+                let current =
+                    CompletedPlan { epoch, version: plan.version, last_index: status.last };
+                completed = if is_as_planned {
+                    Some(Self::first_completion(completed, current))
+                } else {
+                    None
+                };
                 self.report_settled(completed, &status);
             }
         }
 
-        // The node's counter must not decrease when the replica is gone.
+        // Add the replica's count to the node's, so that the total does not decrease with the
+        // deletion.
         let dropped = shard.status().possibly_dropped_entries;
         state.dialer.counters.possibly_dropped_entries.fetch_add(dropped, Ordering::Relaxed);
+    }
+
+    /// Returns the point at which the members first matched this version of the plan in this epoch.
+    /// The shard is settled once that log index is committed.
+    fn first_completion(earlier: Option<CompletedPlan>, current: CompletedPlan) -> CompletedPlan {
+        match earlier {
+            Some(earlier)
+                if earlier.epoch == current.epoch && earlier.version == current.version =>
+            {
+                earlier
+            }
+            Some(_) | None => current,
+        }
     }
 
     /// Founds the Raft group, with this replica as its only voter.
@@ -297,8 +325,9 @@ impl ReplicaTask {
     }
 
     /// Hands the leadership over if this node is draining, or if another voter has been better
-    /// connected for two leases. Returns `true` if it has.
-    async fn hand_over(
+    /// connected for two leases. `best_connected_at` is the start of that wait, which the caller
+    /// keeps between calls. Returns `true` if the leadership was transferred.
+    async fn hand_over_if_needed(
         &self,
         shard: &Shard,
         view: &ClusterView,
@@ -320,7 +349,9 @@ impl ReplicaTask {
                 "transferring the leadership: connections between this node and others fail; \
                  `robust-ctl cluster status -o wide` lists them"
             );
-        } else if !*state.is_draining.borrow() {
+        } else if *state.is_draining.borrow() {
+            // The operator has requested this handover, so it needs no warning.
+        } else {
             return false;
         }
 
@@ -340,27 +371,30 @@ impl ReplicaTask {
             .filter(|voter| Isolation::of(view, &voter.member.name) < own_isolation)
     }
 
-    /// Makes one change of the members. Returns `true` if they are as planned.
-    async fn lead(
+    /// As the shard's leader, makes at most one change that brings its members closer to the plan.
+    /// Returns `true` if they already match the plan.
+    async fn move_members_toward_plan(
         &self,
         shard: &Shard,
         status: &ShardStatus,
         plan: &ShardPlan,
         view: &ClusterView,
     ) -> bool {
-        // A successor that is being replaced too could hand the leadership back.
+        // If the plan excludes this leader, let a new voter replace it only if the next leader
+        // would be a planned node. Any other successor could hand the leadership back.
         let can_hand_over = !plan.includes(&self.state.own.name)
             && successor(shard, view, self.id, None)
                 .is_some_and(|to| plan.includes(&to.member.name));
 
-        for step in steps(status, plan, view, can_hand_over) {
+        for step in candidate_steps(status, plan, view, can_hand_over) {
             let removes_own_vote = match &step {
                 Step::AddOrUpdate(..) => false,
                 Step::SetVoters(voters) => !voters.contains(&shard.id()),
                 Step::Remove(id) => *id == shard.id(),
             };
             if removes_own_vote {
-                // The next leader makes the change.
+                // Hand over instead of removing this node's own vote. The next leader makes the
+                // change.
                 let _ = transfer(&self.state, self.id, None).await;
                 return false;
             }
@@ -377,7 +411,7 @@ impl ReplicaTask {
                     tracing::warn!(shard = self.id, %error, "failed to change the members")
                 }
             }
-            // The other steps were decided on the previous members.
+            // Stop here, because the other steps assume the members before this change.
             return false;
         }
 
@@ -413,19 +447,25 @@ async fn can_delete(shard: &Shard, plan: &ShardPlan, view: &ClusterView) -> Opti
     shard.is_contained_in(leader.replica_of(plan.id)?.id?, &member_of(leader)).await.ok()
 }
 
-/// Returns the changes that bring the members closer to the plan. Each depends on the current
-/// members, so only one can be made. The leader is replaced like a follower if it `can_hand_over`.
-fn steps(
+/// Returns alternative changes that each bring the members closer to the plan, in order of
+/// preference. The caller makes only one, because each is computed from the current members.
+///
+/// A change that promotes a learner can also demote voters that are not in the plan. It demotes
+/// the current leader only if `can_hand_over` is set.
+fn candidate_steps(
     status: &ShardStatus,
     plan: &ShardPlan,
     view: &ClusterView,
     can_hand_over: bool,
 ) -> Vec<Step> {
+    // Add the planned nodes, first as learners and then as voters.
     let mut steps: Vec<Step> = plan
         .nodes
         .iter()
         .filter_map(|name| joining_step(status, plan.id, view.node(name)?))
         .collect();
+
+    // Extend each promotion so that it also demotes the voters that it replaces.
     let kept_voter = if can_hand_over { None } else { status.leader };
     for step in &mut steps {
         if let Step::SetVoters(voters) = step {
@@ -436,11 +476,14 @@ fn steps(
     let voter = |name: &String| {
         status.members.iter().find(|member| member.is_voter && member.member.name == *name)
     };
-    let all_vote = !plan.nodes.is_empty() && plan.nodes.iter().all(|name| voter(name).is_some());
-    let all_in_sync = plan.nodes.iter().filter_map(voter).all(|member| member.is_in_sync);
+    let all_planned_vote =
+        !plan.nodes.is_empty() && plan.nodes.iter().all(|name| voter(name).is_some());
+    let planned_voters_in_sync =
+        plan.nodes.iter().filter_map(voter).all(|member| member.is_in_sync);
     for unplanned in status.members.iter().filter(|member| !plan.includes(&member.member.name)) {
-        // A working copy is given up only when all planned ones work.
-        let is_replaced = all_vote && (all_in_sync || !unplanned.is_in_sync);
+        // Remove an unplanned learner at once, and a voter once all planned nodes vote. If that
+        // voter is in sync, also wait until they all are, so that no working copy is lost.
+        let is_replaced = all_planned_vote && (planned_voters_in_sync || !unplanned.is_in_sync);
         if !unplanned.is_voter || is_replaced {
             steps.push(Step::Remove(unplanned.id));
         }
@@ -465,8 +508,9 @@ fn joining_step(status: &ShardStatus, shard: u16, node: &NodeView) -> Option<Ste
     next_step(status, &Report { node, wants_to_join: true })
 }
 
-/// Takes the votes of the replaced replicas, except `kept`, in the change that adds a voter. A
-/// separate change would first leave four voters, of which two can be in one zone.
+/// Removes the replicas that are not in the plan, except `kept`, from `voters`, which is a proposed
+/// set with a new voter. Both happen in one change, because adding alone would leave four voters,
+/// of which two can be in one zone.
 fn drop_replaced_voters(
     voters: &mut BTreeSet<NodeId>,
     status: &ShardStatus,
@@ -481,11 +525,12 @@ fn drop_replaced_voters(
     let will_vote =
         |name: &String| next_voters().any(|voter| voter.is_in_sync && voter.member.name == *name);
     if !plan.nodes.iter().all(will_vote) {
-        // While a planned replica does not work, only a surplus voter in the zone of the new one
-        // is replaced.
+        // Some planned node will not be an in-sync voter yet, so demote at most one voter: one in
+        // the zone of the new voter, and only if there would be more voters than planned.
         if voters.len() <= plan.nodes.len() {
             return;
         }
+        // The new voter is the one that does not vote yet.
         let Some(added) = next_voters().find(|member| !member.is_voter) else { return };
         replaced.retain(|voter| is_same_zone(&added.member.zone, &voter.member.zone));
         replaced.truncate(1);
@@ -496,7 +541,9 @@ fn drop_replaced_voters(
     }
 }
 
-/// Returns the named voter if it can lead, or else the best connected one that leads the fewest.
+/// Chooses the next leader of the data shard `id` among the other voters that can lead. If `node`
+/// is given, only that node qualifies. It prefers the best connected voter, then a planned one,
+/// then the one that leads the fewest shards.
 fn successor(
     shard: &Shard,
     view: &ClusterView,
@@ -508,11 +555,12 @@ fn successor(
         let name = &*replica.member.name;
         let is_draining = view.node(name).is_some_and(|node| node.is_draining);
         let is_able = replica.is_voter && replica.is_in_sync && !replica.is_full && !is_draining;
-        // The former replica of a wiped node is gone, although it counts as in sync for one lease.
-        let is_replaced =
+        // Skip a node with two replicas. It has lost its data, and its former replica still counts
+        // as in sync for one lease.
+        let has_two_replicas =
             members.iter().any(|other| other.id != replica.id && other.member.name == *name);
         let is_requested = node.is_none_or(|node| node == name);
-        replica.id != shard.id() && is_able && !is_replaced && is_requested
+        replica.id != shard.id() && is_able && !has_two_replicas && is_requested
     };
 
     let cost = |replica: &&MemberStatus| {

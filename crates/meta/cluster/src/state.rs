@@ -36,6 +36,7 @@ pub(crate) struct LocalReplica {
 }
 
 impl LocalReplica {
+    /// Describes this replica of the data shard `id` for the node's report.
     fn report(&self, id: u16) -> ReplicaReport {
         let mut report =
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
@@ -47,6 +48,8 @@ impl LocalReplica {
         let is_full = replica.health() == ReplicaHealth::Full;
         let full_disk = is_full.then(|| DISK_FULL.to_owned());
         let failure = status.failure.or(full_disk).or(status.repair);
+        // Report the plan as carried out only if this node established that in its current epoch as
+        // the leader.
         let settled_in_epoch =
             self.settled.filter(|(settled_epoch, _)| Some(*settled_epoch) == epoch);
 
@@ -215,8 +218,9 @@ impl NodeState {
             self.replica.as_ref().map(|replica| replica.health()) == Some(ReplicaHealth::Full);
         let failure = status.as_ref().and_then(|status| status.failure.clone());
         let repair = status.as_ref().and_then(|status| status.repair.clone());
-        let has_joined = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
-        let wants_to_join = has_joined && status.is_some_and(|status| status.last.is_none());
+        let knows_cluster = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
+        let has_empty_log = status.is_some_and(|status| status.last.is_none());
+        let wants_to_join = knows_cluster && has_empty_log;
 
         let fault = failure
             .or_else(|| is_full.then(|| DISK_FULL.to_owned()))
@@ -245,44 +249,39 @@ impl NodeState {
         *current = refusal;
     }
 
-    /// Publishes and returns this node's own view, as the leader or as a node without one.
+    /// Builds a view of the cluster from the reports that this node has, and publishes and returns
+    /// it. The leader does so, and so does a node that has no leader to get the view from.
     pub(crate) fn publish_own_view(&self) -> Arc<ClusterView> {
         let now = Instant::now();
         let report = self.report();
         let epoch = self.epoch();
+        let is_leader = epoch.is_some();
         let status = self.shard.as_ref().map(Shard::status);
 
-        let mut nodes = {
-            let mut registry = lock(&self.registry);
-            // This fails while another node with the same name is online. The report of that node
-            // expires when the node is refused.
-            let _ = registry.record(report, now);
-            registry.nodes(status.as_ref(), now)
-        };
-        // A leader that has lost its quorum has outdated positions.
-        if epoch.is_none() {
-            for node in &mut nodes {
-                node.lag = None;
-            }
-        }
-        lock(&self.loss_timer).mark(&mut nodes, epoch, now);
+        let mut nodes = self.refresh_nodes(report, status.as_ref(), epoch, now);
         let members = match &status {
-            Some(status) => members_of(status, epoch.is_some()),
+            Some(status) => members_of(status, is_leader),
             None => Vec::new(),
         };
 
         let before = self.current_view();
         let id = self.dialer.cluster_id.get();
         let has_log = status.as_ref().is_some_and(|status| status.last.is_some());
-        let state = match (epoch, id) {
-            (Some(_), _) => ClusterState::Available,
-            (None, None) => ClusterState::Uninitialized,
-            (None, Some(_)) if has_log || before.epoch > 0 => ClusterState::NoLeader,
-            (None, Some(_)) => ClusterState::Joining,
+        let has_seen_leader = has_log || before.epoch > 0;
+        let knows_cluster = id.is_some();
+        let state = if is_leader {
+            ClusterState::Available
+        } else if !knows_cluster {
+            ClusterState::Uninitialized
+        } else if has_seen_leader {
+            ClusterState::NoLeader
+        } else {
+            ClusterState::Joining
         };
 
         let term = status.as_ref().map_or(0, |status| status.term);
-        // A replica reports its own progress, by which an operator selects the best one.
+        // Show this replica's own commit index instead of the last leader's, because an operator
+        // compares the replicas by it to select the best one.
         let commit_index = match &status {
             Some(status) => status.committed.unwrap_or(0),
             None => before.commit_index,
@@ -310,6 +309,32 @@ impl NodeState {
         self.publish(view)
     }
 
+    /// Records this node's report, and returns all known nodes with the lost ones marked. There is
+    /// an `epoch` only while this node leads.
+    fn refresh_nodes(
+        &self,
+        report: Report,
+        status: Option<&ShardStatus>,
+        epoch: Option<u64>,
+        now: Instant,
+    ) -> Vec<NodeView> {
+        let mut nodes = {
+            let mut registry = lock(&self.registry);
+            // Ignore a refusal of this node's own report. It occurs while another node with the
+            // same name is online, and ends when the report of that node expires.
+            let _ = registry.record(report, now);
+            registry.nodes(status, now)
+        };
+        // Only a leader with a quorum knows the current lags, so any other node hides them.
+        if epoch.is_none() {
+            for node in &mut nodes {
+                node.lag = None;
+            }
+        }
+        lock(&self.loss_timer).mark(&mut nodes, epoch, now);
+        nodes
+    }
+
     /// Replaces the current view, and logs the changes of leaders and the newly lost nodes.
     pub(crate) fn publish(&self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
@@ -317,8 +342,10 @@ impl NodeState {
         let mut before = view.clone();
         self.view.send_if_modified(|current| {
             std::mem::swap(current, &mut before);
-            // The leader has a new view after each report, and most need not wake other threads.
-            view.leader.as_ref() != Some(&self.own.name) || view.differs_from(&before)
+            // On the leader, wake the watchers only for a relevant difference, because it builds a
+            // new view after each report.
+            let is_leader = view.leader.as_ref() == Some(&self.own.name);
+            !is_leader || view.differs_from(&before)
         });
 
         if view.epoch > before.epoch {

@@ -49,6 +49,7 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
         return Err(format!("a secret has fewer than {SECRET_CHARS_MIN} characters").into());
     }
 
+    // Each secret yields a certificate authority. Trust all of them, and sign with the first.
     let mut roots = RootCertStore::empty();
     let mut issuer = None;
     for secret in secrets {

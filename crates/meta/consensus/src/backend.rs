@@ -70,7 +70,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
                 metrics.running_state.as_ref().err().map(|it| format!("{it}; restart the node"))
             }
         };
-        // A shard that stops by itself also stops the Raft node, whose error does not say why.
+        // Prefer the reason that the shard has recorded when it stopped itself, because the error
+        // of the Raft node does not say why.
         let failure = self.local.failure.get().cloned().or(failure);
 
         let members = metrics.membership_config.nodes();
@@ -203,12 +204,14 @@ impl<C: Runtime> RaftBackend<C> {
         self.change_members(change, FormerVoters::KeepAsLearners).await
     }
 
+    /// Replaces the voters, provided that a majority of the new ones is in sync and answers.
     async fn set_voters(
         &self,
         voters: BTreeSet<NodeId>,
         former: FormerVoters,
     ) -> Result<(), ShardError> {
-        // A voter that has just failed still counts as in sync, and the change would need it forever.
+        // Wait for one round of heartbeats, and count only the voters that answer in it. One that
+        // has just failed still counts as in sync, and the change could wait for it forever.
         let interval = self.local.timing.heartbeat_round();
         C::sleep(interval).await;
 

@@ -110,10 +110,11 @@ async fn exchange<C: Runtime>(
     let send = async {
         let mut next = Some(first);
         while let Some((frames, caller)) = next {
+            // Skip a call whose caller has stopped waiting.
             if !caller.is_closed() {
                 let bytes: usize = frames.iter().map(Bytes::len).sum();
-                let transfer = Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN);
-                let _ = sent.send((timing.stall() + transfer, caller));
+                let transfer_time = Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN);
+                let _ = sent.send((timing.stall() + transfer_time, caller));
                 sender.send_all(frames).await?;
             }
             next = calls.recv().await;
@@ -122,8 +123,8 @@ async fn exchange<C: Runtime>(
     };
 
     let receive = async {
-        while let Some((limit, caller)) = unanswered.recv().await {
-            let response = within::<C, _>(limit, receiver.receive()).await?;
+        while let Some((response_timeout, caller)) = unanswered.recv().await {
+            let response = within::<C, _>(response_timeout, receiver.receive()).await?;
             // The caller may have dropped the call meanwhile.
             let _ = caller.send(response);
         }

@@ -34,8 +34,9 @@ pub(crate) fn answer(local: &Local) -> Response {
     Response::Elapsed { last_group_ms, elapsed_ms }
 }
 
-/// Returns the milliseconds since the last group, or `None` once `is_leading` returns `false`. This
-/// node must have applied the entry that starts its epoch.
+/// Measures the milliseconds since the shard's last group of writes. It asks each voter how much
+/// time has passed, and takes the value that a quorum has reached. Returns `None` once `is_leading`
+/// returns `false`. This node must have applied the entry that starts its epoch.
 pub(crate) async fn measure<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -43,22 +44,26 @@ pub(crate) async fn measure<C: Runtime>(
     is_leading: impl Fn() -> bool + Send,
 ) -> Option<i64> {
     let membership = raft.metrics().borrow_watched().membership_config.clone();
-    let voters = membership.get_joint_config();
-    let own = local.replica.clocks();
+    let voter_sets = membership.get_joint_config();
+    let own_clocks = local.replica.clocks();
     let started = C::now();
 
     let mut answers = FuturesUnordered::new();
     for (id, member) in membership.nodes() {
-        if *id != local.id && voters.iter().any(|set| set.contains(id)) {
-            answers.push(ask::<C>(Target::new(local, transport, *id, member), own.last_group_ms));
+        if *id != local.id && voter_sets.iter().any(|set| set.contains(id)) {
+            answers.push(ask::<C>(
+                Target::new(local, transport, *id, member),
+                own_clocks.last_group_ms,
+            ));
         }
     }
 
-    // All values refer to the moment `started`.
-    let mut measured = BTreeMap::from([(local.id, own.elapsed_ms)]);
+    // The answers arrive at different times, so convert each to its value at `started`.
+    let mut measured = BTreeMap::from([(local.id, own_clocks.elapsed_ms)]);
     while is_leading() {
-        if let Some(reached_ms) = reached_by_quorum(voters, &measured) {
-            // The missing voters are a minority, so they cannot raise the result above a known value.
+        if let Some(reached_ms) = reached_by_quorum(voter_sets, &measured) {
+            // Stop early if no known value is much above the result. The missing voters are a
+            // minority, so they cannot raise the result above the largest known value.
             let is_settled = measured.values().all(|ms| *ms <= reached_ms + TOLERANCE_MS);
             if is_settled || answers.is_empty() || started.elapsed() >= local.timing.lease() {
                 return Some((reached_ms + millis(started.elapsed())).max(0));

@@ -35,6 +35,7 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
         local.in_sync_index.store(progress.committed, Ordering::Relaxed);
         progress.committed = status.committed.unwrap_or(0);
 
+        // The disk is stalled if appends are pending and none was synced since the previous round.
         let synced = local.appends_synced.load(Ordering::Relaxed);
         let is_stalled = synced == progress.appends_synced
             && local.appends_started.load(Ordering::Relaxed) > synced;
@@ -44,11 +45,12 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
 
         let round = async {
             if let Ok(status) = backend.leader_status() {
-                lead(backend, &status, stalled_for >= local.timing.stall()).await;
+                run_leader_round(backend, &status, stalled_for >= local.timing.stall()).await;
             }
             purge(backend).await;
         };
-        // A stalled disk must not stop the rounds that detect it.
+        // Limit the time of the round, so that a stalled disk cannot block the loop that detects
+        // it.
         let _ = C::timeout(local.timing.election_timeout, Box::pin(round)).await;
     }
 }
@@ -56,13 +58,15 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
 /// Does the leader's part of a round: it updates the first needed index and the disk state of the
 /// quorum, and hands over to a better leader or completes an interrupted change of the voters.
 /// `is_stalled` means that the disk of this node does not respond.
-async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_stalled: bool) {
+async fn run_leader_round<C: Runtime>(
+    backend: &RaftBackend<C>,
+    status: &ShardStatus,
+    is_stalled: bool,
+) {
     let local = &backend.local;
-    let needed = |member: &MemberStatus| member.matched.map_or(0, |matched| matched + 1);
-    let retained_from = *lock(&local.retained_from);
-    let needed_from = status.members.iter().map(needed).chain(retained_from).min().unwrap_or(0);
-    local.needed_from.store(needed_from, Ordering::Relaxed);
+    record_needed_index(backend, status);
 
+    // Tell the storage whether full disks leave too few responding voters for a quorum.
     let voters = || status.members.iter().filter(|member| member.is_voter);
     let is_silent =
         |voter: &MemberStatus| voter.silence.is_none_or(|silence| silence > local.timing.stall());
@@ -71,7 +75,7 @@ async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_sta
     let is_any_full = voters().any(|voter| voter.is_full);
     local.replica.set_quorum_full(is_any_full && !quorum_has_space);
 
-    // An operation of the operator takes precedence.
+    // Skip the rest while another change of the members, such as an operator's, is in progress.
     let Ok(_changing) = backend.changing.try_lock() else { return };
     let Some(own) = status.member(local.id) else { return };
     let can_lead = |voter: &&MemberStatus| voter.id != own.id && voter.is_in_sync && !voter.is_full;
@@ -89,17 +93,39 @@ async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_sta
     };
     if let (Some(successor), Some(reason)) = (successor, reason) {
         tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
-        // A kernel cannot finish its work on a disk that does not respond.
-        let is_left_to_epoch =
-            if is_stalled { false } else { local.request_handover(successor.id) };
-        if !is_left_to_epoch {
-            // The call fails only if the replica has stopped.
-            let _ = backend.raft.trigger().transfer_leader(successor.id).await;
-        }
-        return;
+        hand_over(backend, successor, is_stalled).await;
+    } else {
+        complete_voter_change(backend).await;
     }
+}
 
-    // A change of the voters has two entries, and a leader can fail between them.
+/// Records the first log index that a member lacks or that `Shard::retain_from` has reserved.
+fn record_needed_index<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus) {
+    let local = &backend.local;
+    let needed = |member: &MemberStatus| member.matched.map_or(0, |matched| matched + 1);
+    let retained_from = *lock(&local.retained_from);
+    let needed_from = status.members.iter().map(needed).chain(retained_from).min().unwrap_or(0);
+    local.needed_from.store(needed_from, Ordering::Relaxed);
+}
+
+/// Asks the running epoch to hand over after its kernel has finished its work. Transfers the
+/// leadership directly if there is no epoch, or if a stalled disk keeps the kernel from finishing.
+async fn hand_over<C: Runtime>(
+    backend: &RaftBackend<C>,
+    successor: &MemberStatus,
+    is_stalled: bool,
+) {
+    let is_left_to_epoch =
+        if is_stalled { false } else { backend.local.request_handover(successor.id) };
+    if !is_left_to_epoch {
+        // The call fails only if the replica has stopped.
+        let _ = backend.raft.trigger().transfer_leader(successor.id).await;
+    }
+}
+
+/// Completes a change of the voters whose leader has failed between its two entries. The
+/// configuration then still has two sets: the former voters and the new ones.
+async fn complete_voter_change<C: Runtime>(backend: &RaftBackend<C>) {
     let membership = backend.raft.metrics().borrow_watched().membership_config.clone();
     if let [_, voters] = &membership.get_joint_config()[..] {
         let change = ChangeMembers::ReplaceAllVoters(voters.clone());

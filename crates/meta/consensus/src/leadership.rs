@@ -150,9 +150,9 @@ pub(crate) async fn run<C: Runtime>(
 ) {
     let metrics = raft.metrics();
     let mut roles = raft.server_metrics();
-    let mut follows_epoch = false;
+    let mut epoch_has_just_ended = false;
     while metrics.borrow_watched().running_state.is_ok() {
-        let has_just_led = std::mem::take(&mut follows_epoch);
+        let starts_without_heartbeats = std::mem::take(&mut epoch_has_just_ended);
         if !roles.borrow_and_update().state.is_leader() {
             if roles.changed().await.is_err() {
                 return;
@@ -161,8 +161,8 @@ pub(crate) async fn run<C: Runtime>(
         }
 
         if leader_with_quorum(&metrics.borrow_watched(), local).is_none() {
-            // A node whose epoch has just ended first lets the others hold an election.
-            let is_running = seek_quorum(raft, local, has_just_led).await;
+            // After an epoch, begin without heartbeats, so that the others can elect a leader.
+            let is_running = seek_quorum(raft, local, starts_without_heartbeats).await;
             if !is_running {
                 return;
             }
@@ -181,7 +181,7 @@ pub(crate) async fn run<C: Runtime>(
 
                 let reason = run_epoch(raft, local, current, entry, elapsed_ms).await;
                 tracing::warn!(epoch = entry.index, "stopped leading: {reason}");
-                follows_epoch = true;
+                epoch_has_just_ended = true;
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
@@ -196,8 +196,9 @@ pub(crate) async fn run<C: Runtime>(
 
 /// Waits until this leader has a quorum or is no leader. Returns `false` if the Raft task is gone.
 ///
-/// It sends heartbeats only in every second period. The followers that still hear it would otherwise
-/// refuse their votes to everybody else for ever. If `is_quiet`, the first period has none.
+/// Meanwhile it alternates between periods with and without heartbeats. The quiet periods allow an
+/// election, because a follower that still hears this leader votes for nobody else. `is_quiet` says
+/// whether the first period is a quiet one.
 async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bool) -> bool {
     let metrics = raft.metrics();
     let mut roles = raft.server_metrics();
@@ -215,7 +216,8 @@ async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bo
             period_start = C::now();
         }
         raft.runtime_config().heartbeat(!is_quiet);
-        // After a panic of the Raft task, its channels are closed and still show it as the leader.
+        // Detect a panic of the Raft task by its closed channel. The checks above miss it, because
+        // the last values still show this node as the leader.
         if let Ok(Err(_)) = C::timeout(QUORUM_POLL, roles.changed()).await {
             break false;
         }
@@ -225,7 +227,9 @@ async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bo
     is_running
 }
 
-/// Runs the epoch that begins at an applied entry, and returns the reason for its end.
+/// Runs the epoch that begins at the applied `entry`: publishes the leadership in `current`, and
+/// proposes its writes. `elapsed_ms` is the time since the shard's last group of writes. Returns
+/// the reason for the end of the epoch.
 async fn run_epoch<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -233,7 +237,7 @@ async fn run_epoch<C: Runtime>(
     entry: LogId,
     elapsed_ms: i64,
 ) -> &'static str {
-    let notice = watch::Sender::new(false);
+    let handover_notice = watch::Sender::new(false);
     let epoch = entry.index;
     let leader = entry.leader_id;
     let (proposer, groups) = mpsc::unbounded_channel();
@@ -249,19 +253,20 @@ async fn run_epoch<C: Runtime>(
     let has_quorum =
         Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));
     let (confirmations, waiting) = mpsc::unbounded_channel();
-    let handover = notice.clone();
+    let handover = handover_notice.clone();
     current.send_replace(Some(Leadership { epoch, engine, confirmations, has_quorum, handover }));
 
     tokio::select! {
         biased;
         reason = watch_quorum(raft, local, current, leader) => reason,
-        () = hand_over(raft, successor, &notice) => "it has handed the leadership over",
+        () = hand_over(raft, successor, &handover_notice) => "it has handed the leadership over",
         () = propose(raft, local, groups, leader) => "a write was not accepted",
         () = confirm(raft, waiting, leader) => "no quorum has confirmed the leadership",
     }
 }
 
-/// Notifies the watchers of the epoch when a stall begins or ends. Returns when the epoch must end.
+/// Watches for stalls, the periods in which no quorum answers this leader, and wakes the watchers
+/// of `current` when one begins or ends. Returns the reason when the epoch must end.
 async fn watch_quorum<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -270,6 +275,7 @@ async fn watch_quorum<C: Runtime>(
 ) -> &'static str {
     let metrics = raft.metrics();
     let mut roles = raft.server_metrics();
+    let wake_watchers = || current.send_modify(|_| {});
     let mut stalled_since = None;
     loop {
         let is_current = {
@@ -287,29 +293,30 @@ async fn watch_quorum<C: Runtime>(
         if has_quorum && stalled_since.is_some() {
             stalled_since = None;
             tracing::info!("a quorum of the voters answers again");
-            current.send_modify(|_| {});
+            wake_watchers();
         } else if !has_quorum && stalled_since.is_none() {
             stalled_since = Some(C::now());
             tracing::warn!("no quorum of the voters answers; holding all requests");
-            current.send_modify(|_| {});
+            wake_watchers();
         }
         if stalled_since.is_some_and(|since| since.elapsed() >= local.timing.grace()) {
             return "no quorum of the voters answers";
         }
 
-        // No stall can begin before the lease ends.
         let answered_at = metrics.borrow_watched().last_quorum_acked;
-        let remaining_lease = match answered_at {
-            Some(answered_at) if has_quorum => {
-                local.timing.lease().checked_sub(answered_at.elapsed())
-            }
-            Some(_) | None => None,
-        };
-        let pause = remaining_lease.unwrap_or(local.timing.retry()).max(QUORUM_POLL);
+        let lease_age = if has_quorum { answered_at.map(|time| time.elapsed()) } else { None };
+        let pause = until_quorum_check(local, lease_age);
         if let Ok(Err(_)) = C::timeout(pause, roles.changed()).await {
             return "the replica has stopped";
         }
     }
+}
+
+/// Returns the time until the lease ends, because no stall can begin earlier. Without a valid
+/// lease, it returns the retry interval.
+fn until_quorum_check(local: &Local, lease_age: Option<Duration>) -> Duration {
+    let remaining_lease = lease_age.and_then(|age| local.timing.lease().checked_sub(age));
+    remaining_lease.unwrap_or(local.timing.retry()).max(QUORUM_POLL)
 }
 
 /// Waits for a successor, lets the user of the epoch finish its work, and starts the transfer.
@@ -338,35 +345,38 @@ enum Outcome {
     Failed,
 }
 
-/// Proposes groups in order, until one of them fails. The groups that openraft refuses during a stall
-/// are proposed again afterwards, unless it has accepted a later one, which every replica skips.
+/// Proposes groups of writes in order, and returns when the epoch must end because one has failed.
+/// openraft refuses proposals during a stall. New groups then wait, and the refused ones are
+/// proposed again once the quorum is back.
 async fn propose<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
     mut groups: mpsc::UnboundedReceiver<PlannedGroup>,
     leader: LeaderId,
 ) {
-    let mut results = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut refused = BTreeMap::<u64, PlannedGroup>::new();
     // The sequence numbers after the last proposed group, and after the last applied one.
-    let mut proposed = 0;
-    let mut applied = 0;
+    let mut proposed_end = 0;
+    let mut applied_end = 0;
     loop {
         let first_refused = refused.keys().next().copied();
-        // A later group was accepted before a refused one, so the order cannot be restored.
-        if first_refused.is_some_and(|first| first < applied) {
+        // Give up if a group after a refused one is already in the log, because the order cannot be
+        // restored. Every replica skips that later group.
+        if first_refused.is_some_and(|first| first < applied_end) {
             return;
         }
-        // The groups are repeated only when all from the first refused one on have been refused.
+        // To keep the order, propose the refused groups again only when no later group is still in
+        // flight, that is, when they form an unbroken run up to the last proposed one.
         let can_repeat =
-            first_refused.is_some_and(|first| first + refused.len() as u64 == proposed);
+            first_refused.is_some_and(|first| first + refused.len() as u64 == proposed_end);
 
         let next: Vec<PlannedGroup> = tokio::select! {
             biased;
-            Some(result) = results.next() => {
+            Some(result) = in_flight.next() => {
                 let (group, outcome): (PlannedGroup, Outcome) = result;
                 match outcome {
-                    Outcome::Applied => applied = u64::max(applied, group.sequence + 1),
+                    Outcome::Applied => applied_end = u64::max(applied_end, group.sequence + 1),
                     Outcome::Refused => drop(refused.insert(group.sequence, group)),
                     Outcome::Failed => return,
                 }
@@ -377,7 +387,7 @@ async fn propose<C: Runtime>(
             }
             group = groups.recv(), if first_refused.is_none() => {
                 let Some(group) = group else { return };
-                proposed = group.sequence + 1;
+                proposed_end = group.sequence + 1;
                 vec![group]
             }
             else => return,
@@ -389,7 +399,7 @@ async fn propose<C: Runtime>(
             let proposal = Proposal::Group(group.clone());
             let writing = raft.client_write_many([proposal], WriteOption::expect_leader(leader));
             let Ok(mut result) = writing.await else { return };
-            results.push(async move {
+            in_flight.push(async move {
                 let outcome = match result.next().await {
                     Some(Ok(Ok(written))) if written.log_id.leader_id == leader => Outcome::Applied,
                     Some(Ok(Err(ClientWriteError::ForwardToLeader(error))))

@@ -79,7 +79,8 @@ impl Local {
         new_id: NodeId,
     ) -> io::Result<Arc<Self>> {
         let stored = replica.state().metadata;
-        let metadata = match stored.is_empty() {
+        let is_new = stored.is_empty();
+        let metadata = match is_new {
             true => Metadata { id: new_id, cluster_id: None, vote: None },
             false => decode(&stored)?,
         };
@@ -115,8 +116,8 @@ impl Local {
             is_stopped: watch::Sender::new(false),
         };
 
-        // The update changes nothing, but it stores the new id.
-        if stored.is_empty() {
+        // Store the new id. An update writes the metadata even if its closure changes nothing.
+        if is_new {
             local.update_metadata(|_| {}).await?;
         }
         Ok(Arc::new(local))

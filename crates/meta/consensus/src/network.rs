@@ -104,26 +104,25 @@ impl Peer {
         &self,
         request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendResult<C>, RPCError<C>>> + Send + use<C> {
+        // Record that this replica has the committed entries, for the checks in `witness`.
         witness::observe_leader(&self.local, request.vote, request.leader_commit);
         let previous = request.prev_log_id;
         let leader = request.vote.leader_id;
         let last = request.entries.last().map(|entry| entry.log_id);
         let last_of_this_leader = last.filter(|last| last.leader_id == leader);
 
-        // A conflict proves a loss only if the acknowledgement has preceded the request.
+        // If the follower has already acknowledged `previous` to this leader, a conflict proves
+        // that it has lost entries. Decide that before sending, because a later acknowledgement
+        // proves nothing.
         let acknowledged = lock(&self.local.acknowledged).get(&self.target.id).copied();
-        let must_have_previous =
+        let has_acknowledged_previous =
             acknowledged.is_some_and(|entry| entry.leader_id == leader && previous <= Some(entry));
         // Only the report of a loss needs the name.
-        let node = must_have_previous.then(|| self.target.member.name.clone());
+        let node = has_acknowledged_previous.then(|| self.target.member.name.clone());
 
-        // The log store returns no entries if it cannot read them, and records their first index.
-        let is_unreadable = if self.channel == Channel::Entries && last.is_none() {
-            let first_index = previous.map_or(0, |entry| entry.index + 1);
-            lock(&self.local.unreadable).remove(&first_index)
-        } else {
-            false
-        };
+        // A request without entries is usually a heartbeat. Fail it below if it is empty only
+        // because this node could not read the entries.
+        let is_unreadable = request.entries.is_empty() && self.take_unreadable(previous);
 
         let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
@@ -155,7 +154,8 @@ impl Peer {
                     let log_id =
                         previous.ok_or_else(|| unreachable(Response::Conflict.unexpected()))?;
                     // The acknowledgement is removed, so that a loss is reported only once.
-                    if must_have_previous && lock(&local.acknowledged).remove(&id).is_some() {
+                    if has_acknowledged_previous && lock(&local.acknowledged).remove(&id).is_some()
+                    {
                         tracing::error!(
                             node,
                             index = log_id.index,
@@ -177,6 +177,17 @@ impl Peer {
                 | Response::Installed(_)) => Err(unreachable(other.unexpected())),
             }
         }
+    }
+
+    /// Returns whether an empty request is empty only because the log store could not read the
+    /// entries after `previous`. It removes the store's record of that failure.
+    #[inline]
+    fn take_unreadable(&self, previous: Option<crate::raft_types::LogId>) -> bool {
+        if self.channel != Channel::Entries {
+            return false;
+        }
+        let first_index = previous.map_or(0, |entry| entry.index + 1);
+        lock(&self.local.unreadable).remove(&first_index)
     }
 
     /// Makes a call on a new connection, because an idle one can have failed unnoticed.
@@ -230,11 +241,12 @@ impl Peer {
         within::<C, _>(CHUNK_TIMEOUT, sender.send(wire::encode(&header))).await?;
         let mut response = decode(&within::<C, _>(CHUNK_TIMEOUT, receiver.receive()).await?)?;
 
+        // Send the data only if the follower is ready. It can answer with a higher vote instead.
         if let Response::Ready = response {
             let node = &self.target.member.name;
             tracing::info!(node, index = applied.map(|id| id.index), "sending a snapshot");
             while let Some(chunk) = call(|done| source.next_chunk(done)).await? {
-                // An empty frame marks the end of the snapshot.
+                // Skip an empty chunk, because an empty frame marks the end of the snapshot.
                 if !chunk.is_empty() {
                     within::<C, _>(CHUNK_TIMEOUT, sender.send(chunk)).await?;
                 }

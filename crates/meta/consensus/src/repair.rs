@@ -66,7 +66,8 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
         return Ok(());
     }
 
-    // A replica that waits for a snapshot has not compared its entries with those of the leader.
+    // Check that both replicas have applied the same entries. Raft does not ensure that for a
+    // replica that waits for a snapshot, which has not compared its entries with the leader's.
     let (history, _) = rollback::ask_history::<C>(local, target).await?;
     if History::of(&*local.replica).diverges_from(&history) {
         return Err(io::Error::other("the replica has applied other entries"));

@@ -71,22 +71,26 @@ pub(crate) async fn ask_history<C: Runtime>(
     Ok((history, acknowledged.map(LogId::from)))
 }
 
-/// Records the history of another replica, and reports if it proves that this one has forgotten an
-/// entry.
+/// Asks another replica for its history, and records it. If the answer proves that this replica
+/// once had an entry that it now lacks, it records that entry as forgotten and logs an error.
 async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
     let (history, acknowledged) = ask_history::<C>(local, target).await?;
     let own = History::of(&*local.replica);
     lock(&local.peers).record(&own, &history);
 
-    // A leader has stored its vote before it creates an entry.
+    // The first proof is an entry that this node created as a leader, in a term after its stored
+    // vote. A leader stores its vote before it creates entries, so that vote was forgotten.
     let voted = local.metadata().vote.map(|vote| Vote::from(vote).leader_id);
     let last_created = history
         .leaders()
         .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > voted)
         .max();
-    // A later leader can have replaced an acknowledged entry unless it was committed.
+
+    // The second proof is an entry that this node has acknowledged to the other. Count it only up
+    // to what the other has applied, because a later leader may replace uncommitted entries.
     let last_acknowledged = acknowledged.min(history.last());
 
+    // This replica has forgotten the entry if its log ends before it.
     if let Some(entry) = last_created.max(last_acknowledged)
         && local.replica.state().last.map(log_id) < Some(entry)
     {

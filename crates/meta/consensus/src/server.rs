@@ -35,7 +35,9 @@ pub(crate) async fn serve<C: Runtime>(
         let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
         let meta = snapshot_meta(applied.map(|id| entry_id(id.into())), membership)?;
 
-        // The check must be prepared before the snapshot replaces the entries, and runs afterwards.
+        // The snapshot can discard the last entries of this replica, and a check then asks the
+        // other voters whether those were committed. Prepare it now, while the entries exist, and
+        // run it only after the installation.
         let replaced = Tail::replaced_in(local, &history);
         let check = replaced.map(|tail| witness::check_discard::<C>(local, transport, tail));
         let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
@@ -81,8 +83,9 @@ fn answer<'a, C: Runtime>(
                 };
                 append(raft, local, request, needed_from).await
             }
-            // A follower that was paused asks before it has read the heartbeats. A stalled leader
-            // would agree, and lose its epoch. The other voters can still elect one of themselves.
+            // Refuse a pre-vote while this node leads an epoch. Otherwise a follower that resumes
+            // after a pause, and has not read its heartbeats yet, could depose a leader that is
+            // only waiting for a quorum. The other voters can still elect one of themselves.
             Request::Vote { is_pre_vote: true, .. } if local.has_epoch() => {
                 let vote = raft.metrics().borrow_watched().vote;
                 Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })

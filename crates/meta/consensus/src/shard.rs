@@ -87,6 +87,7 @@ impl Shard {
         Box::pin(Self::start_on::<Tokio>(options))
     }
 
+    /// Starts the Raft node of a replica and its background tasks on the runtime `C`.
     pub(crate) async fn start_on<C: Runtime>(options: ShardOptions) -> Result<Self, ShardError> {
         let ShardOptions { replica, transport, timing, new_id } = options;
         let config = Arc::new(config(timing)?);
@@ -100,8 +101,9 @@ impl Shard {
         };
         let mut raft = start().await;
 
-        // The start reads some applied entries. Only other replicas need those, so they can be
-        // purged if they are damaged.
+        // If the start has failed on a damaged replica, purge the applied entries and try again.
+        // Raft reads some of them at the start, and can hit the damage. Purging is safe, because
+        // they are kept only to be sent to other replicas.
         let is_damaged = raft.is_err() && !local.replica.damage().is_empty();
         let applied = local.replica.state().applied;
         if is_damaged && let Some(applied) = applied {
@@ -161,8 +163,8 @@ impl Shard {
         self.local.replica.clone()
     }
 
-    /// Makes the replicas keep the entries from `index` on for a standby site, within their size limit and
-    /// while this node leads. The highest index of all calls applies.
+    /// Makes the replicas keep the entries from `index` on for a standby cluster, within their size
+    /// limit and while this node leads. The highest index of all calls applies.
     pub fn retain_from(&self, index: u64) {
         let mut retained = lock(&self.local.retained_from);
         *retained = (*retained).max(Some(index));
@@ -311,7 +313,8 @@ async fn supervise<C: Runtime>(
         backend.shutdown().await;
     }
 
-    // The channel stays open, so that a node with a failed replica can keep waiting on it.
+    // Keep the leadership channel open until its last receiver is gone, so that a node with a
+    // failed replica can keep waiting on it.
     drop(backend);
     current.closed().await;
 }

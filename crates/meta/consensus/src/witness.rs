@@ -73,25 +73,30 @@ pub(crate) fn is_witness(local: &Local, history: &History, tail: Tail) -> bool {
     has_been_running && !ends.into_iter().flatten().any(|end| tail.can_be_in(end))
 }
 
-/// Must be called before a tail is discarded. The returned future asks the other voters, and counts
-/// the entries as possibly dropped unless there are enough witnesses.
+/// Prepares the check that `tail`, the last entries of this replica's log, was never committed.
+/// Call it before the entries are discarded. The returned future asks the other voters for
+/// witnesses, which confirm that they never had the entries. With too few, it counts the entries
+/// as possibly dropped and logs an error.
 pub(crate) fn check_discard<C: Runtime>(
     local: &Arc<Local>,
     transport: &Arc<dyn Transport>,
     tail: Tail,
 ) -> impl Future<Output = ()> + Send + use<C> {
     let state = local.replica.state();
-    // The Raft node has already decoded the same value.
-    let stored = snapshot_meta(state.applied, state.membership).unwrap_or_default().last_membership;
-    let voters = stored.get_joint_config().clone();
-    let is_other_voter = |id: &NodeId| *id != local.id && voters.iter().any(|set| set.contains(id));
-    let others = stored.nodes().filter(|(id, _)| is_other_voter(id));
+    // Decoding cannot fail here, because the Raft node has already decoded the same value.
+    let stored_membership =
+        snapshot_meta(state.applied, state.membership).unwrap_or_default().last_membership;
+    let voter_sets = stored_membership.get_joint_config().clone();
+    let is_other_voter =
+        |id: &NodeId| *id != local.id && voter_sets.iter().any(|set| set.contains(id));
+    let others = stored_membership.nodes().filter(|(id, _)| is_other_voter(id));
     let others: Vec<_> =
         others.map(|(id, member)| Target::new(local, transport, *id, member)).collect();
     let history = History::of(&*local.replica);
     let request = Request::Witness { history, start: tail.start, last: tail.last.into() };
 
-    // This replica must not later be a witness against entries that it once had.
+    // Remember the end of the tail, so that this replica never claims that it did not have these
+    // entries.
     let mut last_discarded = lock(&local.last_discarded);
     *last_discarded = last_discarded.max(Some(tail.last));
     drop(last_discarded);
@@ -105,22 +110,8 @@ pub(crate) fn check_discard<C: Runtime>(
     );
 
     async move {
-        let mut witnesses = BTreeSet::new();
-        // The candidates are the witnesses, and the voters that have not answered yet.
-        let mut candidates: BTreeSet<_> = others.iter().map(|target| target.id).collect();
-        let mut answers: FuturesUnordered<_> =
-            others.iter().map(|target| ask::<C>(target, &request)).collect();
-        // A silent voter must not delay a result that it cannot change.
-        while rules_out_a_quorum(&voters, &candidates) {
-            if rules_out_a_quorum(&voters, &witnesses) {
-                return;
-            }
-            let Some((id, is_witness)) = answers.next().await else { break };
-            if is_witness {
-                witnesses.insert(id);
-            } else {
-                candidates.remove(&id);
-            }
+        if has_enough_witnesses::<C>(&voter_sets, &others, &request).await {
+            return;
         }
 
         local.possibly_dropped_entries.fetch_add(entries, Ordering::Relaxed);
@@ -132,6 +123,33 @@ pub(crate) fn check_discard<C: Runtime>(
              on an older copy of its directory, acknowledged data may have been dropped"
         );
     }
+}
+
+/// Asks the other voters, and returns whether their answers rule out that a quorum had the entries.
+async fn has_enough_witnesses<C: Runtime>(
+    voters: &[BTreeSet<NodeId>],
+    others: &[Target],
+    request: &Request,
+) -> bool {
+    let mut witnesses = BTreeSet::new();
+    // The candidates are the witnesses, and the voters that have not answered yet.
+    let mut candidates: BTreeSet<_> = others.iter().map(|target| target.id).collect();
+    let mut answers: FuturesUnordered<_> =
+        others.iter().map(|target| ask::<C>(target, request)).collect();
+
+    // Wait for answers only while the candidates could still supply enough witnesses.
+    while rules_out_a_quorum(voters, &candidates) {
+        if rules_out_a_quorum(voters, &witnesses) {
+            return true;
+        }
+        let Some((id, is_witness)) = answers.next().await else { break };
+        if is_witness {
+            witnesses.insert(id);
+        } else {
+            candidates.remove(&id);
+        }
+    }
+    false
 }
 
 /// Returns the id of a voter, and `true` if it answers that it is a witness.

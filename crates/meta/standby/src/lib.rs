@@ -1,6 +1,6 @@
-//! The copy of a cluster at a standby site, and its promotion (ADR 149).
+//! The standby copy of a cluster, and its promotion (ADR 149).
 //!
-//! The first node of the standby site is the *coordinator*. It runs one round per second:
+//! The first node of the standby cluster is the *coordinator*. It runs one round per second:
 //!
 //! ```text
 //!  Mark    the primary names a point: one entry of each shard, such that the shards are consistent
@@ -9,15 +9,15 @@
 //!  Apply   the standby nodes apply the files to their replicas
 //! ```
 //!
-//! No replica is ever ahead of the stored point, so the site can be promoted in any step.
+//! No replica is ever ahead of the stored point, so the standby can be promoted in any step.
 //!
 //! ```text
-//! site        a standby node, and the coordinator's rounds and promotion
-//! primary     a node of the primary site
-//! shard_copy  the replica of one shard at the standby
-//! frame_file  the files for staged entries and for the state
-//! peer        calls to other nodes
-//! message     the requests and answers
+//! standby_node  a standby node, and the coordinator's rounds and promotion
+//! primary       a node of the primary cluster
+//! shard_copy    the replica of one shard at the standby
+//! frame_file    the files for staged entries and for the state
+//! peer          calls to other nodes
+//! message       the requests and answers
 //! ```
 //!
 //! The caller provides the network, the clock and the files, so the simulation runs the same code.
@@ -27,10 +27,10 @@ mod message;
 mod peer;
 mod primary;
 mod shard_copy;
-mod site;
+mod standby_node;
 
 pub use consensus::{BoxFuture, Connection, Shard};
 pub use message::{ClusterInfo, MovedLogs, Promotion, Status};
 pub use peer::{Network, promote, status};
 pub use primary::{Primary, PrimaryNode};
-pub use site::{Standby, StandbyNode, StandbyOptions};
+pub use standby_node::{Standby, StandbyNode, StandbyOptions};

@@ -1,4 +1,4 @@
-//! The requests between the nodes of both sites, and their answers.
+//! The requests between the nodes of both clusters, and their answers.
 
 use std::io;
 
@@ -52,7 +52,7 @@ pub(crate) struct Point {
 /// The tenant and the new log id of each partition whose move is complete (ADR 148).
 pub type MovedLogs = Vec<(u32, u64)>;
 
-/// The decision to promote a standby site.
+/// The decision to promote a standby cluster.
 #[derive(Clone, Debug, Wire)]
 pub struct Promotion {
     /// The cluster that it replaces.
@@ -63,13 +63,13 @@ pub struct Promotion {
     pub moved: MovedLogs,
 }
 
-/// The state of a standby site. The times are Unix milliseconds on the clock of its coordinator.
+/// The state of a standby cluster. The times are Unix milliseconds on the clock of its coordinator.
 #[derive(Clone, Debug, Default, Wire)]
 pub struct Status {
     /// The time of this status.
     pub now_ms: i64,
-    /// The site has every write that was acknowledged before this time. It is `None` until the first
-    /// copy is complete.
+    /// The cluster has every write that was acknowledged before this time. It is `None` until the
+    /// first copy is complete.
     pub complete_until_ms: Option<i64>,
     /// The reason why the last round has failed.
     pub fault: Option<String>,
@@ -85,7 +85,7 @@ pub(crate) struct Description {
     pub(crate) is_leader: bool,
     /// `true` if it has applied the entry of the request.
     pub(crate) has_entry: bool,
-    /// The id of the cluster that its site has replaced.
+    /// The id of the cluster that its own has replaced.
     pub(crate) replaced: Option<String>,
 }
 

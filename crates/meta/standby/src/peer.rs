@@ -22,7 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connections and the clock of a node.
 pub trait Network: Send + Sync + fmt::Debug {
-    /// Connects to the cluster port of a node of either site. It fails after a few seconds.
+    /// Connects to the cluster port of a node of either cluster. It fails after a few seconds.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>>;
 
     /// Waits.
@@ -130,7 +130,7 @@ pub(crate) async fn describe_all(
     results.into_iter().collect()
 }
 
-/// Returns the status of the standby site whose coordinator is at an address.
+/// Returns the status of the standby cluster whose coordinator is at an address.
 ///
 /// # Errors
 ///
@@ -139,8 +139,8 @@ pub async fn status(network: &Arc<dyn Network>, address: &str) -> io::Result<Sta
     Peer::connect(network, address).await?.call(Request::Status).await
 }
 
-/// Promotes the standby site whose coordinator is at an address, and returns its last status. Unless
-/// the promotion is forced, it first stops the primary and copies the last writes.
+/// Promotes the standby cluster whose coordinator is at an address, and returns its last status.
+/// Unless the promotion is forced, it first stops the primary and copies the last writes.
 ///
 /// # Errors
 ///

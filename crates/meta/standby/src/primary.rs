@@ -1,4 +1,4 @@
-//! The part of a node of the primary site: it marks points, and sends entries and snapshots.
+//! The part of a node of the primary cluster: it marks points, and sends entries and snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ pub trait PrimaryNode: Send + Sync + fmt::Debug {
     fn stop(&self) -> io::Result<bool>;
 }
 
-/// Answers the standby site on one node.
+/// Answers the standby cluster on one node.
 #[derive(Debug)]
 pub struct Primary {
     node: Arc<dyn PrimaryNode>,
@@ -90,7 +90,7 @@ impl Primary {
         Some(Duration::from_millis(lag_ms.try_into().unwrap_or(0)))
     }
 
-    /// Stops this node if a node of the other site says that it has replaced this cluster.
+    /// Stops this node if a node of the other cluster says that it has replaced this cluster.
     pub async fn stop_if_replaced(&self, other_site: &[String]) {
         let Some(id) = self.node.cluster_id() else { return };
         let nodes = describe_all(&self.network, other_site, 0, 0).await.unwrap_or_default();
@@ -146,13 +146,15 @@ impl Primary {
                     self.node.stop().map(|has_stopped| has_stopped.then(|| self.node.name()));
                 peer.answer(name).await
             }
-            // The coordinator repeats a promotion that this node has completed.
+            // Confirm a promotion that this node has already completed as a standby, because the
+            // coordinator repeats the request after an interruption.
             Request::Detach(promotion, _)
                 if self.node.replaced().as_ref() == Some(&promotion.cluster.id) =>
             {
                 peer.answer(Ok(())).await
             }
-            // `pause` receives a valid `Resume` itself, and this `Stop` names another cluster.
+            // Refuse the requests for standby nodes, a `Stop` for another cluster, and a `Resume`
+            // without a pause (`pause` receives a valid one itself).
             Request::Resume
             | Request::Stop { .. }
             | Request::Stage { .. }
@@ -192,10 +194,13 @@ impl Primary {
         Ok(replica)
     }
 
-    /// Pauses the proposals of all shards together, and collects their last entries.
+    /// Marks a point, which is one entry of each shard such that the shards are consistent. It
+    /// pauses the proposals of all shards together, and collects their last entries. `stored` is
+    /// the point that the standby already has.
     async fn mark(&self, stored: Positions) -> io::Result<Point> {
         let mut cached_leaders = self.leaders.lock().await;
-        // A failure drops the connections, which ends the pauses.
+        // Take the connections out of the cache, and put them back only on success. A failure thus
+        // closes them, which ends the pauses.
         let mut earlier = std::mem::take(&mut *cached_leaders);
         let mut leaders = BTreeMap::new();
         let shards = self.node.cluster().ok_or_else(|| no_leader(0))?.shards;
@@ -208,7 +213,8 @@ impl Primary {
             leaders.insert(shard, leader);
         }
 
-        // This step also finds a silent leader before the others pause for it.
+        // Make each leader keep the entries that the standby still needs. Do this first, so that a
+        // silent leader is found before the others pause for it.
         let stored = BTreeMap::from_iter(stored);
         let retain = |shard| {
             let index = stored.get(&shard).map_or(0, |position| position.index);
@@ -216,6 +222,7 @@ impl Primary {
         };
         call_all::<()>(&mut leaders, retain).await?;
 
+        // Each leader answers `Resume` with its last entry before the pause.
         call_all::<()>(&mut leaders, |shard| Request::Pause { shard }).await?;
         let positions = call_all(&mut leaders, |_| Request::Resume).await?;
 
@@ -253,7 +260,8 @@ impl Primary {
         if let Some(after) = after
             && let Some(first) = state.leaders.iter().rfind(|first| first.index <= after.index)
         {
-            if after.index > to || (first.term, first.leader) != (after.term, after.leader) {
+            let has_same_writer = (first.term, first.leader) == (after.term, after.leader);
+            if after.index > to || !has_same_writer {
                 return refuse(
                     "the primary site lacks entries that the standby has; promote the standby, or \
                      start a new copy with `robust-server standby init`",

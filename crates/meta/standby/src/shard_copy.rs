@@ -105,7 +105,8 @@ impl ShardCopy {
                 return refuse("the primary site has just purged the next entries");
             }
 
-            // A failed write drops the file, so its entries are pulled again.
+            // Take the file out of `staged` during the write. A failure thus drops it, and its
+            // entries are pulled again.
             let mut file = match self.staged.entries.take() {
                 Some((_, file)) => file,
                 None => FrameFile::create(&*self.files, &self.file_name())?,
@@ -120,11 +121,13 @@ impl ShardCopy {
         Ok(())
     }
 
-    /// Brings the replica to an entry of the stored point. It can be repeated after a crash, which
-    /// loses only a staged snapshot.
+    /// Applies the staged snapshot and entries, so that the replica ends at `target`, this shard's
+    /// position in the stored point. Fails if they do not reach it. The call can be repeated after
+    /// a crash, because staged entries are in a file. Only a staged snapshot is lost.
     pub(crate) async fn apply(&mut self, target: Position) -> io::Result<()> {
         let replica = self.replica.clone();
-        // Data that is staged for a later point stays where it is.
+        // Install the staged snapshot and entries, unless they were staged for a point after
+        // `target`.
         if self.staged_end().is_none_or(|end| end.index <= target.index) {
             if let Some((_, sink)) = std::mem::take(&mut self.staged).snapshot {
                 call(|done| sink.install(done)).await?;
@@ -138,7 +141,8 @@ impl ShardCopy {
             return refuse("its copy is incomplete; undo any recent change of cluster.peers");
         }
         call(|done| replica.apply(target.index, done)).await?;
-        // No other replica reads the log of a standby, so none of its applied entries is needed.
+        // Purge the applied entries. `u64::MAX` says that no other replica needs any of them,
+        // because none reads the log of a standby.
         if replica.purgeable(u64::MAX).is_some() {
             call(|done| replica.purge(target.into(), done)).await?;
         }
@@ -161,7 +165,7 @@ impl ShardCopy {
                 let content = file.read()?;
                 let size = header.len() + content.len();
                 let entry = decode_entry(&header, content)?;
-                // After a crash, the replica has the first entries already.
+                // Skip the entries that the replica has already appended before a crash.
                 if entry.id.index == last + 1 {
                     last += 1;
                     bytes += size;

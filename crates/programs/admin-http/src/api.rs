@@ -41,8 +41,9 @@
 //!
 //! 1. It sends requests through the caller's local client, so that the broker authorizes them. It
 //!    uses `ApiContext::request`, or passes an `Executor` to a protocol that has rules of its own.
-//! 2. It calls a typed method of `BrokerHandle`, `Broker` or `Tenants`. Unless that method takes the
-//!    caller's connection, it first calls `ApiContext::require_describe` or `require_alter`.
+//! 2. It calls a typed method of `TenantHandle`, `TenantBroker` or `Tenants`. Unless that method
+//!    takes the caller's connection, it first calls `ApiContext::require_describe` or
+//!    `require_alter`.
 
 mod answered_by;
 mod audit_hook;

@@ -156,6 +156,7 @@ fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) ->
     }
 
     let type_header = [(header::CONTENT_TYPE, content_type(path))];
+    // Only compressed content has a cache for its decompressed form.
     let is_compressed = content.plain.is_some();
     let body = if is_compressed && accepts_gzip(request) {
         ([(header::CONTENT_ENCODING, "gzip")], content.bytes).into_response()

@@ -99,7 +99,7 @@ impl Definitions {
         self.import_part(None, &status).await
     }
 
-    /// Like [`Self::import`], for one part of the files if it is given.
+    /// Imports one part of the files, or all of them for `None`. Returns the number of rejections.
     async fn import_part(&self, part: Option<Part>, status: &Arc<ServerStatus>) -> usize {
         let covers = |section: &str| part.is_none_or(|part| part == Part::of(section));
         let mut rejected = 0;
@@ -190,6 +190,21 @@ impl Definitions {
         is_importing.store(false, Ordering::Relaxed);
     }
 
+    /// Returns the parts for which no stored digest shows that these files were already imported.
+    async fn parts_to_import(&self, tenants: &Arc<Tenants>) -> Vec<Part> {
+        let mut pending = Vec::new();
+        for part in [Part::Users, Part::Permissions, Part::Resources] {
+            let definitions = self.clone();
+            let tenants = tenants.clone();
+            let is_imported = spawn_blocking(move || definitions.has_digest(&tenants, part));
+            if !is_imported.await.unwrap_or(false) {
+                pending.push(part);
+            }
+        }
+
+        pending
+    }
+
     /// Repeats the import of each part while a change of a leader can be the cause of its rejections.
     async fn import_repeatedly(&self, status: &Arc<ServerStatus>, front: &ClusterFront) {
         let Some(tenants) = status.services().map(|services| services.tenants.clone()) else {
@@ -199,15 +214,9 @@ impl Definitions {
         poll_until(|| !topology.is_pending()).await;
 
         // Each part that remains, with the number of rejections in its last attempt.
-        let mut pending: Vec<(Part, Option<usize>)> = Vec::new();
-        for part in [Part::Users, Part::Permissions, Part::Resources] {
-            let definitions = self.clone();
-            let tenants = tenants.clone();
-            let is_imported = spawn_blocking(move || definitions.has_digest(&tenants, part));
-            if !is_imported.await.unwrap_or(false) {
-                pending.push((part, None));
-            }
-        }
+        let parts = self.parts_to_import(&tenants).await;
+        let mut pending: Vec<(Part, Option<usize>)> =
+            parts.into_iter().map(|part| (part, None)).collect();
 
         let mut has_all_resources = false;
         for _ in 0..ATTEMPTS {
@@ -216,6 +225,8 @@ impl Definitions {
                 // Rejections that repeat while the shards work are taken to be permanent.
                 let is_final = rejected == 0
                     || (rejected_before == Some(rejected) && part.is_available(front));
+                // A stored digest marks a part as imported. That of the resources marks the whole
+                // import, so it waits until after the loop.
                 if part == Part::Resources {
                     has_all_resources = rejected == 0;
                 } else if is_final {

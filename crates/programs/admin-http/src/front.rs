@@ -354,12 +354,12 @@ impl ClusterFront {
         shard: u16,
         request: &AdminRequest,
     ) -> io::Result<AdminStream> {
-        let local = self.kernel(shard).map(|kernel| kernel.streams);
+        let local_accept_queue = self.kernel(shard).map(|kernel| kernel.streams);
         let attempt = async {
-            let mut stream: AdminStream = match local {
-                Some(streams) => {
+            let mut stream: AdminStream = match local_accept_queue {
+                Some(accept_queue) => {
                     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-                    streams
+                    accept_queue
                         .try_send(Box::new(theirs))
                         .map_err(|_| io::ErrorKind::ConnectionRefused)?;
                     Box::new(ours)

@@ -52,7 +52,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
-use broker::{Broker, Tenants};
+use broker::{TenantBroker, Tenants};
 use broker_api::ShardId;
 use driver::otel::Tracer;
 use driver::{Counters, LocalClients};
@@ -115,7 +115,7 @@ pub struct Services {
     /// The brokers of all tenants.
     pub tenants: Arc<Tenants>,
     /// The broker of the default tenant.
-    pub broker: Arc<Broker>,
+    pub broker: Arc<TenantBroker>,
     /// The in-process clients of this kernel. Those of the node belong to shard 0.
     pub local_clients: Arc<LocalClients>,
     /// Authenticates HTTP requests.
@@ -497,12 +497,13 @@ async fn serve_metrics(
 
     // The metrics of other systems describe the topics and groups of the default tenant.
     let shard = if system.is_some() { ShardId::DEFAULT_HOME } else { ShardId::META };
-    let measured = metrics::prepare(&status, shard).await;
-    // Registries are bound to one status, and the leader measures that of its kernel.
-    let registries = if Arc::ptr_eq(&measured, &status) {
+    let status_with_metrics = metrics::prepare(&status, shard).await;
+    // A registry reads from one fixed status. On the shard's leader, the metrics are in the
+    // separate status of its kernel, which needs its own registries.
+    let registries = if Arc::ptr_eq(&status_with_metrics, &status) {
         registries
     } else {
-        Arc::new(Registries::new(&measured))
+        Arc::new(Registries::new(&status_with_metrics))
     };
     match registries.encode(system) {
         Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),

@@ -76,7 +76,8 @@ impl HttpServer {
     ) {
         let connections = &self.status.connections;
         loop {
-            // Connections beyond the reserve use file descriptors that protocol clients can need.
+            // While connections exceed the reserve, evict those over the limit at intervals, because
+            // protocol clients can need their file descriptors.
             let exceeds_reserve = connections.count() > RESERVED_CONNECTIONS;
             let accepted = tokio::select! {
                 accepted = socket.accept() => accepted,
@@ -110,8 +111,9 @@ impl HttpServer {
             } else {
                 self.serve(HttpStream::new(stream, tls.as_ref()), peer);
             }
+            // If the count has not grown, a connection may have been evicted for the new one. Yield
+            // so that it closes before the next one takes a descriptor.
             if connections.count() <= count_before {
-                // The evicted connection must close before another one takes a descriptor.
                 tokio::task::yield_now().await;
             }
         }

@@ -169,7 +169,7 @@ unsafe fn free_large(block: *mut u8, size: usize) {
 #[cold]
 #[inline(never)]
 fn trim() {
-    // `visit` fills the slots with the sizes of free blocks. The other slots stay 0.
+    // The second visit below fills the slots with the sizes of free blocks. The others stay 0.
     let mut sizes = [0_usize; MAX_DISCARDS];
     let mut slots = sizes.iter_mut();
     let mut heap_bytes = 0_usize;
@@ -179,13 +179,23 @@ fn trim() {
     // SAFETY: this thread owns the heap. Each block is allocated while it is discarded.
     unsafe {
         let heap = mi_theap_get_default();
-        mi_theap_visit_blocks(heap, visits_each_block, Some(measure), (&raw mut heap_bytes).cast());
+        mi_theap_visit_blocks(
+            heap,
+            visits_each_block,
+            Some(add_region_size),
+            (&raw mut heap_bytes).cast(),
+        );
         if heap_bytes > MAX_TRIMMED_HEAP_BYTES {
             return;
         }
 
         mi_collect(true);
-        mi_theap_visit_blocks(heap, visits_each_block, Some(visit), (&raw mut slots).cast());
+        mi_theap_visit_blocks(
+            heap,
+            visits_each_block,
+            Some(discard_end_and_list_free),
+            (&raw mut slots).cast(),
+        );
 
         // Allocating the free blocks finds them without any knowledge of mimalloc's free lists.
         let blocks =
@@ -201,7 +211,7 @@ fn trim() {
 }
 
 /// Adds the size of a region to a sum, and ends the visit above [`MAX_TRIMMED_HEAP_BYTES`].
-unsafe extern "C" fn measure(
+unsafe extern "C" fn add_region_size(
     _heap: *const mi_heap_t,
     area: *const mi_heap_area_t,
     _block: *mut c_void,
@@ -215,7 +225,7 @@ unsafe extern "C" fn measure(
 }
 
 /// Discards the unused end of a region, and records the sizes of its free blocks. Each takes a slot.
-unsafe extern "C" fn visit(
+unsafe extern "C" fn discard_end_and_list_free(
     _heap: *const mi_heap_t,
     area: *const mi_heap_area_t,
     _block: *mut c_void,

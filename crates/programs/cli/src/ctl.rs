@@ -313,7 +313,7 @@ impl LocalCommand {
             Self::Context(command) => context::run(command, options),
             Self::Cert(command) => {
                 let instructions = cert::run(&command)?;
-                Printer::new(options.output, false).text(&format!("{}\n", instructions.trim_end()))
+                Printer::new(options.output).text(&format!("{}\n", instructions.trim_end()))
             }
             Self::Completion(completion) => completion.run(command()),
             Self::Man(man) => man.run(command()),

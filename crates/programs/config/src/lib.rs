@@ -78,7 +78,7 @@ pub use sections::node::NodeConfig;
 pub use sections::object_storage::{BackupConfig, ObjectStoreConfig, TierConfig};
 pub use sections::pipeline::PipelineConfig;
 pub use sections::protocols::{
-    CatalogConfig, ClientConfig, PubSubConfig, QueueingConfig, RemotingConfig, RocketMqConfig,
+    ClientConfig, PubSubConfig, QueueingConfig, RemotingConfig, RocketMqConfig, TopicsConfig,
 };
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
@@ -144,7 +144,7 @@ section! {
         /// `[tls]`.
         pub tls: TlsConfig,
         /// `[kafka]`.
-        pub catalog: CatalogConfig,
+        pub topics: TopicsConfig,
         /// `[nats]`.
         pub pub_sub: PubSubConfig,
         /// `[amqp]`.

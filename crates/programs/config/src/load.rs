@@ -194,10 +194,12 @@ fn without_changes(
     if let Some(address) = sources.listen {
         listen_on(&mut loaded, sections, address)?;
     }
+    // An edge site compresses the link to its hub by default.
     if loaded.config.is_site() && !loaded.origins.contains_key("leafnode.compression") {
         loaded.config.leafnode.remote.compression = true;
     }
 
+    // Keep a copy as the base to which changes from the admin API are applied.
     loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
     Ok(loaded)
 }

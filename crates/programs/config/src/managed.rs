@@ -81,7 +81,8 @@ impl ManagedSettings {
         file.settings().map_err(|(key, text)| format!("{key}: {text}"))
     }
 
-    /// Returns the settings of a site with this file.
+    /// Merges these settings from the hub into `file`, the `[sync]` section of the site's own
+    /// configuration file, which also limits the keys and subjects that the hub may set.
     ///
     /// # Errors
     ///

@@ -48,26 +48,29 @@ pub(super) fn read(
 
     for (key, value) in document.get_ref() {
         let offset = key.span().start;
-        let word = key.get_ref().as_ref();
+        let root_key = key.get_ref().as_ref();
         match value.get_ref() {
             // These names are arrays of tables. `tables` reports a value of another type.
-            _ if word == "stream" => tables(&mut loaded.config.streams, &source, value)?,
-            _ if word == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
-            _ if word == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
-            _ if word == "listener" => tables(&mut loaded.config.listener_tables, &source, value)?,
-            _ if word == "export" => tables(&mut loaded.config.exports, &source, value)?,
-            _ if word == "import" => tables(&mut loaded.config.imports, &source, value)?,
-            DeValue::Table(table) if is_section(sections, word) => {
+            _ if root_key == "stream" => tables(&mut loaded.config.streams, &source, value)?,
+            _ if root_key == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
+            _ if root_key == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
+            _ if root_key == "listener" => {
+                tables(&mut loaded.config.listener_tables, &source, value)?
+            }
+            _ if root_key == "export" => tables(&mut loaded.config.exports, &source, value)?,
+            _ if root_key == "import" => tables(&mut loaded.config.imports, &source, value)?,
+            DeValue::Table(table) if is_section(sections, root_key) => {
                 for (key, value) in table {
-                    entry(loaded, sections, &source, word, key, value)?;
+                    entry(loaded, sections, &source, root_key, key, value)?;
                 }
             }
-            // A profile also has defaults for sections that this build can omit.
+            // Ignore an unknown section in a built-in profile, because a profile also has defaults
+            // for sections that this build can omit.
             DeValue::Table(_) if !source.location(offset).is_chosen() => {}
             DeValue::Table(_) => {
-                let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
-                let message = not_built_error(sections, word)
-                    .unwrap_or(format!("unknown section [{word}]{hint}"));
+                let hint = hint(root_key, sections_of(sections), |name| format!("[{name}]"));
+                let message = not_built_error(sections, root_key)
+                    .unwrap_or(format!("unknown section [{root_key}]{hint}"));
                 return Err(source.invalid(offset, message));
             }
             // A value outside any section belongs to a top-level key.
@@ -296,10 +299,10 @@ pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -
     }
 
     // Suggest another section only if no third section uses the word, even as part of a longer key.
-    let using = all(sections).into_iter().filter(|(_, known)| known.contains(name));
-    let mut others: Vec<&str> = using.map(|(other, _)| other).collect();
-    others.dedup();
-    match &others[..] {
+    let keys_with_name = all(sections).into_iter().filter(|(_, known)| known.contains(name));
+    let mut their_sections: Vec<&str> = keys_with_name.map(|(other, _)| other).collect();
+    their_sections.dedup();
+    match &their_sections[..] {
         [other] if find(sections, other, name).is_some() => {
             let there = if other.is_empty() {
                 "at the top of the file".to_owned()

@@ -263,7 +263,7 @@ fn check_options(settings: &StreamSettings, old: &StreamOptions) -> Result<(), I
 
     let needs_rollup = settings.allow_schedules || old.markers.is_some();
     let is_copy = old.sources.as_ref().is_some_and(|copied| !copied.sources.is_empty());
-    let can_count = settings.retention_policy == RetentionPolicy::Limits
+    let allows_counter = settings.retention_policy == RetentionPolicy::Limits
         && settings.discard == Discard::Old
         && settings.message_ttl != MessageTtl::Remove
         && !settings.allow_schedules;
@@ -276,7 +276,7 @@ fn check_options(settings: &StreamSettings, old: &StreamOptions) -> Result<(), I
         (settings.allow_rollup && settings.deny_purge, "allow_rollup", "excludes deny_purge"),
         (settings.allow_schedules && is_copy, "allow_schedules", "excludes mirrors and sources"),
         (
-            settings.counter && !can_count,
+            settings.counter && !allows_counter,
             "counter",
             "requires limits retention and discard \"old\", and excludes TTLs and schedules",
         ),
@@ -329,21 +329,21 @@ fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(
     let captures = |filter: &Filter| filters.iter().any(|captured| captured.overlaps(filter));
     // Copied records can have any subject.
     let has_copies = options.no_capture || options.sources.is_some();
-    let has_input = |rule: &SubjectTransform| {
+    let can_match_records = |rule: &SubjectTransform| {
         has_copies || rule.source_text().is_empty() || captures(rule.source())
     };
 
     if let Some(rule) = &options.transform
         && options.transform != old.options.transform
     {
-        reject_any(&[(!has_input(rule), "transform_source", NO_MATCH)])?;
+        reject_any(&[(!can_match_records(rule), "transform_source", NO_MATCH)])?;
     }
 
     if let Some(republish) = &options.republish
         && options.republish != old.options.republish
     {
         let rule = &republish.transform;
-        let follows_transform = options
+        let matches_transformed_subjects = options
             .transform
             .as_ref()
             .is_some_and(|first| first.destination().overlaps(rule.source()));
@@ -352,7 +352,11 @@ fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(
         reject_any(&[
             (is_cycle, "republish_destination", "must not overlap the subjects of the stream"),
             (is_private, "republish_destination", "must not start with $"),
-            (!has_input(rule) && !follows_transform, "republish_source", NO_MATCH),
+            (
+                !can_match_records(rule) && !matches_transformed_subjects,
+                "republish_source",
+                NO_MATCH,
+            ),
         ])?;
     }
     Ok(())

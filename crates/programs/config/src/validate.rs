@@ -102,10 +102,10 @@ impl LoadedConfig {
             limits,
             workers: u16::try_from(workers).unwrap_or(u16::MAX),
             advertised_address: self
-                .advertise(protocols::ADVERTISED_ADDRESS, &config.catalog.advertised_address)?,
+                .advertise(protocols::ADVERTISED_ADDRESS, &config.topics.advertised_address)?,
             tls_advertised_address: self.advertise(
                 protocols::TLS_ADVERTISED_ADDRESS,
-                &config.catalog.tls_advertised_address,
+                &config.topics.tls_advertised_address,
             )?,
             server_reference: self
                 .advertise(protocols::SERVER_REFERENCE, redirect)?
@@ -130,7 +130,7 @@ impl LoadedConfig {
         let config = &self.config;
         let mut limits = Limits::default();
         limits.max_message_bytes = to_usize(config.limits.max_message_bytes.0);
-        limits.max_record_bytes = to_usize(config.catalog.max_message_bytes.0);
+        limits.max_record_bytes = to_usize(config.topics.max_message_bytes.0);
         limits.max_payload_bytes = to_usize(config.pub_sub.max_message_bytes.0);
         limits.slow_consumer_bytes = to_usize(config.pub_sub.max_pending_bytes.0);
         limits.max_headers = config.limits.max_headers as usize;
@@ -160,7 +160,8 @@ impl LoadedConfig {
             limits.drops_offline_backlogs = false;
         }
 
-        // If the operator has set this key, it also limits how long compaction spares a record.
+        // If the operator has set this key, it also limits how long a new record is exempt from
+        // compaction.
         let has_erasure_limit = self.source("storage.erase_within").is_chosen();
         limits.max_spared_ms = has_erasure_limit.then_some(config.storage.erase_within.0);
         Ok(limits)
@@ -267,12 +268,12 @@ impl LoadedConfig {
     /// Rejects a configured message size that the budget or the general limit does not allow. A
     /// default value is reduced instead.
     fn check_message_size(&self) -> Result<(), ConfigError> {
-        let Config { limits, catalog, pub_sub, .. } = &self.config;
+        let Config { limits, topics, pub_sub, .. } = &self.config;
         let budget = self.config.memory.budget.0.map_or(u64::MAX, |size| size.0);
         let defaults = Limits::default();
         let sizes = [
             (MAX_MESSAGE_BYTES, limits.max_message_bytes.0, defaults.max_message_bytes),
-            (protocols::MAX_RECORD_BYTES, catalog.max_message_bytes.0, defaults.max_record_bytes),
+            (protocols::MAX_RECORD_BYTES, topics.max_message_bytes.0, defaults.max_record_bytes),
             (protocols::MAX_PAYLOAD_BYTES, pub_sub.max_message_bytes.0, defaults.max_payload_bytes),
         ];
 
@@ -328,14 +329,14 @@ impl LoadedConfig {
     /// Checks that the numeric keys are within their ranges. Durations are in milliseconds.
     fn ranges(&self) -> Result<(), ConfigError> {
         let config = &self.config;
-        let Config { limits, catalog, pub_sub, .. } = config;
+        let Config { limits, topics, pub_sub, .. } = config;
         let kib: u64 = 1 << 10;
         let mib: u64 = 1 << 20;
 
         let ranges: &[(&str, u64, RangeInclusive<u64>)] = &[
             ("node.workers", config.node.workers.into(), 0..=64),
             (MAX_MESSAGE_BYTES, limits.max_message_bytes.0, 1..=MESSAGE_BYTES_MAX as u64),
-            (protocols::MAX_RECORD_BYTES, catalog.max_message_bytes.0, 1..=8 * mib),
+            (protocols::MAX_RECORD_BYTES, topics.max_message_bytes.0, 1..=8 * mib),
             (protocols::MAX_PAYLOAD_BYTES, pub_sub.max_message_bytes.0, 1..=64 * mib),
             (protocols::SLOW_CONSUMER_BYTES, pub_sub.max_pending_bytes.0, 64 * kib..=4096 * mib),
             (protocols::TLS_FIRST_TIMEOUT, pub_sub.tls_first_timeout.0, 0..=5_000),
@@ -347,20 +348,21 @@ impl LoadedConfig {
             ("limits.max_queued_messages", limits.max_queued_messages.into(), 1..=1_000_000),
             ("limits.max_subscriptions", limits.max_subscriptions.into(), 1..=10_000_000),
             ("limits.max_partitions", limits.max_partitions.into(), 1..=PARTITIONS_MAX.into()),
-            // Each waits with a request, which counts against `limits.max_inflight_requests`.
+            // Each stream subscription keeps a request open while it waits for records, and that
+            // counts against `limits.max_inflight_requests`.
             (
                 "limits.max_stream_subscriptions",
                 limits.max_stream_subscriptions.into(),
                 0..=(limits.max_inflight_requests / 2).max(16).into(),
             ),
-            (protocols::DEFAULT_PARTITIONS, catalog.default_partitions.into(), 1..=1_000),
-            (protocols::MAX_LISTED_SUBJECTS, catalog.max_listed_subjects.into(), 0..=100_000),
-            (protocols::INITIAL_REBALANCE_DELAY, catalog.initial_rebalance_delay.0, 0..=300_000),
-            (protocols::MAX_SESSION_TIMEOUT, catalog.max_session_timeout.0, 1..=86_400_000),
+            (protocols::DEFAULT_PARTITIONS, topics.default_partitions.into(), 1..=1_000),
+            (protocols::MAX_LISTED_SUBJECTS, topics.max_listed_subjects.into(), 0..=100_000),
+            (protocols::INITIAL_REBALANCE_DELAY, topics.initial_rebalance_delay.0, 0..=300_000),
+            (protocols::MAX_SESSION_TIMEOUT, topics.max_session_timeout.0, 1..=86_400_000),
             (
                 protocols::MIN_SESSION_TIMEOUT,
-                catalog.min_session_timeout.0,
-                1..=catalog.max_session_timeout.0,
+                topics.min_session_timeout.0,
+                1..=topics.max_session_timeout.0,
             ),
             ("default_stream.partitions", config.default_stream.partitions.into(), 1..=1_000),
         ];

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{AuthRequest, AuthResult, Authenticator, Broker, LoginStatus};
+use broker::{AuthRequest, AuthResult, Authenticator, LoginStatus, TenantBroker};
 use broker_api::{Certificate, ConnId, Credentials, PeerInfo};
 use bytes::Bytes;
 use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
@@ -289,7 +289,7 @@ impl AuthService {
     }
 
     /// Names the broker that stores the users, in which imported hashes are replaced.
-    pub fn store_hashes_in(&self, broker: &Arc<Broker>) {
+    pub fn store_hashes_in(&self, broker: &Arc<TenantBroker>) {
         let rehasher = || Rehasher::new(Arc::downgrade(broker), self.cores.div_ceil(4));
         self.chain.builtin.rehasher.get_or_init(rehasher);
     }
@@ -419,37 +419,53 @@ impl AuthChain {
 
     /// Completes an attempt, or passes it to its next stage.
     fn advance(self: &Arc<Self>, mut attempt: AuthAttempt) {
-        let started = Instant::now();
-        let keys = attempt.throttle_keys;
-        let mut permit = None;
-        let mut is_paced_guess = false;
-        match attempt.stage {
-            Stage::First => attempt.throttle_keys = self.throttle_keys(&attempt),
+        let permit = match attempt.stage {
+            Stage::First => {
+                attempt.throttle_keys = self.throttle_keys(&attempt);
+                None
+            }
             Stage::Hash | Stage::External => {
-                // A guess counts only once it has failed, so concurrent ones need a permit.
-                permit = keys.and_then(|keys| self.throttle.begin_guess(&keys, attempt.deadline));
+                // Limit concurrent guesses with a permit, because the throttle counts a guess only
+                // once it has failed.
+                let keys = attempt.throttle_keys;
+                keys.and_then(|keys| self.throttle.begin_guess(&keys, attempt.deadline))
             }
             Stage::Paced => {
-                // The repetition of a wrong secret is not a new guess.
-                is_paced_guess = !keys.is_some_and(|keys| self.throttle.is_wrong(&keys, started));
-                // The wait behind the guesses of others must not make a known secret time out.
-                if self.has_known_secret(&attempt) {
-                    attempt.deadline = started + AUTH_TIMEOUT;
-                }
+                self.advance_paced(attempt);
+                return;
             }
+        };
+
+        match self.run_stage(&attempt) {
+            Ok(result) => {
+                drop(permit);
+                (attempt.done)(result);
+            }
+            Err(next_stage) => self.enqueue(AuthAttempt { stage: next_stage, ..attempt }),
+        }
+    }
+
+    /// Runs an attempt that the throttle slows down, and pauses if it was a new, wrong guess.
+    fn advance_paced(self: &Arc<Self>, mut attempt: AuthAttempt) {
+        let started = Instant::now();
+        let repeats_wrong_secret =
+            attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, started));
+        // Renew the deadline of a secret that has succeeded before, so that the wait behind the
+        // guesses of others does not make it time out.
+        if self.has_known_secret(&attempt) {
+            attempt.deadline = started + AUTH_TIMEOUT;
         }
 
         let result = match self.run_stage(&attempt) {
             Ok(result) => result,
-            Err(stage) => {
-                self.enqueue(AuthAttempt { stage, ..attempt });
+            Err(next_stage) => {
+                self.enqueue(AuthAttempt { stage: next_stage, ..attempt });
                 return;
             }
         };
-        drop(permit);
 
         // A paced pool has one thread, so its pause limits the rate of guesses.
-        let pauses = is_paced_guess && matches!(result, AuthResult::Failure(_));
+        let pauses = !repeats_wrong_secret && matches!(result, AuthResult::Failure(_));
         (attempt.done)(result);
         if pauses {
             std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
@@ -472,6 +488,7 @@ impl AuthChain {
         if let Some(external) = self.external(attempt)
             && !is_local
         {
+            // Only a signed JWT can succeed here, and a signature cannot be guessed.
             if external.needs_signature(attempt) {
                 return None;
             }
@@ -479,7 +496,8 @@ impl AuthChain {
             return self.throttle.keys(address, &attempt.credentials, verifier);
         }
 
-        // The throttle remembers wrong secrets, which holds only for the same stored credentials.
+        // Include the stored credentials in the keys, because a secret that the throttle remembers
+        // as wrong can become right when they change.
         let mut stored = vec![u8::from(is_builtin)];
         stored.extend(user.map(|user| user.encode()).unwrap_or_default());
         stored.extend(file_hash.unwrap_or_default().into_bytes());
@@ -499,9 +517,9 @@ impl AuthChain {
         self.file.as_ref()?.hash(attempt.user_name()?)
     }
 
-    /// Returns the result of an attempt, or its next stage. This is the only caller of the
-    /// backends, so the throttle covers all of them. Pools are FIFO and each check ends by its
-    /// deadline, so a queued attempt also completes by its own deadline.
+    /// Returns the result of an attempt, or in `Err` the stage that must continue it. This is the
+    /// only caller of the backends, so the throttle covers all of them. Pools are FIFO and each
+    /// check ends by its deadline, so a queued attempt also completes by its own deadline.
     fn run_stage(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         let now = Instant::now();
         let keys = attempt.throttle_keys.as_ref();
@@ -535,7 +553,7 @@ impl AuthChain {
         attempt.throttle_keys.is_some_and(|keys| self.throttle.is_known(&keys, Instant::now()))
     }
 
-    /// Checks the local backends. Returns the next stage if they cannot decide in this pool.
+    /// Checks the local backends. If they cannot decide in this pool, `Err` names the next stage.
     fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         if attempt.credentials.is_none() {
             return Ok(self.check_certificate(attempt));

@@ -6,13 +6,14 @@
 //!            connects the I/O workers to the leaders
 //!  messages  the messages on an admin connection to the leader
 //!  shards    the shard connections and the open kernels of each shard
-//!  sites     serves a standby site, or runs a node of one
+//!  disaster_recovery
+//!            serves a standby cluster, or runs a node of one
 //!  view      converts the view of the cluster for sessions, the admin API and the alarms
 //! ```
 
 pub mod backup;
+pub mod disaster_recovery;
 pub mod messages;
 pub mod shard_connections;
 pub mod shards;
-pub mod sites;
 pub mod view;

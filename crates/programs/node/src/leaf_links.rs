@@ -50,8 +50,8 @@ pub fn connect(
     if let Some((label, config)) = config.remote() {
         let remote =
             Remote::new(label, config, protocol, workers.clone(), state.leaf_links.clone());
-        context
-            .spawn(remote.map_err(|text| ServiceStartError(format!("[leafnode]: {text}")))?.run());
+        let remote = remote.map_err(|text| ServiceStartError(format!("[leafnode]: {text}")))?;
+        context.spawn(remote.run());
     }
     Ok(())
 }
@@ -94,10 +94,13 @@ impl Remote {
         };
         let urls: Vec<_> =
             config.urls.iter().map(|url| RemoteUrl::parse(url)).collect::<Result<_, _>>()?;
+
+        // Each attempt reads these again. Reading them now makes a wrong setting fail the start.
         read_login(&config)?;
         if transport::has_tls_settings(&config) {
             transport::tls_config(&config)?;
         }
+
         let url = config.urls.first().cloned().unwrap_or_default();
         links.set_remote(label, RemoteStatus { url, error: None });
         let config = Arc::new(config);
@@ -115,6 +118,7 @@ impl Remote {
                 delay: Duration::ZERO,
                 was_up: false,
             });
+
             if end.was_up {
                 self.last_error = None;
                 refusals = Redial::REFUSED;
@@ -128,23 +132,24 @@ impl Remote {
     /// Tries the URLs in turn until one answers. The attempts overlap, because one that began during
     /// an outage can take long to fail.
     async fn reach(&mut self) -> Reached {
-        let mut attempts = JoinSet::new();
-        let mut redial =
+        let mut running_attempts = JoinSet::new();
+        let mut backoff =
             if self.config.proxy.is_empty() { Redial::UNREACHABLE } else { Redial::PROXIED };
         loop {
             let url = self.urls[self.attempts % self.urls.len()].clone();
             self.attempts += 1;
             let config = self.config.clone();
-            attempts.spawn(async move {
+            running_attempts.spawn(async move {
                 let reached = timeout(REACH_TIMEOUT, transport::reach(&url, &config)).await;
                 let reached = reached.unwrap_or_else(|_| Err("it did not answer in time".into()));
                 reached.map_err(|error| (url.text, error))
             });
-            let mut next = std::pin::pin!(sleep(redial.next_pause()));
+
+            let mut pause = std::pin::pin!(sleep(backoff.next_pause()));
             loop {
                 tokio::select! {
-                    () = &mut next => break,
-                    Some(Ok(outcome)) = attempts.join_next() => match outcome {
+                    () = &mut pause => break,
+                    Some(Ok(outcome)) = running_attempts.join_next() => match outcome {
                         Ok(reached) => return reached,
                         Err((url, error)) => self.report(url, error),
                     },
@@ -160,14 +165,16 @@ impl Remote {
         let login = login.map_err(|error| error.to_string())??;
         let status = RemoteStatus { url: reached.url.text.clone(), error: self.last_error.clone() };
         self.links.set_remote(self.options.label, status);
+
         let (remote, local) = reached.addresses;
         let greeting = reached.greeting.clone();
         let is_websocket = reached.url.is_websocket;
         let established = timeout(HANDSHAKE_TIMEOUT, reached.establish(&self.config)).await;
         let Established { socket, is_encrypted, relay } =
             established.map_err(|_| "the TLS or WebSocket handshake timed out")??;
-        let (ended, mut end) = mpsc::channel(1);
-        let on_end = Arc::new(move |end: LeafLinkEnd| drop(ended.try_send(end)));
+
+        let (end_sender, mut end_receiver) = mpsc::channel(1);
+        let on_end = Arc::new(move |end: LeafLinkEnd| drop(end_sender.try_send(end)));
         let dialed =
             Dialed { options: self.options.clone(), login, greeting, is_websocket, on_end };
         let protocol = Leafnode(self.links.clone());
@@ -177,7 +184,9 @@ impl Remote {
         let peer =
             BridgedPeer { remote, local, certificate: None, first_stream_prefix: None, outgoing };
         self.inject(socket, peer);
-        let end = end.recv().await;
+
+        // The channel closes without a value if the worker drops the connection.
+        let end = end_receiver.recv().await;
         if let Some(relay) = relay {
             tokio::spawn(async move {
                 sleep(LINGER).await;
@@ -230,6 +239,7 @@ fn read_login(config: &RemoteConfig) -> Result<Login, String> {
                 .ok_or_else(|| format!("credentials_file: {path} has no user seed (SU...)"))?
         }
     };
+
     login.user = Some(config.user.clone()).filter(|user| !user.is_empty());
     login.password = text("password", &config.password)?;
     login.token = text("token", &config.token)?;

@@ -116,18 +116,24 @@ fn add_stats(mut sum: EngineStats, other: EngineStats) -> EngineStats {
     sum.flushed_bytes += other.flushed_bytes;
     sum.disk_bytes += other.disk_bytes;
     sum.pending_bytes += other.pending_bytes;
+
     if sum.health == Health::Good || other.is_poisoned() {
         sum.health = other.health;
     }
-    // The replicas have the same clock.
+
+    // Do not add up the clock skew, because the replicas have the same clock.
     for metric in other.metrics.iter().filter(|metric| metric.name != "clock_skew_seconds") {
-        let same = sum.metrics.iter_mut().filter(|own| own.name == metric.name);
-        same.for_each(|own| own.value += metric.value);
+        for total in sum.metrics.iter_mut().filter(|total| total.name == metric.name) {
+            total.value += metric.value;
+        }
     }
     for histogram in &other.histograms {
-        for own in sum.histograms.iter_mut().filter(|own| own.name == histogram.name) {
-            (own.count, own.sum) = (own.count + histogram.count, own.sum + histogram.sum);
-            own.buckets.iter_mut().zip(&histogram.buckets).for_each(|(to, from)| to.1 += from.1);
+        for total in sum.histograms.iter_mut().filter(|total| total.name == histogram.name) {
+            total.count += histogram.count;
+            total.sum += histogram.sum;
+            for ((_, total_count), (_, count)) in total.buckets.iter_mut().zip(&histogram.buckets) {
+                *total_count += *count;
+            }
         }
     }
     sum
@@ -230,20 +236,26 @@ impl HealthMonitor {
     /// Samples the background jobs of all kernels, together with those of the storage.
     fn sample_delays(&self, mut delays: Vec<JobDelay>, threshold: Duration) -> AlarmSample {
         delays.extend(self.open_kernels().iter().flat_map(|tenants| tenants.job_delays()));
-        delays.sort_unstable_by_key(|one| (one.job, std::cmp::Reverse(one.delay_ms)));
-        delays.dedup_by_key(|one| one.job);
+        // Only the longest delay of each job stays.
+        delays.sort_unstable_by_key(|delay| (delay.job, std::cmp::Reverse(delay.delay_ms)));
+        delays.dedup_by_key(|delay| delay.job);
+
         // An active alarm stays until the jobs are clearly below the threshold.
         let is_raised = self.alarms.is_raised(AlarmKind::BackgroundDelay);
         let threshold = if is_raised { threshold / 2 } else { threshold };
-        let late = delays.iter().filter(|one| Duration::from_millis(one.delay_ms) > threshold);
+        let late = delays.iter().filter(|delay| Duration::from_millis(delay.delay_ms) > threshold);
         let describe = |JobDelay { job, delay_ms, object }: &JobDelay| {
             let object = object.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
             format!("the {job}{object} is {} s behind", delay_ms / 1_000)
         };
         let (load, message) = match late.map(describe).collect::<Vec<_>>().join(", ") {
             list if list.is_empty() => (0.0, "all background jobs keep up".to_owned()),
-            list => (2.0, format!("{list}; look for errors in the log, or reduce the load")),
+            list => (
+                AlarmSample::FAULT_LOAD,
+                format!("{list}; look for errors in the log, or reduce the load"),
+            ),
         };
+
         *self.delays.lock().expect("no panic under this lock") = delays;
         AlarmSample { kind: AlarmKind::BackgroundDelay, load, message }
     }
@@ -289,16 +301,17 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
     monitor.set_thresholds(sources.thresholds.clone());
     let is_full = sources.data_dir.as_deref().and_then(process::disk).is_some_and(is_disk_full);
     monitor.is_full_since_start.store(is_full, Ordering::Relaxed);
-    let seen = monitor.clone();
+
+    let monitor = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
         let mut progress = BTreeMap::new();
         let mut damage = DamageSampler::default();
         let mut limits = limit_log::LimitLog::default();
         let mut backlogs = offline_backlogs::OfflineBacklogs::default();
-        while !seen.is_stopped.load(Ordering::Relaxed) {
+        while !monitor.is_stopped.load(Ordering::Relaxed) {
             limits.write(Instant::now());
-            poll(&sources, &mut progress, &mut damage, &seen);
-            backlogs.poll(seen.disk(), &seen.open_kernels(), &seen.alarms);
+            poll(&sources, &mut progress, &mut damage, &monitor);
+            backlogs.poll(monitor.disk(), &monitor.open_kernels(), &monitor.alarms);
             allocator::purge_freed_memory();
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -311,6 +324,7 @@ fn is_disk_full((free, size): (u64, u64)) -> bool {
     free < FULL_DISK_BYTES && size > 0
 }
 
+/// Takes one round of samples, and updates the monitor's values and alarms.
 fn poll(
     sources: &MonitorSources,
     progress: &mut BTreeMap<u16, WriterProgress>,
@@ -318,49 +332,42 @@ fn poll(
     monitor: &HealthMonitor,
 ) {
     let thresholds = monitor.thresholds.lock().expect("no panic under this lock").clone();
-    let disk_free = thresholds.min_disk_free.0;
-    let backlog = thresholds.max_backlog.0;
-    let delay = Duration::from_millis(thresholds.max_background_delay.0);
-    let sync = Duration::from_millis(thresholds.max_fsync_latency.0);
-    let certificate = Duration::from_millis(thresholds.certificate_expiry.0);
     let shards = sources.storage.stats_by_shard();
-    let (took, stalled) = slowest_writer(progress, &shards, sources.write_delay, Instant::now());
+    let (sync_latency, stalled) =
+        slowest_writer(progress, &shards, sources.write_delay, Instant::now());
     let stats = shards.into_values().reduce(add_stats).unwrap_or_default();
     let kernel = monitor.kernel.lock().expect("no panic under this lock").clone();
+
     let mut samples = Vec::new();
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
+        let min_free = thresholds.min_disk_free.0;
         monitor.disk_free.store(free, Ordering::Relaxed);
         monitor.disk_size.store(size, Ordering::Relaxed);
-        monitor.disk_threshold.store(disk_free.min(size / DISK_PARTS), Ordering::Relaxed);
+        monitor.disk_threshold.store(min_free.min(size / DISK_PARTS), Ordering::Relaxed);
         monitor.is_full_since_start.fetch_and(is_disk_full((free, size)), Ordering::Relaxed);
-        samples.push(disk_sample(free, size, disk_free, stats.health));
+        samples.push(disk_sample(free, size, min_free, stats.health));
+
         let pinned = kernel.as_ref().map_or(0, |kernel| kernel.tenants.pinned_bytes());
-        let mut sample = backlog_sample(pinned, free, backlog);
+        let mut backlog = backlog_sample(pinned, free, thresholds.max_backlog.0);
+        // List the largest backlogs only in the sample that raises the alarm (a load of 1 is the
+        // threshold), because the alarm ignores the messages of later samples.
         if let Some(kernel) = &kernel
-            && sample.load >= 1.0
+            && backlog.load >= 1.0
             && !monitor.alarms.is_raised(AlarmKind::Backlog)
         {
-            sample.message += &largest_backlogs(&kernel.tenants);
+            backlog.message += &largest_backlogs(&kernel.tenants);
         }
-        samples.push(sample);
+        samples.push(backlog);
     }
     samples.push(memory_sample(&sources.budget));
-    monitor
-        .stalled
-        .store(u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-    samples.push(AlarmSample {
-        kind: AlarmKind::SlowSyncs,
-        load: took.as_secs_f64() / sync.as_secs_f64().max(1e-9),
-        message: format!("the average fsync latency is {} ms", took.as_millis()),
-    });
-    samples.push(AlarmSample {
-        kind: AlarmKind::StoragePoisoned,
-        load: if stats.is_poisoned() { 2.0 } else { 0.0 },
-        message: "storage is read-only after an fsync failure; restart the server".to_owned(),
-    });
-    samples.extend(
-        kernel.as_ref().map(|kernel| damage.sample(kernel.engine.damage(), &kernel.tenants)),
-    );
+
+    let stalled_ms = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
+    monitor.stalled.store(stalled_ms, Ordering::Relaxed);
+    samples.push(fsync_sample(sync_latency, Duration::from_millis(thresholds.max_fsync_latency.0)));
+    samples.push(poisoned_sample(&stats));
+    if let Some(kernel) = &kernel {
+        samples.push(damage.sample(kernel.engine.damage(), &kernel.tenants));
+    }
     samples.push(clock_sample(kernel.as_ref().and_then(|kernel| kernel.engine.clock_fault())));
     #[cfg(feature = "standard")]
     if let Some(tier) = sources.state.object_storage.tier() {
@@ -368,22 +375,48 @@ fn poll(
         let fault = damage.tier_fault(tier, tenants);
         samples.push(tier_sample(sources.state.object_storage.with_shard_faults(fault)));
     }
-    samples.push(monitor.sample_delays(stats.delays.clone(), delay));
+
+    let max_delay = Duration::from_millis(thresholds.max_background_delay.0);
+    samples.push(monitor.sample_delays(stats.delays.clone(), max_delay));
     samples.extend(services::samples(&monitor.watched_services(), sources.power_loss));
+
     monitor.open_files.store(process::open_files(), Ordering::Relaxed);
     samples.push(open_files_sample(monitor.open_files(), process::open_files_max()));
+
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
     if let Some(first) = expiries.min_by_key(|expiry| expiry.expires_at) {
-        samples.push(certificate_sample(unix, &first, certificate));
+        let threshold = Duration::from_millis(thresholds.certificate_expiry.0);
+        samples.push(certificate_sample(unix, &first, threshold));
     }
+
     monitor.alarms.update(driver::read_clocks().unix_ms, samples);
+}
+
+fn fsync_sample(latency: Duration, threshold: Duration) -> AlarmSample {
+    AlarmSample {
+        kind: AlarmKind::SlowSyncs,
+        load: latency.as_secs_f64() / threshold.as_secs_f64().max(1e-9),
+        message: format!("the average fsync latency is {} ms", latency.as_millis()),
+    }
+}
+
+fn poisoned_sample(stats: &EngineStats) -> AlarmSample {
+    AlarmSample {
+        kind: AlarmKind::StoragePoisoned,
+        load: if stats.is_poisoned() { AlarmSample::FAULT_LOAD } else { 0.0 },
+        message: "storage is read-only after an fsync failure; restart the server".to_owned(),
+    }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
 fn disk_sample(free: u64, size: u64, threshold: u64, health: Health) -> AlarmSample {
     let threshold = threshold.min(size / DISK_PARTS) as f64;
-    let load = if health == Health::Full { 2.0 } else { threshold / (free as f64).max(1.0) };
+    let load = if health == Health::Full {
+        AlarmSample::FAULT_LOAD
+    } else {
+        threshold / (free as f64).max(1.0)
+    };
     let message = format!("{} MiB of {} MiB are free on the disk", free >> 20, size >> 20);
     AlarmSample { kind: AlarmKind::DiskSpace, load, message }
 }
@@ -415,19 +448,22 @@ fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
 
 #[cfg(feature = "standard")]
 fn tier_sample(fault: Option<String>) -> AlarmSample {
-    let load = if fault.is_some() { 2.0 } else { 0.0 };
+    let load = if fault.is_some() { AlarmSample::FAULT_LOAD } else { 0.0 };
     let message = fault.unwrap_or_else(|| "the object tier works".to_owned());
     AlarmSample { kind: AlarmKind::ObjectTier, load, message }
 }
 
 fn clock_sample(fault: Option<ClockFault>) -> AlarmSample {
+    const DAY_MINUTES: u64 = 1_440;
+
     let kind = AlarmKind::Clock;
     let Some(ClockFault { skew_ms, remaining_ms }) = fault else {
         return AlarmSample { kind, load: 0.0, message: "the system clock is in use".to_owned() };
     };
+
     let distance = match skew_ms.unsigned_abs() / 60_000 {
-        minutes @ ..2_880 => format!("{minutes} minutes"),
-        minutes => format!("{} days", minutes / 1_440),
+        minutes if minutes < 2 * DAY_MINUTES => format!("{minutes} minutes"),
+        minutes => format!("{} days", minutes / DAY_MINUTES),
     };
     let message = format!(
         "the system clock is {distance} {} the last stored time, so it is ignored and expires \
@@ -436,7 +472,7 @@ fn clock_sample(fault: Option<ClockFault>) -> AlarmSample {
         if skew_ms < 0 { "behind" } else { "ahead of" },
         remaining_ms / 1_000,
     );
-    AlarmSample { kind, load: 2.0, message }
+    AlarmSample { kind, load: AlarmSample::FAULT_LOAD, message }
 }
 
 fn certificate_sample(now: Duration, first: &Expiry, threshold: Duration) -> AlarmSample {
@@ -444,7 +480,7 @@ fn certificate_sample(now: Duration, first: &Expiry, threshold: Duration) -> Ala
     let left = end.saturating_sub(now);
     let load = threshold.as_secs_f64() / left.as_secs_f64().max(1.0);
     // An expired certificate raises the alarm with any threshold.
-    let load = if left.is_zero() { load.max(2.0) } else { load };
+    let load = if left.is_zero() { load.max(AlarmSample::FAULT_LOAD) } else { load };
     let message = format!("certificate {} expires in {} days", first.name, left.as_secs() / 86_400);
     AlarmSample { kind: AlarmKind::Certificate, load, message }
 }
@@ -464,12 +500,17 @@ fn slowest_writer(
     now: Instant,
 ) -> (Duration, Duration) {
     progress.retain(|shard, _| shards.contains_key(shard));
-    shards.iter().fold((Duration::ZERO, Duration::ZERO), |worst, (shard, stats)| {
+
+    let mut worst_latency = Duration::ZERO;
+    let mut longest_stall = Duration::ZERO;
+    for (shard, stats) in shards {
         let writer =
             progress.entry(*shard).or_insert_with(|| WriterProgress::new(write_delay, stats));
-        let (took, stalled) = writer.update(now, stats);
-        (took.max(worst.0), stalled.max(worst.1))
-    })
+        let (latency, stalled) = writer.update(now, stats);
+        worst_latency = worst_latency.max(latency);
+        longest_stall = longest_stall.max(stalled);
+    }
+    (worst_latency, longest_stall)
 }
 
 /// Tracks the progress of a WAL writer between samples.
@@ -492,14 +533,19 @@ impl WriterProgress {
     /// Returns the average fsync latency since the last sample, and the duration of the current
     /// stall.
     fn update(&mut self, now: Instant, stats: &EngineStats) -> (Duration, Duration) {
-        let since = self.pending_since.filter(|_| stats.commits == self.commits).unwrap_or(now);
+        let has_committed = stats.commits != self.commits;
+        let since = if has_committed { now } else { self.pending_since.unwrap_or(now) };
         self.commits = stats.commits;
         self.pending_since = (stats.pending_bytes > 0).then_some(since);
         let due = self.pending_since.map_or(now, |since| since + self.write_delay);
         let stalled = now.saturating_duration_since(due);
-        let before = std::mem::replace(&mut self.syncs, syncs(stats));
-        let count = u32::try_from(self.syncs.0.saturating_sub(before.0)).unwrap_or(u32::MAX);
-        let took = Duration::try_from_secs_f64(self.syncs.1 - before.1).unwrap_or_default();
+
+        let (old_count, old_seconds) = self.syncs;
+        self.syncs = syncs(stats);
+        let (new_count, new_seconds) = self.syncs;
+        let count = u32::try_from(new_count.saturating_sub(old_count)).unwrap_or(u32::MAX);
+        let took = Duration::try_from_secs_f64(new_seconds - old_seconds).unwrap_or_default();
+        // An fsync that has not returned is not in the histogram, so a stall counts as latency.
         ((took / count.max(1)).max(stalled), stalled)
     }
 }

@@ -239,27 +239,31 @@ impl ConfigManager {
         let loaded = self.lock();
         let requires_restart = self.requires_restart(&loaded);
         let values = |loaded: &LoadedConfig| config::values(&loaded.config, &self.sections);
-        let both = values(&self.started).into_iter().zip(values(&loaded));
-        both.map(|((key, started), (_, value))| match ReloadMode::of(&key) {
-            ReloadMode::Restart => {
-                let pending_value = requires_restart.contains(&key).then_some(value);
-                ConfigEntry {
+        let started_values = values(&self.started);
+
+        let mut entries = Vec::new();
+        for ((key, started_value), (_, loaded_value)) in
+            started_values.into_iter().zip(values(&loaded))
+        {
+            let description = config::description(&self.sections, &key);
+            entries.push(match ReloadMode::of(&key) {
+                ReloadMode::Restart => ConfigEntry {
                     source: self.started.source(&key),
-                    description: config::description(&self.sections, &key),
+                    value: started_value,
+                    pending_value: requires_restart.contains(&key).then_some(loaded_value),
+                    description,
                     key,
-                    value: started,
-                    pending_value,
-                }
-            }
-            ReloadMode::Reload | ReloadMode::Dynamic => ConfigEntry {
-                source: loaded.source(&key),
-                description: config::description(&self.sections, &key),
-                key,
-                value,
-                pending_value: None,
-            },
-        })
-        .collect()
+                },
+                ReloadMode::Reload | ReloadMode::Dynamic => ConfigEntry {
+                    source: loaded.source(&key),
+                    value: loaded_value,
+                    pending_value: None,
+                    description,
+                    key,
+                },
+            });
+        }
+        entries
     }
 
     /// Returns the changed keys that require a restart.
@@ -287,10 +291,13 @@ impl ConfigManager {
         let reloaded = self.reload_config().inspect_err(|error| {
             tracing::error!("{error}; keeping the current configuration");
         })?;
-        reloaded.changed.iter().for_each(|key| tracing::info!("applied the new value of {key}"));
-        let requires_restart = reloaded.requires_restart.iter();
-        requires_restart
-            .for_each(|key| tracing::warn!("the new value of {key} requires a restart"));
+
+        for key in &reloaded.changed {
+            tracing::info!("applied the new value of {key}");
+        }
+        for key in &reloaded.requires_restart {
+            tracing::warn!("the new value of {key} requires a restart");
+        }
         tracing::info!(changed = reloaded.changed.len(), "configuration reloaded");
         Ok(reloaded)
     }
@@ -299,7 +306,10 @@ impl ConfigManager {
         let mut current = self.lock();
         let changes = current.history.clone();
         let loaded = config::reload(&self.sources, &self.sections, changes)?;
-        let validated = loaded.check(&self.sections, 1)?;
+        // The cores determine only the number of I/O threads, which is fixed at startup.
+        let cores = 1;
+        let validated = loaded.check(&self.sections, cores)?;
+
         let accounts = &self.targets.trusted_accounts;
         let domain = &self.started.config.jetstream.domain;
         accounts.load(&loaded.config.auth.operator_mode, domain).map_err(|error| ConfigError {
@@ -307,9 +317,11 @@ impl ConfigManager {
             message: error.to_string(),
         })?;
         loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+
         let mut changed = config::differences(&current.config, &loaded.config, &self.sections);
         changed.retain(|key| ReloadMode::of(key) != ReloadMode::Restart);
         let requires_restart = self.requires_restart(&loaded);
+
         self.apply(&loaded, validated);
         *current = loaded;
         accounts.apply_to_kernels();
@@ -342,6 +354,7 @@ impl ConfigManager {
         self.change_from(current, values, by, unix_ms)
     }
 
+    /// Validates and stores new values of dynamic keys, and then applies them.
     fn change_from(
         &self,
         mut current: MutexGuard<'_, LoadedConfig>,
@@ -362,10 +375,14 @@ impl ConfigManager {
                 return Err(ChangeError::Overridden { key: key.clone(), origin });
             }
         }
+
         let changes = current.history.with(values, by, unix_ms);
         // The file is not read again, because it may contain edits that are not meant to apply yet.
         let loaded = current.with(&self.sections, changes)?;
-        let validated = loaded.check(&self.sections, 1).map_err(ChangeError::Invalid)?;
+        // The cores determine only the number of I/O threads, which is fixed at startup.
+        let cores = 1;
+        let validated = loaded.check(&self.sections, cores).map_err(ChangeError::Invalid)?;
+
         let data_dir = &self.started.config.data_dir;
         if self.started.config.cluster.is_enabled() {
             let engine = self.kernel().as_ref().map(|kernel| kernel.engine.clone());
@@ -374,6 +391,7 @@ impl ConfigManager {
         } else if data_dir.exists() {
             loaded.history.write(data_dir)?;
         }
+
         self.apply(&loaded, validated);
         *current = loaded;
         Ok(())
@@ -383,7 +401,8 @@ impl ConfigManager {
     fn apply(&self, loaded: &LoadedConfig, mut validated: ValidatedConfig) {
         self.applied.notify_one();
         loaded.fit_to_budget(&mut validated.limits, budget_bytes(&self.started.config));
-        let ReloadTargets { monitor, node: current, limits, .. } = &self.targets;
+
+        let ReloadTargets { monitor, node: shared_node, limits, .. } = &self.targets;
         let before = self.node();
         let node = Node {
             channel_totals: before.channel_totals.clone(),
@@ -396,8 +415,9 @@ impl ConfigManager {
             listeners: before.listeners.clone(),
             ..node(&loaded.config, &validated, before.cluster_id.clone())
         };
+
         apply_connection_limits(limits, &loaded.config, &node.limits);
-        current.set(self.targets.trusted_accounts.apply_to_node(node));
+        shared_node.set(self.targets.trusted_accounts.apply_to_node(node));
         declare_imports(&self.targets.imports, &loaded.config);
         logging::set_filter(validated.log);
         if let Some(kernel) = &*self.kernel() {
@@ -441,13 +461,14 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         configured_cluster_name: config.cluster.name.clone(),
         version: VERSION,
         limits: validated.limits,
-        default_partitions: config.catalog.default_partitions,
-        auto_create_streams: config.catalog.auto_create_topics,
-        topic_defaults: config.catalog.topic_defaults(),
+        default_partitions: config.topics.default_partitions,
+        auto_create_streams: config.topics.auto_create_topics,
+        topic_defaults: config.topics.topic_defaults(),
         advertised_address: validated.advertised_address.clone(),
         tls_advertised_address: validated.tls_advertised_address.clone(),
         listeners: config
             .customized_ports()
+            // The entry for port 0 has the rules of the ports without a `[[listener]]` table.
             .chain([0])
             .map(|port| (port, listener_rules(config, port)))
             .collect(),
@@ -486,6 +507,7 @@ pub fn apply_connection_limits(bounds: &ConnectionLimits, config: &Config, limit
     if allowed < configured && before != connections {
         tracing::info!("limiting connections to {allowed}, because the open file limit is {files}");
     }
+
     bounds.max_pending_bytes.store(limits.max_pending_bytes, Ordering::Relaxed);
     bounds.slow_consumer_bytes.store(limits.slow_consumer_bytes, Ordering::Relaxed);
     bounds.max_inflight_requests.store(config.limits.max_inflight_requests, Ordering::Relaxed);

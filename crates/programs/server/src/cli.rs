@@ -156,6 +156,7 @@ pub fn command() -> clap::Command {
 pub fn run() -> ExitCode {
     let began = Instant::now();
     let sections = protocols::sections(&protocols::all());
+
     let outcome = match Cli::parse().command {
         #[cfg(feature = "standard")]
         Command::Storage(verb) => return storage::run(verb, &sections),
@@ -172,14 +173,7 @@ pub fn run() -> ExitCode {
         #[cfg(feature = "standard")]
         Command::Standby(command) => standby::run(command, &sections),
         Command::Config(ConfigCommand::Check(args)) => check_config(args, &sections),
-        Command::Config(ConfigCommand::Show(args)) => {
-            args.load(&sections).map_err(one_line).and_then(|(loaded, _)| {
-                for warning in &loaded.warnings {
-                    print_error(warning);
-                }
-                print(config::show(&loaded, &sections).trim_start())
-            })
-        }
+        Command::Config(ConfigCommand::Show(args)) => show_config(args, &sections),
         Command::Config(ConfigCommand::Reference) => print(&config::reference(&sections)),
         Command::FieldMap { json: true } => print(&field_map_json()),
         Command::FieldMap { json: false } => print(&field_map_text()),
@@ -188,6 +182,7 @@ pub fn run() -> ExitCode {
         }
         Command::Version => print(&format!("robust-server {VERSION_TEXT}\n")),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
@@ -214,6 +209,14 @@ fn check_config(args: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), St
         print_error(warning);
     }
     print("the configuration is valid\n")
+}
+
+fn show_config(args: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {
+    let (loaded, _) = args.load(sections).map_err(one_line)?;
+    for warning in &loaded.warnings {
+        print_error(warning);
+    }
+    print(config::show(&loaded, sections).trim_start())
 }
 
 fn one_line(error: impl std::fmt::Display) -> String {

@@ -59,6 +59,7 @@ pub(crate) fn run(
     let connections = open();
     let schedule = Schedule::of(config, counters);
     tracing::info!(connections, "entering lame duck mode; new connections are refused");
+
     loop {
         let fraction = schedule.fraction(began.elapsed());
         disconnect(fraction);

@@ -14,6 +14,8 @@
 
 #[cfg(feature = "standard")]
 mod cluster_node;
+#[cfg(feature = "standard")]
+mod disaster_recovery;
 mod embedded;
 mod kernel;
 #[cfg(feature = "standard")]
@@ -22,8 +24,6 @@ mod management_port;
 #[cfg(feature = "standard")]
 mod shard_leaders;
 mod signals;
-#[cfg(feature = "standard")]
-mod sites;
 mod tenant_monitor;
 
 use std::ffi::c_long;
@@ -32,7 +32,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{Authenticator, BrokerHost};
+use broker::{Authenticator, KernelSlot};
 use broker_api::{Node, Protocol, ShardId};
 use driver::otel::{Endpoint, Tracer};
 use driver::{
@@ -186,7 +186,8 @@ fn prepare<'a>(
     began: Instant,
     mut mode: Mode,
 ) -> Result<(Server<'a>, BoundSockets), StartError> {
-    // A node of a cluster gets these settings from the leader.
+    // Fail early if the stored changes from the admin API are unreadable. A cluster node gets them
+    // from the leader instead.
     if !loaded.config.cluster.is_enabled() {
         ConfigHistory::read(&loaded.config.data_dir).map_err(StartError::ChangedSettings)?;
     }
@@ -285,6 +286,7 @@ impl Server<'_> {
         let endpoint = self.validated.otlp_endpoint.clone();
         let limits = Arc::<ConnectionLimits>::default();
         reload::apply_connection_limits(&limits, config, &node.limits);
+
         Ok(Settings {
             protocols: self.protocols.clone(),
             node: self.trusted_accounts.apply_to_node(node).into(),
@@ -314,6 +316,7 @@ impl Server<'_> {
         let config = &self.loaded.config;
         let clients = local_clients.clone();
         self.runtime.spawn(async move { clients.run().await });
+
         let monitor = Arc::<HealthMonitor>::default();
         let targets = ReloadTargets {
             monitor: monitor.clone(),
@@ -324,14 +327,13 @@ impl Server<'_> {
             imports: self.state.imports.clone(),
         };
         let sections = protocols::sections(&self.protocols);
+        let manager =
+            ConfigManager::new(self.sources.clone(), sections, self.loaded.clone(), targets);
+
+        let console_dir = &config.http.console_dir;
         Arc::new(NodeServices {
             state: self.state.clone(),
-            config: ConfigManager::new(
-                self.sources.clone(),
-                sections,
-                self.loaded.clone(),
-                targets,
-            ),
+            config: manager,
             storage,
             counters,
             local_clients,
@@ -340,9 +342,7 @@ impl Server<'_> {
             budget: self.budget.clone(),
             protocols: self.protocols.iter().map(|protocol| protocol.name()).collect(),
             addresses: self.addresses.clone(),
-            console_dir: Some(&config.http.console_dir)
-                .filter(|dir| !dir.is_empty())
-                .map(Into::into),
+            console_dir: if console_dir.is_empty() { None } else { Some(console_dir.into()) },
             trusted_proxies: settings.trusted_proxies.clone(),
             proxy_protocol_ports: config.transport.proxy_protocol_ports.0.clone(),
             path_prefix: config.http.path_prefix.clone(),
@@ -434,28 +434,32 @@ fn run_single_node(
     let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
     let settings =
         server.settings(reload::node(config, validated, cluster_id.clone()), &cluster_id)?;
-    let host = BrokerHost::new(worker_queues.clone(), validated.workers, ShardId::META);
-    let kernel = Kernel::recover(server, &host, ShardId::META, &settings, engine.clone())?;
+    let slot = KernelSlot::new(worker_queues.clone(), validated.workers, ShardId::META);
+    let kernel = Kernel::recover(server, &slot, ShardId::META, &settings, engine.clone())?;
+
     let check_users = || {
         let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
         check_authentication(&config.security, &validated.remote, has_users)
     };
-    // The definitions can have the first users.
+    // With a definitions file, check only after its import, because it can create the first users.
     if config.queueing.load_definitions.is_empty() {
         check_users()?;
     }
-    let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
-    let (listeners, datagrams) = listen(bound)?;
-    let local_clients = LocalClients::new(&host, worker_queues.clone());
+
+    let dispatchers = (0..validated.workers).map(|worker| slot.dispatcher(worker)).collect();
+    let (listeners, quic_sockets) = listen(bound)?;
+    let local_clients = LocalClients::new(&slot, worker_queues.clone());
     let running = kernel.start_services(server, &local_clients, &server.runtime)?;
     let driver = Driver::serve(settings.clone(), (polls, worker_queues), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
+
     let storage = LocalStorage::Engine(engine.clone());
     let node = server.node_services(&settings, driver.counters(), local_clients, storage);
     #[cfg(feature = "standard")]
     let mq9 = running.mq9.clone();
     let clients = node.local_clients.clone();
     kernel.serve(server, &node, &server.status, clients, running, &driver.injector())?;
+
     #[cfg(feature = "standard")]
     if let Some(definitions) = server.definitions.clone() {
         let import = server.runtime.spawn(definitions.import(server.status.clone()));
@@ -463,9 +467,11 @@ fn run_single_node(
         let _ = server.runtime.block_on(import);
         check_users()?;
     }
-    // Before the import ends, a message could be confirmed although its binding is still missing.
+
+    // Accept clients only after the import, so that no message is confirmed while its binding is
+    // still missing.
     driver.start_accepting();
-    server.serve_quic(datagrams, &driver.injector())?;
+    server.serve_quic(quic_sockets, &driver.injector())?;
     server.start_monitor(&node, power_loss)?;
     #[cfg(feature = "standard")]
     {
@@ -475,6 +481,7 @@ fn run_single_node(
     }
     server.announce_started()?;
     server.log_ready();
+
     let audit = || {
         let actor = "$signal".into();
         let action = "reload configuration".to_owned();
@@ -482,6 +489,7 @@ fn run_single_node(
         kernel.tenants.first().record_audit(event);
     };
     wait_for_shutdown(signals, &node.config, &server.status, &config.node, &driver, &audit);
+
     systemd::stopping();
     driver.drain();
     kernel.tenants.flush(read_clocks());
@@ -497,6 +505,7 @@ type BoundSockets = Vec<(ListenerInfo, BoundSocket)>;
 fn listen(bound: BoundSockets) -> Result<(Vec<Listener>, BoundSockets), BindError> {
     let (datagrams, streams): (BoundSockets, BoundSockets) =
         bound.into_iter().partition(|(_, socket)| socket.transport().is_quic());
+
     let mut listeners = Vec::new();
     for (info, socket) in streams {
         let is_optional = socket.is_optional;
@@ -540,17 +549,32 @@ fn wait_for_shutdown<C: Send>(
     driver: &Driver<C>,
     audit_reload: &dyn Fn(),
 ) {
-    let is_shutdown = |signal: &i32| {
-        // `reload` logs its errors.
-        if *signal == SIGHUP && manager.reload().is_ok() {
+    let reload = || {
+        // The manager logs its errors.
+        if manager.reload().is_ok() {
             audit_reload();
         }
-        *signal != SIGHUP
     };
-    let signal = signals.forever().find(is_shutdown);
+    let signal = loop {
+        let received = signals.forever().next();
+        if received != Some(SIGHUP) {
+            break received;
+        }
+        reload();
+    };
+
     status.set_stage(Stage::Draining);
     if signal == Some(SIGUSR2) || (signal == Some(SIGTERM) && node.lame_duck_on_sigterm) {
-        let is_interrupted = || signals.pending().filter(is_shutdown).any(|next| next != SIGUSR2);
+        let is_interrupted = || {
+            for next in signals.pending() {
+                match next {
+                    SIGHUP => reload(),
+                    SIGUSR2 => {}
+                    _ => return true,
+                }
+            }
+            false
+        };
         let disconnect = |fraction| driver.lame_duck(fraction);
         lame_duck::run(node, &driver.counters(), disconnect, is_interrupted);
     }
@@ -560,9 +584,10 @@ fn wait_for_shutdown<C: Send>(
 /// Aborts the transactions that can have lost records, and rejects the data of a cluster.
 #[cfg(feature = "standard")]
 fn prepare_engine(engine: &dyn storage::Engine, config: &Config) -> Result<(), StartError> {
-    if let Err(error) = protocols::fence_after_damage(engine).and_then(|()| {
+    let fenced = protocols::fence_after_damage(engine).and_then(|()| {
         protocols::fence_in_copy(engine, node::registry::object_storage::directory_id(config))
-    }) {
+    });
+    if let Err(error) = fenced {
         // The server must start on a full disk, so that an operator can delete data.
         tracing::error!(
             "failed to abort the transactions that can have lost records: {error}; abort them with \
@@ -613,20 +638,24 @@ fn check_authentication(
     remote: &[(String, bool)],
     has_users: bool,
 ) -> Result<(), StartError> {
-    if !has_users && security.requires_authentication(true) {
+    let local_auth_required = security.requires_authentication(true);
+    let remote_auth_required = security.requires_authentication(false);
+
+    if !has_users && local_auth_required {
         return Err(StartError::NoUsers {
             reason: "security.anonymous is \"never\"".to_owned(),
             alternative: "allow anonymous local clients with security.anonymous = \"loopback\"",
         });
     }
-    if !security.requires_authentication(true) {
+    if !local_auth_required {
         tracing::info!(
             "a listener that is bound to a loopback address allows anonymous connections; set \
              security.anonymous = \"never\" to require authentication there too"
         );
     }
+
     for (address, encrypted) in remote {
-        if !security.requires_authentication(false) {
+        if !remote_auth_required {
             tracing::warn!("listener {address} allows anonymous remote connections");
         } else if !has_users {
             return Err(StartError::NoUsers {
@@ -659,7 +688,8 @@ fn bind_http(
         [(Transport::Plain, &config.http.listen), (Transport::Tls, &config.http.tls_listen)]
     {
         for socket in bind(loaded, "http", transport, &addresses.clone().into())? {
-            http_sockets.push((socket, certificates.filter(|_| transport.is_encrypted()).cloned()));
+            let certificates = if transport.is_encrypted() { certificates.cloned() } else { None };
+            http_sockets.push((socket, certificates));
         }
     }
     Ok(http_sockets)
@@ -689,6 +719,7 @@ fn bind_protocols(
     if !loaded.config.cluster.has_role("broker") {
         return Ok(bound);
     }
+
     for config::ProtocolListener { protocol: index, transport, endpoints } in
         loaded.config.listeners()
     {
@@ -697,12 +728,15 @@ fn bind_protocols(
             bound.push((listener_info(&loaded.config, index, &socket), socket));
         }
     }
+
     for (main, second) in protocols::companion_addresses(&loaded.config) {
-        let own = bound.iter().find(|(_, socket)| socket.address() == Some(main));
+        let main_listener = bound.iter().find(|(_, socket)| socket.address() == Some(main));
+        // The first address can have been skipped, for example because its port is in use.
+        let Some((main_info, main_socket)) = main_listener else { continue };
+
         // The second address has the settings and the limits of the first one.
-        let Some((info, transport)) = own.map(|(info, one)| (*info, one.transport())) else {
-            continue;
-        };
+        let info = *main_info;
+        let transport = main_socket.transport();
         let Some(protocol) = protocols.get(info.protocol) else { continue };
         let name = format!("{} (second port)", protocol.name());
         match bind::bind(&name, transport, &config::Endpoint::Ip(second)) {
@@ -722,9 +756,11 @@ fn plain_addresses(
     protocols: usize,
 ) -> Vec<Option<SocketAddr>> {
     let address = |protocol| {
-        let own = bound.iter().filter(|(info, _)| info.protocol == protocol);
-        own.filter(|(_, one)| one.transport() == Transport::Plain)
-            .find_map(|(_, one)| one.address())
+        let is_plain = |socket: &BoundSocket| socket.transport() == Transport::Plain;
+        bound
+            .iter()
+            .filter(|(info, socket)| info.protocol == protocol && is_plain(socket))
+            .find_map(|(_, socket)| socket.address())
     };
     (0..protocols).map(address).collect()
 }
@@ -783,16 +819,17 @@ fn listener_info(config: &Config, protocol: usize, socket: &BoundSocket) -> List
 /// `[::1]` without IPv6, is skipped.
 fn bind(
     loaded: &LoadedConfig,
-    what: &str,
+    section: &str,
     transport: Transport,
     Endpoints(endpoints): &Endpoints,
 ) -> Result<Vec<BoundSocket>, BindError> {
-    let key = format!("{what}.{}", transport.key());
+    let key = format!("{section}.{}", transport.key());
     let source = loaded.source(&key);
-    let is_optional = loaded.has_default_port(&key) && protocols::has_optional_port(what);
+    let is_optional = loaded.has_default_port(&key) && protocols::has_optional_port(section);
+
     let mut bound = Vec::new();
     for endpoint in endpoints {
-        match bind::bind(what, transport, endpoint) {
+        match bind::bind(section, transport, endpoint) {
             Ok(mut socket) => {
                 socket.is_optional = is_optional;
                 bound.push(socket);

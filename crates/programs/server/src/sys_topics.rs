@@ -66,6 +66,7 @@ pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     else {
         return;
     };
+
     let mut ticks = tokio::time::interval(every);
     let mut averages: [LoadAverage; LOADS.len()] = Default::default();
     let mut peak_clients = 0;
@@ -75,6 +76,7 @@ pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
         peak_clients = peak_clients.max(find(&numbers, "clients/connected").unwrap_or(0));
         let mut extra = loads(&numbers, &mut averages, every);
         extra.push(("$SYS/broker/clients/maximum".to_owned(), peak_clients.to_string()));
+
         for (topic, value) in topics(services, numbers).into_iter().chain(extra) {
             publish_value(&client, &topic, value).await;
         }

@@ -90,8 +90,8 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
         return Err(DecodeError::frame(channel, "invalid_frame_end_marker"));
     }
 
-    // A consumer sends basic.ack for each message, and it needs no share of the buffer.
-    // Its class is 60 and its method 80.
+    // Decode basic.ack (class 60, method 80) in place, without splitting the buffer, because a
+    // consumer sends one for each message.
     if kind == METHOD
         && size == ACK_SIZE
         && let Some(&[0, 60, 0, 80, tag @ .., flags]) =

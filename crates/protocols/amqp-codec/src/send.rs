@@ -45,13 +45,13 @@ pub fn put_deliver(
 
 /// Writes basic.deliver alone; content must follow.
 pub fn put_deliver_method(out: &mut BytesMut, channel: u16, delivery: &Delivery<'_>) {
-    let short = |text: &[u8]| -> u8 { u8::try_from(text.len()).unwrap_or(u8::MAX) };
-    let tag_len = short(delivery.consumer_tag);
-    let exchange_len = short(delivery.exchange);
-    let key_len = short(delivery.routing_key);
-    let texts = u32::from(tag_len) + u32::from(exchange_len) + u32::from(key_len);
+    let capped_len = |text: &[u8]| -> u8 { u8::try_from(text.len()).unwrap_or(u8::MAX) };
+    let tag_len = capped_len(delivery.consumer_tag);
+    let exchange_len = capped_len(delivery.exchange);
+    let key_len = capped_len(delivery.routing_key);
+    let text_bytes = u32::from(tag_len) + u32::from(exchange_len) + u32::from(key_len);
     // The class and method IDs, three length octets, the delivery tag and the flags octet.
-    let size = 4 + 3 + 8 + 1 + texts;
+    let size = 4 + 3 + 8 + 1 + text_bytes;
 
     let put_short = |out: &mut BytesMut, len: u8, text: &[u8]| {
         out.extend_from_slice(&[len]);

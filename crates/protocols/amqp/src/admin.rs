@@ -252,7 +252,7 @@ impl Client<'_> {
             None => rules::default_address(key),
         };
 
-        // A consumer receives the properties in a single frame.
+        // Refuse properties that exceed one frame, because they cannot be split for a consumer.
         let frame_bytes = message.properties.as_bytes().len() + HEADER_FRAME_OVERHEAD;
         if frame_bytes > Limits::default().frame_max as usize {
             return Err(AmqpError::new(ReplyCode::FrameError, "frame_too_large"));

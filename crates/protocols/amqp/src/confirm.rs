@@ -67,7 +67,8 @@ impl LastAck {
         covers_earlier: bool,
     ) {
         let buffer = cx.out.buffer();
-        // The frame ends with the 8 bytes of the tag, the flag `multiple` and the end marker.
+        // If nothing was written since this channel's last ack, overwrite the end of that frame:
+        // the 8 bytes of the tag and the flag `multiple`.
         if covers_earlier
             && self.0 == Some((channel, buffer.len()))
             && let Some([tag @ .., multiple, _frame_end]) = buffer.last_chunk_mut::<10>()

@@ -406,7 +406,7 @@ impl OpenConnection {
     }
 
     /// Allocates a prefetch window. A size of 0 means no limit.
-    pub(crate) fn window(&mut self, cx: &mut Context<'_>, size: u32) -> u32 {
+    pub(crate) fn allocate_window(&mut self, cx: &mut Context<'_>, size: u32) -> u32 {
         let prefetch_id = match self.windows_free.pop() {
             Some(window) => window,
             None => self.next_number(),
@@ -561,7 +561,7 @@ impl OpenConnection {
     }
 
     /// Adds the channel's shared prefetch window to a consume request with manual acknowledgements.
-    pub(crate) fn consume_request(
+    pub(crate) fn with_channel_window(
         &mut self,
         cx: &mut Context<'_>,
         channel: u16,
@@ -577,7 +577,7 @@ impl OpenConnection {
             Some(window) => window,
             None => {
                 let size = crate::consume::channel_window(open.prefetch_shared.into());
-                let window = self.window(cx, size);
+                let window = self.allocate_window(cx, size);
                 if let Some(open) = self.channel(channel) {
                     open.window = Some(window);
                 }

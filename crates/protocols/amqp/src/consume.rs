@@ -117,7 +117,8 @@ impl OpenConnection {
         let options = if let Reply::Queue(status) = reply {
             status.declaration.options()
         } else if let Reply::Error(RequestError::PermissionDenied) = reply {
-            // The permission to consume is separate, and the next request checks it.
+            // Continue with the defaults, because a client may consume from a queue that it may not
+            // describe. The next request checks the permission to consume.
             &default_options
         } else {
             return Err(reply_error(&Resource::Queue(name), reply));
@@ -135,12 +136,14 @@ impl OpenConnection {
             Some(Box::new(StreamReader::new(name, &consume.arguments, prefetch, cx.now.unix_ms)?))
         };
 
-        // A stream reader counts its prefetch credit itself.
+        // A window is the broker's limit on unacknowledged deliveries. A stream reader needs none,
+        // because it counts its prefetch credit itself.
         let has_window = prefetch > 0 && !no_ack && stream.is_none();
-        let window = if has_window { Some(self.window(cx, prefetch.into())) } else { None };
+        let window =
+            if has_window { Some(self.allocate_window(cx, prefetch.into())) } else { None };
         let timeout =
             arguments.timeout_ms.or(options.consumer_timeout_ms).map(Duration::from_millis);
-        let encoded = &consume.arguments.as_bytes()[..];
+        let encoded_arguments = &consume.arguments.as_bytes()[..];
         let consumer = Consumer {
             channel,
             tag,
@@ -148,7 +151,11 @@ impl OpenConnection {
             window,
             direct_reply_to: false,
             timeout,
-            arguments: if encoded.len() <= ARGUMENTS_MAX { encoded.into() } else { Box::default() },
+            arguments: if encoded_arguments.len() <= ARGUMENTS_MAX {
+                encoded_arguments.into()
+            } else {
+                Box::default()
+            },
             stream,
         };
 
@@ -163,7 +170,7 @@ impl OpenConnection {
             needs_credit: false,
         };
         let request =
-            Request::Queue(QueueRequest::Consume(self.consume_request(cx, channel, request)));
+            Request::Queue(QueueRequest::Consume(self.with_channel_window(cx, channel, request)));
         let step = Continuation::Consume(StartingConsumer { number, consumer, queue, nowait });
         self.submit(cx, channel, CONSUME, step, request);
         Ok(())

@@ -43,31 +43,32 @@ pub fn deaths(message: &Message) -> &[Death] {
 pub(crate) fn with_server_headers(
     plain: Properties,
     message: &Message,
-    deliveries: Option<u32>,
+    delivery_count: Option<u32>,
 ) -> Properties {
     let deaths = deaths(message);
-    let deliveries = deliveries.filter(|count| *count > 0);
-    if !has_server_headers(message, deliveries) {
+    let delivery_count = delivery_count.filter(|count| *count > 0);
+    if !has_server_headers(message, delivery_count) {
         return plain;
     }
 
     let mut view = plain.view();
     let mut headers = TableWriter::new();
     for (name, value) in view.headers.into_iter().flatten() {
-        let replaced = (deliveries.is_some() && name == DELIVERY_COUNT)
+        let replaced = (delivery_count.is_some() && name == DELIVERY_COUNT)
             || (!deaths.is_empty() && is_history(name));
         if !replaced {
             headers.push(name, value);
         }
     }
 
-    if let Some(deliveries) = deliveries {
-        headers.push(DELIVERY_COUNT, Value::I64(i64::from(deliveries)));
+    if let Some(delivery_count) = delivery_count {
+        headers.push(DELIVERY_COUNT, Value::I64(i64::from(delivery_count)));
     }
     if !deaths.is_empty() {
         put_history(&mut headers, deaths, view.headers);
-        // Dead-lettering removes the original expiration. Properties built for messages from other
-        // protocols already have the current value.
+        // Dead-lettering removes the expiration, but the stored (raw) properties of an AMQP
+        // publisher still have it. Those of other protocols are built at delivery, with the current
+        // value.
         if field_map::raw_properties(&message.record).is_some() {
             view.expiration = None;
         }

@@ -122,12 +122,17 @@ impl OpenConnection {
     pub(crate) fn send_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        number: u32,
+        consumer_number: u32,
         outgoing: Outgoing<'_>,
     ) -> bool {
-        let Outgoing { origin: (exchange, routing_key), properties, body, tag, redelivered } =
-            outgoing;
-        let Some(consumer) = self.consumers.get(&number) else { return false };
+        let Outgoing {
+            origin: (exchange, routing_key),
+            properties,
+            body,
+            tag: broker_tag,
+            redelivered,
+        } = outgoing;
+        let Some(consumer) = self.consumers.get(&consumer_number) else { return false };
         let Some(crate::channel::ChannelSlot::Open(channel)) =
             self.channels.get_mut(&consumer.channel)
         else {
@@ -136,11 +141,12 @@ impl OpenConnection {
 
         let event = MessageEvent::deliver(!consumer.no_ack);
         let delivery_tag = channel.next_delivery(cx.now.unix_ms, event, redelivered);
-        let due = consumer.timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
-        if let Some(tag) = tag
+        let ack_deadline = consumer.timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
+        // The client acknowledges the channel's `delivery_tag`, so map that to the broker's tag.
+        if let Some(broker_tag) = broker_tag
             && !consumer.no_ack
         {
-            channel.unacked.push(delivery_tag, tag, due);
+            channel.unacked.push(delivery_tag, broker_tag, ack_deadline);
         }
 
         let head = Head {
@@ -161,8 +167,8 @@ impl OpenConnection {
             put_content(cx.out, consumer.channel, properties, body, frame_max);
         }
 
-        if due.is_some() {
-            self.watch_timeout(due);
+        if ack_deadline.is_some() {
+            self.watch_timeout(ack_deadline);
         }
         true
     }

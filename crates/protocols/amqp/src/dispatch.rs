@@ -11,7 +11,8 @@ use crate::error::{AmqpError, not_implemented, unexpected_frame};
 use crate::session::{Context, Termination};
 
 impl OpenConnection {
-    /// Handles one frame. It takes the content of a header or a body, and leaves a method unchanged.
+    /// Handles one frame. The content of a header or a body is moved out of `frame`. A method stays
+    /// unchanged, so that the caller can reuse a decoded basic.publish.
     pub(crate) fn on_frame(
         &mut self,
         cx: &mut Context<'_>,

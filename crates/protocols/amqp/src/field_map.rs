@@ -127,7 +127,8 @@ pub(crate) fn to_record(properties: &Properties, body: Bytes, unix_ms: i64) -> R
     record_of_view(properties, &properties.view(), body, unix_ms)
 }
 
-/// Like [`to_record`], for a caller that has decoded the properties.
+/// Builds the record of a published message, with the fields that other protocols read. `view` must
+/// have been decoded from `properties`, whose bytes the record shares.
 pub(crate) fn record_of_view(
     properties: &Properties,
     view: &PropertyView<'_>,
@@ -135,7 +136,7 @@ pub(crate) fn record_of_view(
     unix_ms: i64,
 ) -> Record {
     let block = properties.as_bytes();
-    let shared = |part: &[u8]| block.slice_ref(part);
+    let slice_of_block = |part: &[u8]| block.slice_ref(part);
     let mut record = Record { value: Some(body), ..Record::default() };
     if is_persistent(view) {
         record.guarantee = DeliveryGuarantee::AtLeastOnce;
@@ -148,9 +149,9 @@ pub(crate) fn record_of_view(
     }
 
     let neutral = record.properties_mut();
-    neutral.content_type = view.content_type.map(shared);
-    neutral.correlation = view.correlation_id.map(shared);
-    neutral.message_id = view.message_id.map(shared);
+    neutral.content_type = view.content_type.map(slice_of_block);
+    neutral.correlation = view.correlation_id.map(slice_of_block);
+    neutral.message_id = view.message_id.map(slice_of_block);
     neutral.reply_to = view.reply_to.filter(|to| !to.is_empty()).map(exchange::default_address);
     neutral.priority = view.priority;
     neutral.expires_at_ms =

@@ -5,7 +5,9 @@
 //! wins. Otherwise the argument wins over the operator policy, and that over the policy.
 
 use amqp_codec::{Table, TableRef, TableWriter, Value};
-use broker_api::{AppliedPolicies, Declare, PolicyDefinition, PolicyValue, ResourcePolicy};
+use broker_api::{
+    AppliedPolicies, Declare, PolicyDefinition, PolicyKind, PolicyValue, ResourcePolicy,
+};
 
 use crate::error::AmqpError;
 use crate::{arguments, exchange_arguments};
@@ -104,9 +106,9 @@ const STORAGE_HINTS: &[&str] = &[
 /// # Errors
 ///
 /// Returns the reason if it is not.
-pub fn check_policy_key(key: &str, is_operator: bool) -> Result<(), String> {
+pub fn check_policy_key(key: &str, kind: PolicyKind) -> Result<(), String> {
     match Key::named(key) {
-        Some(known) if is_operator && !known.is_for_operators => {
+        Some(known) if kind == PolicyKind::Operator && !known.is_for_operators => {
             Err(format!("an operator policy cannot set {key}"))
         }
         Some(_) => Ok(()),
@@ -133,15 +135,16 @@ pub fn check_policy(policy: &ResourcePolicy) -> Result<(), String> {
     }
 
     for (key, value) in &policy.definition {
-        check_policy_key(key, policy.is_operator)?;
+        check_policy_key(key, policy.kind)?;
         if matches!(value, PolicyValue::Text(text) if text.len() > TEXT_MAX) {
             return Err(format!("the value of {key} is longer than {TEXT_MAX} bytes"));
         }
 
-        // A storage hint has no effect, so its value needs no further check.
+        // The only valid keys outside `KEYS` are storage hints. They have no effect, so their
+        // values need no further check.
         let Some(known) = Key::named(key) else { continue };
         if let Err(error) = known.check_value(value) {
-            // The text names the sample resource before the reason.
+            // `check_value` tries the value on a made-up resource. Remove its name from the error.
             let reason = error.text.rsplit_once("': ").map_or(&*error.text, |(_, reason)| reason);
             return Err(format!("invalid value of {key}: {reason}"));
         }
@@ -221,9 +224,12 @@ pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<
     let (arguments, kind) = arguments_and_kind(declared)?;
     let selects = |to: &str| to == kind || to == "all" || (to == "queues" && kind != EXCHANGE);
     let mut applicable = matching.iter().filter(|policy| selects(&policy.apply_to));
-    let policy = applicable.clone().find(|policy| !policy.is_operator);
-    let operator =
-        if kind == EXCHANGE { None } else { applicable.find(|policy| policy.is_operator) };
+    let policy = applicable.clone().find(|policy| policy.kind == PolicyKind::User);
+    let operator = if kind == EXCHANGE {
+        None
+    } else {
+        applicable.find(|policy| policy.kind == PolicyKind::Operator)
+    };
     if policy.is_none() && operator.is_none() {
         return None;
     }

@@ -69,7 +69,8 @@ impl OpenConnection {
         }
     }
 
-    /// Continues basic.publish once the exchange is known. `None` is the default exchange.
+    /// Continues basic.publish once the exchange is known: keeps the destination in the channel's
+    /// `last_publish` for the content that follows. A `target` of `None` is the default exchange.
     pub(crate) fn publish_to(
         &mut self,
         number: u16,
@@ -168,7 +169,7 @@ impl OpenConnection {
             return Ok(());
         };
         let method = channel.last_publish.as_ref().expect("content follows a basic.publish");
-        // The messages of a transaction are counted at its commit.
+        // Count the message now, unless it belongs to a transaction, whose commit counts it.
         if channel.transaction.is_none() {
             channel.meter.add(cx.now.unix_ms, MessageEvent::Publish, 1);
         }
@@ -208,10 +209,13 @@ impl OpenConnection {
         publish.report_queue_drops = channel.confirms.is_some();
 
         let confirm = channel.confirms.as_mut().map(Confirms::next_sequence);
-        // The broker can still deny the message, and the denial must reach this channel.
+        // The broker checks a named user's permission later, and its notice of a denial names no
+        // channel. Note this channel by its generation, which unlike its number is never reused.
         if self.client.is_identified {
             self.unchecked.add(channel.generation);
         }
+        // With a quorum queue, transient messages need a reply too, so that a later basic.get waits
+        // until they are stored.
         let needs_reply = confirm.is_some() || method.mandatory || persistent || self.uses_quorum;
         if !needs_reply {
             cx.out.send_oneway(Request::Publish(publish));
@@ -244,7 +248,7 @@ impl OpenConnection {
         if channel.generation != pending.generation {
             return Ok(());
         }
-        let covers_earlier = match (&mut channel.confirms, pending.confirm) {
+        let can_ack_multiple = match (&mut channel.confirms, pending.confirm) {
             (Some(confirms), Some(sequence)) => confirms.answer(sequence),
             _ => false,
         };
@@ -262,11 +266,12 @@ impl OpenConnection {
                 }
                 if let Some(delivery_tag) = pending.confirm {
                     self.count(cx, number, MessageEvent::Confirm, 1);
-                    self.last_ack.send(cx, number, delivery_tag, covers_earlier);
+                    self.last_ack.send(cx, number, delivery_tag, can_ack_multiple);
                 }
                 Ok(())
             }
-            // The exchange is internal, so its cached attributes are out of date.
+            // `Reserved` means that the exchange is internal. The cached attributes allowed the
+            // publish, so they are out of date.
             Err(RequestError::Reserved) => {
                 self.exchanges.remove(&pending.exchange);
                 Err((number, exchange_resource(&pending.exchange).internal()))
@@ -301,7 +306,8 @@ impl OpenConnection {
         cx: &mut Context<'_>,
         address: &Address,
     ) -> Result<(), Termination> {
-        // The denial names no channel. Unless only one is possible, the address identifies it.
+        // Find the channel, which the denial does not name. If only one has unchecked publishes,
+        // take it. Otherwise take one whose last publish went to this address.
         let sender = self.channels.iter().find_map(|(number, slot)| {
             let ChannelSlot::Open(channel) = slot else { return None };
             let is_sender = match self.unchecked {

@@ -34,7 +34,8 @@ impl OpenConnection {
             self.on_stream_read(cx, number, reply);
             return Ok(());
         }
-        if !Self::is_awaited(token) {
+        let is_for_pending_method = Self::is_awaited(token);
+        if !is_for_pending_method {
             return self.on_publish_reply(cx, token, &reply);
         }
 
@@ -64,8 +65,8 @@ impl OpenConnection {
             },
             Continuation::FindQueues(exchange) => self.on_queues_found(channel, &exchange, reply),
 
-            // These steps change broker state that must be undone if the channel was closed in the
-            // meantime.
+            // Run the next four steps even if the channel has been closed, because they have
+            // changed broker state that may have to be undone.
             Continuation::Consume(starting) => self.on_consume(cx, starting, &reply),
             Continuation::Seek(starting) => self.on_seek(cx, starting, reply),
             Continuation::Commit(transaction) => {
@@ -361,7 +362,8 @@ impl OpenConnection {
                 if let Some(difference) = arguments::queue_difference(declaration, existing) {
                     return Err(difference);
                 }
-                // The arguments differ only in those without an effect, or in the width of an integer.
+                // The declarations are equivalent: they differ only in arguments without an effect,
+                // or in the width of an integer. Look up the queue's counts for declare-ok.
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request = Request::Queue(QueueRequest::Describe(name.clone().into_bytes()));
                 self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);

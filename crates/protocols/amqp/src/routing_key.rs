@@ -20,7 +20,7 @@ fn byte_of(character: char) -> Option<u8> {
 }
 
 /// Returns the bytes as text, unless they contain a byte or character that must be converted.
-fn plain(bytes: &[u8]) -> Option<&str> {
+fn as_unconverted_text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     if bytes.contains(&0) {
         return None;
@@ -31,14 +31,14 @@ fn plain(bytes: &[u8]) -> Option<&str> {
 
 /// Returns a routing key or a binding key as text that a subject or a filter can contain.
 pub(crate) fn to_text(key: &[u8]) -> Cow<'_, [u8]> {
-    if plain(key).is_some() {
+    if as_unconverted_text(key).is_some() {
         return Cow::Borrowed(key);
     }
     let convert = |byte: &u8| match byte {
         b'%' | 0 | 0x80.. => char::from_u32(FIRST + u32::from(*byte)).unwrap_or_default(),
         _ => char::from(*byte),
     };
-    let words = key.split(|byte| *byte == b'.').map(|word| match plain(word) {
+    let words = key.split(|byte| *byte == b'.').map(|word| match as_unconverted_text(word) {
         Some(text) => text.to_owned(),
         None => word.iter().map(convert).collect(),
     });
@@ -56,14 +56,14 @@ pub(crate) fn parse(key: &[u8]) -> Result<Subject, SubjectError> {
 
 /// Returns the routing key of a subject. It is empty if it would exceed 255 bytes.
 pub(crate) fn of_subject(subject: &Subject) -> Bytes {
-    if subject.as_bytes().is_ascii() || plain(subject.as_bytes()).is_some() {
+    if subject.as_bytes().is_ascii() || as_unconverted_text(subject.as_bytes()).is_some() {
         return render::amqp::to_bytes(subject).unwrap_or_default();
     }
 
     // Some words have converted bytes, which are restored. The others are rendered as usual.
     let mut key = Vec::new();
     for (token, unescaped) in subject.tokens().zip(subject.plain_tokens()) {
-        if plain(token).is_some() {
+        if as_unconverted_text(token).is_some() {
             let word = Subject::from_canonical(Bytes::copy_from_slice(token)).unwrap_or_default();
             key.extend(render::amqp::to_bytes(&word).unwrap_or_default());
         } else {

@@ -212,6 +212,8 @@ impl AmqpSession {
         }
     }
 
+    /// Passes a frame to the handler of the current stage. `Err` ends the connection, also after an
+    /// orderly close.
     fn frame(&mut self, cx: &mut Context<'_>, frame: &mut Frame) -> Result<(), Close> {
         let result = match &mut self.stage {
             Stage::Open(open_connection) => open_connection.on_frame(cx, frame),
@@ -224,8 +226,8 @@ impl AmqpSession {
                     cx.send(0, connection::CloseOk {});
                     return Err(reason.clone());
                 }
-                let ok = matches!(method, connection::Method::CloseOk(_));
-                return if ok { Err(reason.clone()) } else { Ok(()) };
+                let is_close_ok = matches!(method, connection::Method::CloseOk(_));
+                return if is_close_ok { Err(reason.clone()) } else { Ok(()) };
             }
             Stage::AwaitingHeader
             | Stage::Starting
@@ -378,7 +380,8 @@ impl AmqpSession {
     }
 
     fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
-        // A change of the leader interrupts the connection, and ends its transient resources.
+        // `Interrupted` reports a change of the leader, which ends transient queues and exchanges.
+        // Only a connection without them can continue.
         let can_continue = if let Stage::Open(connection) = &self.stage {
             connection.transient.is_empty()
         } else {
@@ -473,7 +476,8 @@ impl AmqpSession {
             Stage::Open(open_connection) => {
                 let Some(interval) = open_connection.params.interval() else { return Ok(()) };
                 if open_connection.pending_method.is_some() {
-                    // The session is not reading, so the client's heartbeats cannot be observed.
+                    // Restart the idle time, because the session reads no heartbeats while it waits
+                    // for the broker.
                     self.last_received = now;
                 }
                 if now >= self.last_received + interval * 2 {
@@ -533,7 +537,8 @@ impl Session for AmqpSession {
                 self.last_received = now.instant;
                 self.bytes(&mut cx, buffer)
             }
-            // A basic.nack would tell the publisher that the message was not stored.
+            // Close the connection if the outcome is unknown, because a basic.nack would claim that
+            // the message was not stored.
             Input::Reply(_, Reply::Error(error @ RequestError::UnknownOutcome)) => {
                 self.fail(&mut cx, AmqpError::new(ReplyCode::InternalError, error.to_string()));
                 Err(Close::Rejected(error.to_string()))

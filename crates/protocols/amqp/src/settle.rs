@@ -163,6 +163,7 @@ impl OpenConnection {
                 "delivery acknowledgement on channel {number} timed out; acknowledge sooner or \
                  raise x-consumer-timeout"
             );
+            // The class and method IDs are 0, because no method has caused the error.
             self.on_error(cx, number, (0, 0), AmqpError::new(ReplyCode::PreconditionFailed, text))?;
         }
         Ok(())

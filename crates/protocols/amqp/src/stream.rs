@@ -214,30 +214,30 @@ impl OpenConnection {
     }
 
     /// Delivers the messages that a consumer has credit for, and reads the next ones.
-    pub(crate) fn continue_stream(&mut self, cx: &mut Context<'_>, number: u32) {
+    pub(crate) fn continue_stream(&mut self, cx: &mut Context<'_>, consumer_number: u32) {
         while let Some((offset, message)) =
-            self.reader(number).and_then(StreamReader::pop_with_credit)
+            self.reader(consumer_number).and_then(StreamReader::pop_with_credit)
         {
-            let plain = field_map::properties(&message, cx.now.unix_ms);
-            let plain = dead_letter::with_server_headers(plain, &message, None);
+            let base_properties = field_map::properties(&message, cx.now.unix_ms);
+            let base_properties = dead_letter::with_server_headers(base_properties, &message, None);
             let offset = Value::I64(i64::try_from(offset).unwrap_or(i64::MAX));
             let (exchange, routing_key) = origin(&message);
             let outgoing = Outgoing {
                 origin: (exchange, &routing_key),
-                properties: &field_map::with_header(&plain, OFFSET, offset),
+                properties: &field_map::with_header(&base_properties, OFFSET, offset),
                 body: message.record.value.as_ref(),
-                tag: Some(stream_tag(number)),
+                tag: Some(stream_tag(consumer_number)),
                 redelivered: false,
             };
-            self.send_delivery(cx, number, outgoing);
+            self.send_delivery(cx, consumer_number, outgoing);
         }
 
-        if let Some(reader) = self.reader(number)
+        if let Some(reader) = self.reader(consumer_number)
             && reader.waiting.is_empty()
             && reader.credit > 0
-            && let Some(read) = reader.take_read(number)
+            && let Some(read) = reader.take_read(consumer_number)
         {
-            cx.out.send_request(RequestId(READ_REQUEST | u64::from(number)), read);
+            cx.out.send_request(RequestId(READ_REQUEST | u64::from(consumer_number)), read);
         }
     }
 

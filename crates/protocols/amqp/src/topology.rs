@@ -153,17 +153,8 @@ impl OpenConnection {
         let name = stripped(&declare.exchange);
         let nowait = declare.nowait;
 
-        // A passive declaration only checks that the exchange exists.
         if declare.passive {
-            if name.is_empty() {
-                return Err(default_exchange());
-            }
-            if predeclared(name.as_bytes()).is_some() {
-                return self.send_exchange_declare_ok(cx, number, nowait);
-            }
-            let request = Request::Queue(QueueRequest::DescribeExchange(name.clone().into_bytes()));
-            self.submit(cx, number, id, Continuation::CheckExchange { name, nowait }, request);
-            return Ok(());
+            return self.declare_exchange_passively(cx, number, name, nowait);
         }
 
         let kind = declare.kind.as_bytes();
@@ -201,6 +192,26 @@ impl OpenConnection {
 
         let request = Request::Queue(QueueRequest::Declare(Declare::Exchange(declaration.clone())));
         self.submit(cx, number, id, Continuation::DeclareExchange { declaration, nowait }, request);
+        Ok(())
+    }
+
+    /// Handles a passive exchange.declare, which only checks that the exchange exists.
+    fn declare_exchange_passively(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        name: ShortStr,
+        nowait: bool,
+    ) -> Result<(), AmqpError> {
+        let id = id(exchange::CLASS_ID, exchange::Declare::METHOD_ID);
+        if name.is_empty() {
+            return Err(default_exchange());
+        }
+        if predeclared(name.as_bytes()).is_some() {
+            return self.send_exchange_declare_ok(cx, number, nowait);
+        }
+        let request = Request::Queue(QueueRequest::DescribeExchange(name.clone().into_bytes()));
+        self.submit(cx, number, id, Continuation::CheckExchange { name, nowait }, request);
         Ok(())
     }
 

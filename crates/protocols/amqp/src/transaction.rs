@@ -31,14 +31,23 @@ struct UncommittedPublish {
     queues: Option<Vec<FoundQueue>>,
 }
 
+/// A message that returns to its publisher if the commit finds no route for it.
+#[derive(Debug)]
+struct MandatoryMessage {
+    /// Its index among the publishes of the transaction.
+    index: usize,
+    exchange: ShortStr,
+    message: ReturnableMessage,
+}
+
 /// The publishes and settlements of a channel since its last commit or rollback.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     publishes: Vec<UncommittedPublish>,
     /// The number of messages that the commit has passed to the broker.
     submitted: usize,
-    /// The mandatory messages with their indexes and exchanges, in order.
-    mandatory: Vec<(usize, ShortStr, ReturnableMessage)>,
+    /// The mandatory messages, in order.
+    mandatory: Vec<MandatoryMessage>,
     /// The exchange of the first publish, and whether any other publish has another one.
     exchange: Option<(ShortStr, bool)>,
     pub(crate) settled: Vec<(Entry, Settlement)>,
@@ -64,7 +73,8 @@ impl Transaction {
         *has_others |= *first != exchange;
 
         if let Some(message) = returned {
-            self.mandatory.push((self.publishes.len(), exchange, message));
+            let index = self.publishes.len();
+            self.mandatory.push(MandatoryMessage { index, exchange, message });
         }
         self.publishes.push(UncommittedPublish { publish, received_ms, queues: None });
         self.bytes += bytes;
@@ -96,12 +106,13 @@ impl Transaction {
         self.submitted = self.publishes.len();
         let publishes = std::mem::take(&mut self.publishes);
         // The broker counts the messages from now on. Only those that can be returned stay here.
-        let returnable = self.mandatory.iter().filter_map(|(index, ..)| publishes.get(*index));
+        let returnable = self.mandatory.iter().filter_map(|message| publishes.get(message.index));
         self.bytes = returnable.map(|kept| kept.publish.record.memory()).sum();
 
         request.publishes.reserve_exact(publishes.len());
         for UncommittedPublish { mut publish, received_ms, queues } in publishes {
-            // The TTL starts at the commit.
+            // Extend the expiry by the time spent in the transaction, because the TTL starts at the
+            // commit.
             if let Some(properties) = publish.record.properties.as_mut()
                 && let Some(expiry) = &mut properties.expires_at_ms
             {
@@ -117,8 +128,8 @@ impl Transaction {
     fn error(&self, rejection: &RequestError) -> AmqpError {
         // The broker does not name the exchange, so it is known only if there is just one.
         let exchange = match &self.exchange {
-            Some((name, false)) => exchange_resource(name),
-            Some((_, true)) | None => Resource::Exchange(b"(one of the transaction)"),
+            Some((name, has_others)) if !*has_others => exchange_resource(name),
+            Some(_) | None => Resource::Exchange(b"(one of the transaction)"),
         };
         if *rejection == RequestError::Reserved {
             exchange.internal()
@@ -258,7 +269,7 @@ impl OpenConnection {
         }
 
         self.count(cx, number, MessageEvent::Publish, transaction.submitted);
-        for (index, exchange, message) in transaction.mandatory {
+        for MandatoryMessage { index, exchange, message } in transaction.mandatory {
             if result.unmatched.binary_search(&index).is_ok() {
                 self.count(cx, number, MessageEvent::ReturnUnroutable, 1);
                 send_return(cx, number, exchange, message, self.params.frame_max);

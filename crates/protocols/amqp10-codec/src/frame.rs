@@ -162,7 +162,7 @@ pub fn decode(
     let body = buffer.split_to(size - offset).freeze();
     let frame = match layer {
         _ if body.is_empty() => Frame::Empty,
-        Layer::Sasl => Frame::SaslInit(owned(&body)?),
+        Layer::Sasl => Frame::SaslInit(decode_with_library(&body)?),
         Layer::Amqp => performative(body)?,
     };
     Ok(Some((channel, frame)))
@@ -176,8 +176,8 @@ pub fn decode(
 pub fn decode_control(body: &[u8]) -> Result<Control, Malformed> {
     let is_small = body.len() <= FRAME_MIN;
     match composite(value::take(&mut &*body)?) {
-        Some((DECLARE, _)) if is_small => owned(body).map(Control::Declare),
-        Some((DISCHARGE, _)) if is_small => owned(body).map(Control::Discharge),
+        Some((DECLARE, _)) if is_small => decode_with_library(body).map(Control::Declare),
+        Some((DISCHARGE, _)) if is_small => decode_with_library(body).map(Control::Discharge),
         _ => Err(Malformed("the coordinator accepts only declare and discharge")),
     }
 }
@@ -192,11 +192,11 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
     };
 
     Ok(match code {
-        OPEN => Frame::Open(Box::new(owned(&body)?)),
-        BEGIN => Frame::Begin(Box::new(owned(&body)?)),
+        OPEN => Frame::Open(Box::new(decode_with_library(&body)?)),
+        BEGIN => Frame::Begin(Box::new(decode_with_library(&body)?)),
         ATTACH if length > ATTACH_MAX => return Err(Malformed("an attach is larger than 8 KiB")),
         ATTACH => Frame::Attach(Box::new(DecodedAttach {
-            attach: owned(&body)?,
+            attach: decode_with_library(&body)?,
             memory: value::decoded_memory(&body[..length]),
         })),
         FLOW => Frame::Flow(Flow {
@@ -246,14 +246,14 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
 }
 
 /// Decodes a value with the library, after the check of its depth and size.
-fn owned<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
+fn decode_with_library<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
     serde_amqp::from_slice(&value::for_library(encoded)?).map_err(|_| INVALID_FIELD)
 }
 
 fn to_owned<T: DeserializeOwned>(value: Value<'_>) -> Result<T, Malformed> {
     let mut encoded = BytesMut::new();
     value.put(&mut encoded);
-    owned(&encoded)
+    decode_with_library(&encoded)
 }
 
 /// Returns the descriptor code and the fields of a described list.

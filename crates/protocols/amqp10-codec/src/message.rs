@@ -186,7 +186,7 @@ impl<'a> Sections<'a> {
                 body_bytes += end - start;
                 // Only a body of a single section can be plain bytes or text.
                 let (form, length) = match this.read_body(section, encoded)? {
-                    Some(plain) if is_first => plain,
+                    Some(form_and_length) if is_first => form_and_length,
                     Some(_) | None => (BodyForm::Encoded, body_bytes),
                 };
                 this.form = form;
@@ -194,7 +194,8 @@ impl<'a> Sections<'a> {
                 continue;
             }
 
-            if end - body_bytes > METADATA_BYTES_MAX {
+            let metadata_bytes = end - body_bytes;
+            if metadata_bytes > METADATA_BYTES_MAX {
                 return Err(Malformed("the sections other than the body exceed 128 KiB"));
             }
             this.read_metadata(section, encoded)?;

@@ -279,7 +279,8 @@ impl Connection {
                 self.task_bytes = decoded.memory + self.client.container.len();
                 self.on_attach(cx, channel, decoded.attach)?;
             }
-            // The client gets the outcomes of its messages before their link ends.
+            // Handle this frame again after the pending publishes, so that the client gets their
+            // outcomes before the link ends. The empty task only waits for them.
             Frame::Detach(_) | Frame::End | Frame::Close if !self.publishes.is_empty() => {
                 self.task_follows_publishes = true;
                 self.spawn(|_| async {}, move |this, cx, ()| this.on_frame(cx, channel, frame));
@@ -327,7 +328,8 @@ impl Connection {
             // These requests are the server's own, so the client need not learn their outcome.
             (Purpose::Credit, reply) => self.on_credit_reply(cx, number, &reply),
             (Purpose::ResumeOutput, _) => self.resume_output(cx),
-            // A rejection would tell the client that its request had no effect.
+            // Close the connection if the outcome is unknown, because a rejection would claim that
+            // the request had no effect.
             (_, Reply::Error(cause @ RequestError::UnknownOutcome)) => {
                 return Err(error(ConnectionError::ConnectionForced, cause.to_string()).into());
             }
@@ -377,7 +379,8 @@ impl Connection {
         }
 
         self.continue_blocked(cx, channel);
-        // The end of a message can complete a drain, which needs no window.
+        // Continue the consumer whose partly sent message was waiting, even if the window has
+        // closed again. It may now complete a drain, which needs no window.
         if let Some(number) = continued {
             self.continue_consumer(cx, number);
         }

@@ -23,7 +23,7 @@ use crate::connection::{Connection, OUTPUT_BYTES_MAX, Purpose, barrier, session_
 use crate::error::{Condition, Error, error};
 use crate::link::Link;
 use crate::message::{self, Attempt};
-use crate::session::{Session, Unsettled, for_tag, remaining};
+use crate::session::{Session, Unsettled, effective_settlement, remaining};
 use crate::source::{Source, Stream};
 use crate::transaction::TransactionId;
 
@@ -45,7 +45,7 @@ pub(crate) struct Consumer {
     /// The messages that wait for the session's window, with their sizes in memory.
     waiting: VecDeque<(Outgoing, usize)>,
     /// The credit that the queue has got and whose deliveries have not arrived.
-    granted: u32,
+    queue_credit: u32,
     state: CreditState,
     /// Whether the client has asked for the state of the link.
     owes_flow: bool,
@@ -109,7 +109,7 @@ impl Consumer {
             is_settled,
             max_bytes: max_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
             waiting: VecDeque::new(),
-            granted: 0,
+            queue_credit: 0,
             state: CreditState::Flowing,
             owes_flow: false,
         }
@@ -156,12 +156,12 @@ impl Consumer {
     }
 
     /// Returns the waiting messages after the first `keep` to the queue. The result is their size.
-    fn give_back(&mut self, cx: &mut Context<'_>, keep: usize) -> usize {
+    fn requeue_waiting_after(&mut self, cx: &mut Context<'_>, keep: usize) -> usize {
         let mut total = 0;
         for (outgoing, bytes) in self.waiting.drain(keep.min(self.waiting.len())..) {
             total += bytes;
             if let Outgoing::Message(_, _, Some(tag)) = outgoing {
-                settle(cx, [tag], for_tag(tag, Settlement::RequeueUndelivered));
+                settle(cx, [tag], effective_settlement(tag, Settlement::RequeueUndelivered));
             }
         }
         total
@@ -221,31 +221,39 @@ impl Consumer {
     /// Asks the source for the messages that the link has credit for.
     fn request_messages(&mut self, cx: &mut Context<'_>, number: u32) {
         let is_flowing = self.state == CreditState::Flowing;
-        let wanted = self.link.credit.saturating_sub(self.waiting.len() as u32);
-        let credit = |change| QueueRequest::Credit { number, change };
+        let spare_link_credit = self.link.credit.saturating_sub(self.waiting.len() as u32);
+        let credit_request = |change| QueueRequest::Credit { number, change };
         match &mut self.source {
             // The queue's credit does not change during a revocation or a drain.
             Source::Queue { .. } if !is_flowing => {}
-            // Credit cannot be lowered in part. It is granted anew after the revocation.
-            Source::Queue { .. } if wanted < self.granted => self.revoke(cx, number),
+            // The queue has more credit than the link. Credit cannot be lowered in part, so revoke
+            // all of it. The rest is granted again afterward.
+            Source::Queue { .. } if spare_link_credit < self.queue_credit => {
+                self.revoke(cx, number)
+            }
             Source::Queue { .. } => {
-                if wanted > self.granted {
-                    cx.out.send_oneway(credit(CreditChange::Add(wanted - self.granted)));
-                    self.granted = wanted;
+                if spare_link_credit > self.queue_credit {
+                    cx.out.send_oneway(credit_request(CreditChange::Add(
+                        spare_link_credit - self.queue_credit,
+                    )));
+                    self.queue_credit = spare_link_credit;
                 }
-                if self.link.drain && wanted > 0 {
+                if self.link.drain && spare_link_credit > 0 {
                     self.state = CreditState::Draining;
-                    cx.out.send_request(Purpose::Credit.id(number), credit(CreditChange::Drain));
+                    cx.out.send_request(
+                        Purpose::Credit.id(number),
+                        credit_request(CreditChange::Drain),
+                    );
                 }
             }
 
-            Source::Stream(stream) if wanted > 0 => {
+            Source::Stream(stream) if spare_link_credit > 0 => {
                 if stream.reader.is_empty()
                     && let Some(read) = stream.reader.take_read(number)
                 {
                     cx.out.send_request(Purpose::StreamRead.id(number), read);
                 }
-                // A read waits at the end of the stream, so a drain must know where that is.
+                // For a drain, ask where the stream ends, because a read would only wait there.
                 if self.link.drain && is_flowing {
                     self.state = CreditState::Draining;
                     let name = StreamRef::Name(stream.name.clone());
@@ -315,12 +323,14 @@ impl Connection {
         self.continue_consumer(cx, number);
     }
 
-    /// Sends what the credit and the window allow, asks for further messages, and completes a drain.
+    /// Sends the waiting messages that the link's credit and the session's window allow, asks for
+    /// further messages, and completes a drain.
     pub(crate) fn continue_consumer(&mut self, cx: &mut Context<'_>, number: u32) {
         let Some(consumer) = self.consumers.get_mut(&number) else { return };
         let Some(session) = self.sessions.get_mut(&consumer.link.channel) else { return };
 
-        // If this input has produced enough output, sending resumes with the reply to a barrier.
+        // If this input has produced enough output, stop sending. Submit a request without an
+        // effect (a barrier), whose reply resumes the output.
         let is_output_full = cx.out.added_bytes() >= OUTPUT_BYTES_MAX;
         if is_output_full && !self.is_output_deferred {
             self.is_output_deferred = true;
@@ -340,16 +350,17 @@ impl Connection {
 
         if let Source::Queue { timeout } = consumer.source {
             // The messages beyond the credit return to the queue, where others can get them.
-            self.waiting_bytes -= consumer.give_back(cx, consumer.link.credit as usize);
-            let due = timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
-            self.timeout_check = self.timeout_check.into_iter().chain(due).min();
+            self.waiting_bytes -= consumer.requeue_waiting_after(cx, consumer.link.credit as usize);
+            let ack_deadline = timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
+            self.timeout_check = self.timeout_check.into_iter().chain(ack_deadline).min();
         }
         consumer.request_messages(cx, number);
         if is_output_full || !session.can_send() {
-            session.block(number);
+            session.add_blocked(number);
         }
 
-        // The delivery count in a flow must not include a message that the client has only in part.
+        // Hold back the flow while a message is partly sent, because its delivery count must not
+        // include that message.
         if !session.is_sending(&consumer.link) {
             consumer.send_due_flow(cx, session);
         }
@@ -376,7 +387,7 @@ impl Connection {
                 consumer
                     .waiting
                     .push_back((Outgoing::Message(message.clone(), attempt, *tag), bytes));
-                consumer.granted = consumer.granted.saturating_sub(1);
+                consumer.queue_credit = consumer.queue_credit.saturating_sub(1);
                 self.waiting_bytes += bytes;
             }
             self.continue_consumer(cx, number);
@@ -392,7 +403,7 @@ impl Connection {
         let is_interrupted = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
         let is_drained = consumer.state == CreditState::Draining && !is_interrupted;
         consumer.state = if is_drained { CreditState::Drained } else { CreditState::Flowing };
-        consumer.granted = 0;
+        consumer.queue_credit = 0;
         self.continue_consumer(cx, number);
     }
 
@@ -422,7 +433,7 @@ impl Connection {
                 consumer.revoke(cx, *number);
             }
             consumer.state = CreditState::Revoking;
-            self.waiting_bytes -= consumer.give_back(cx, 0);
+            self.waiting_bytes -= consumer.requeue_waiting_after(cx, 0);
         }
     }
 
@@ -466,12 +477,14 @@ impl Connection {
     ) -> Result<(), Error> {
         let session = session_of(&mut self.sessions, channel)?;
         let Disposition { role, first, last, settled, state, .. } = disposition;
-        let stated = state.as_ref().and_then(|state| settlement(state, &self.node.channel_totals));
-        // The server settles the client's messages first, so a sender's disposition has no effect.
+        let client_outcome =
+            state.as_ref().and_then(|state| settlement(state, &self.node.channel_totals));
+        // As a sender, the client refers to the messages that it has published. The server settles
+        // those on its own, so there is nothing to do.
         if role == Role::Sender {
             return Ok(());
         }
-        let outcome = match stated {
+        let outcome = match client_outcome {
             Some(outcome) => outcome,
             None if settled => Settlement::Requeue,
             None => return Ok(()),
@@ -491,11 +504,14 @@ impl Connection {
         let transaction =
             TransactionId::of_state(state.as_ref()).map(|id| self.transactions.get(id));
         match transaction {
-            None => session.take_range(range, |tag| settle(cx, [tag], for_tag(tag, outcome))),
-            Some(Ok(transaction)) => session
-                .take_range(range, |tag| transaction.settled.push((tag, for_tag(tag, outcome)))),
+            None => session
+                .take_range(range, |tag| settle(cx, [tag], effective_settlement(tag, outcome))),
+            Some(Ok(transaction)) => session.take_range(range, |tag| {
+                transaction.settled.push((tag, effective_settlement(tag, outcome)))
+            }),
             Some(Err(unknown)) => {
-                // Clients repeat the state when they settle a delivery after the end of its transaction.
+                // The transaction is unknown, so requeue the deliveries. It is no error if none was
+                // unsettled, because clients repeat the state after a transaction has ended.
                 session.take_range(range, |tag| settle(cx, [tag], Settlement::Requeue));
                 let is_repeated = session.unsettled.len() == unsettled_before;
                 return if is_repeated { Ok(()) } else { Err(unknown) };
@@ -535,7 +551,7 @@ impl Connection {
         if let Some(session) = self.sessions.get_mut(&consumer.link.channel) {
             session.requeue(cx, Some(number), outcome);
         }
-        self.waiting_bytes -= consumer.give_back(cx, 0);
+        self.waiting_bytes -= consumer.requeue_waiting_after(cx, 0);
         Some(consumer.link)
     }
 

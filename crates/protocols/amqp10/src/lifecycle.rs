@@ -100,7 +100,8 @@ impl Lifecycle {
             let (channel, frame) = match decoded {
                 Ok(Some(next)) => next,
                 Ok(None) => break,
-                // The frame boundaries can be lost, so the client's close could not be read.
+                // Close without waiting for the client's close, which cannot be read once the frame
+                // boundaries are lost.
                 Err(malformed) => {
                     let reason = self.fail(cx, error(ConnectionError::FramingError, malformed.0));
                     return Err(reason.into());
@@ -196,6 +197,7 @@ impl Lifecycle {
             Some(Value::String(text)) => Some(text.as_str()),
             _ => None,
         };
+        // The precision in each format cuts the text to that many characters.
         client.name = format!("{:.255}", property("connection_name").unwrap_or(&open.container_id));
         client.library =
             ["platform", "version"].map(|key| format!("{:.32}", property(key).unwrap_or_default()));
@@ -316,7 +318,7 @@ impl Lifecycle {
                 self.fail(cx, error(ConnectionError::ConnectionForced, text));
                 return Err(Close::Draining);
             }
-            // The next leader reports it if it blocks publishers too.
+            // Forget the old leader's block. The next leader reports its own.
             (Notice::Interrupted, _) => self.client.is_blocked = false,
 
             (Notice::Kicked, _) => {
@@ -335,7 +337,8 @@ impl Lifecycle {
                 connection.set_blocked(cx, on)
             }
             (Notice::PublishingBlocked(on), _) => self.client.is_blocked = on,
-            // The client may no longer be allowed to receive the messages that wait here.
+            // Restart the consumers, because the client may no longer be allowed to receive the
+            // messages that wait here.
             (Notice::PermissionsReduced(_), Stage::Open(connection)) => {
                 connection.restart_consumers(cx)
             }
@@ -356,7 +359,7 @@ impl Lifecycle {
 
         connection.check_timeouts(cx);
         if connection.is_waiting() {
-            // The connection is not reading, so the client's heartbeats cannot be observed.
+            // Restart the idle time, because a waiting connection reads no heartbeats.
             self.last_received = now;
         }
         if now >= self.last_received + IDLE_TIMEOUT {
@@ -402,7 +405,8 @@ impl Lifecycle {
     ) -> Result<(), Close> {
         match result {
             Ok(()) => {}
-            // The socket stays open until the client has answered the close.
+            // Send close, but do not return its reason yet, because the socket must stay open until
+            // the client has answered.
             Err(Termination::Error(error)) => drop(self.fail(cx, error)),
             Err(Termination::Close(close)) => return Err(close),
         }

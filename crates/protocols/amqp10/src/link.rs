@@ -161,28 +161,40 @@ fn delete_unused_queue(name: Bytes) -> Request {
 /// Returns the server's attach. That of a refused link lacks the server's terminus (§2.6.3).
 fn answer(attach: Attach, is_refused: bool, max_message_bytes: usize) -> Attach {
     // The server has the opposite role. A sender owns the source, and a receiver the target.
-    let is_sender = attach.role == Role::Receiver;
+    let server_is_sender = attach.role == Role::Receiver;
 
     // The answer repeats only the property and the capability that the server supports.
     let mut properties = attach.properties.unwrap_or_default();
     properties.as_inner_mut().retain(|key, _| key.0 == "paired");
-    let mut offered = vec![if is_sender { "SHARED-SUBS" } else { "DELAYED_DELIVERY" }];
+    let mut offered = vec![if server_is_sender { "SHARED-SUBS" } else { "DELAYED_DELIVERY" }];
     offered.retain(|name| has(&attach.desired_capabilities, name));
 
-    Attach {
-        role: if is_sender { Role::Sender } else { Role::Receiver },
-        rcv_settle_mode: if is_sender { attach.rcv_settle_mode } else { ReceiverSettleMode::First },
-        source: if is_refused && is_sender { None } else { attach.source },
-        target: if is_refused && !is_sender { None } else { attach.target },
+    let mut answer = Attach {
         unsettled: None,
         incomplete_unsettled: false,
-        initial_delivery_count: is_sender.then_some(0),
-        max_message_size: (!is_sender).then_some(max_message_bytes as u64),
         offered_capabilities: (!offered.is_empty()).then(|| symbols(&offered)),
         desired_capabilities: None,
         properties: Some(properties).filter(|properties| !properties.is_empty()),
         ..attach
+    };
+
+    if server_is_sender {
+        answer.role = Role::Sender;
+        answer.initial_delivery_count = Some(0);
+        answer.max_message_size = None;
+        if is_refused {
+            answer.source = None;
+        }
+    } else {
+        answer.role = Role::Receiver;
+        answer.rcv_settle_mode = ReceiverSettleMode::First;
+        answer.initial_delivery_count = None;
+        answer.max_message_size = Some(max_message_bytes as u64);
+        if is_refused {
+            answer.target = None;
+        }
     }
+    answer
 }
 
 fn send_error(cx: &mut Context<'_>, link: &Link, error: Error) {
@@ -285,7 +297,8 @@ impl Connection {
         // Without a link, the frame answers the server's detach.
         let Some(link) = self.remove_link(cx, number, outcome) else { return Ok(()) };
 
-        // Closing the link of a durable subscription deletes its queue, and a mere detach keeps it.
+        // Closing the link of a durable subscription deletes its queue. In all other cases, a
+        // request without an effect delays the answer until the earlier requests are executed.
         let (request, deleted_queue) = match (link.lifetime, detach.closed) {
             (Lifetime::DurableSubscription(name), true) => {
                 (delete_unused_queue(name.clone()), Some(name))

@@ -229,22 +229,33 @@ impl BindingSpec {
         let Self { source, destination, is_to_queue, routing_key, arguments } = self;
         let reserved_1 = 0;
         let nowait = false;
-        let is_removed = matches!(change, BindingChange::Remove);
 
-        if is_to_queue {
-            let queue = destination;
-            let exchange = source;
-            if is_removed {
-                return queue::Unbind { reserved_1, queue, exchange, routing_key, arguments }
-                    .into();
+        match change {
+            BindingChange::Add if is_to_queue => queue::Bind {
+                reserved_1,
+                queue: destination,
+                exchange: source,
+                routing_key,
+                nowait,
+                arguments,
             }
-            queue::Bind { reserved_1, queue, exchange, routing_key, nowait, arguments }.into()
-        } else if is_removed {
-            exchange::Unbind { reserved_1, destination, source, routing_key, nowait, arguments }
-                .into()
-        } else {
-            exchange::Bind { reserved_1, destination, source, routing_key, nowait, arguments }
-                .into()
+            .into(),
+            BindingChange::Remove if is_to_queue => queue::Unbind {
+                reserved_1,
+                queue: destination,
+                exchange: source,
+                routing_key,
+                arguments,
+            }
+            .into(),
+            BindingChange::Add => {
+                exchange::Bind { reserved_1, destination, source, routing_key, nowait, arguments }
+                    .into()
+            }
+            BindingChange::Remove => {
+                exchange::Unbind { reserved_1, destination, source, routing_key, nowait, arguments }
+                    .into()
+            }
         }
     }
 

@@ -81,7 +81,8 @@ pub(crate) fn to_publish(
         publish.extras = PublishExtras { delay_ms, ..PublishExtras::clone(&publish.extras) }.into();
     }
 
-    // A record can have milliseconds and any ids, which 0-9-1 cannot express.
+    // Restore what the conversion to 0-9-1 has lost: the milliseconds of the timestamp, and ids
+    // that are binary or long.
     let record = &mut publish.record;
     let properties = &sections.properties;
     if record.timestamp_ms > 0 {
@@ -129,39 +130,11 @@ fn basic_properties(
     user: Option<&[u8]>,
 ) -> Result<amqp_codec::Properties, AmqpError> {
     let mut headers = TableWriter::new();
-    let mut add = |name: &[u8], value: Value<'_>| {
-        fields::with_field(value, &mut |field| headers.push(name, field));
-    };
-
-    for (name, value) in fields::named(sections.application_properties) {
-        // These two headers would route the message.
-        if name != b"CC" && name != b"BCC" {
-            add(name, value);
-        }
-    }
-
-    let mut kind = (sections.form == BodyForm::Encoded).then_some(ENCODED_BODY);
-    for (name, value) in fields::named(sections.annotations) {
-        match name {
-            b"x-cc" => add(b"CC", value),
-            BASIC_TYPE => kind = kind.or(value.as_text()),
-            _ if name.starts_with(b"x-") => add(name, value),
-            _ => {}
-        }
-    }
-
-    // An id that is binary or too long for a short string becomes a header instead of a property.
+    let kind = add_headers(sections, &mut headers);
     let get = |field| sections.properties.get(field);
-    let ids =
-        [(Property::MessageId, "x-message-id"), (Property::CorrelationId, "x-correlation-id")];
-    let [message_id, correlation_id] = ids.map(|(field, header)| {
-        let id = fields::id_bytes(get(field))?;
-        if id.len() > ShortStr::LEN_MAX || matches!(get(field), Value::Binary(_)) {
-            add(header.as_bytes(), get(field));
-            return None;
-        }
-        Some(id)
-    });
+    let message_id = id_or_header(get(Property::MessageId), b"x-message-id", &mut headers);
+    let correlation_id =
+        id_or_header(get(Property::CorrelationId), b"x-correlation-id", &mut headers);
 
     let reply_to = get(Property::ReplyTo).as_text().map(|address| {
         let queue = address.strip_prefix(QUEUE_PREFIX.as_bytes());
@@ -192,6 +165,48 @@ fn basic_properties(
         return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     }
     Ok(basic)
+}
+
+/// Adds the application properties and annotations to `headers`. Returns the 0-9-1 `type` property.
+#[inline]
+fn add_headers<'a>(sections: &Sections<'a>, headers: &mut TableWriter) -> Option<&'a [u8]> {
+    let mut add = |name: &[u8], value: Value<'_>| {
+        fields::with_field(value, &mut |field| headers.push(name, field));
+    };
+
+    for (name, value) in fields::named(sections.application_properties) {
+        // Leave out `CC` and `BCC`, because as headers they would route the message.
+        if name != b"CC" && name != b"BCC" {
+            add(name, value);
+        }
+    }
+
+    let mut type_property = (sections.form == BodyForm::Encoded).then_some(ENCODED_BODY);
+    for (name, value) in fields::named(sections.annotations) {
+        match name {
+            b"x-cc" => add(b"CC", value),
+            BASIC_TYPE => type_property = type_property.or(value.as_text()),
+            _ if name.starts_with(b"x-") => add(name, value),
+            _ => {}
+        }
+    }
+    type_property
+}
+
+/// Returns an id as a 0-9-1 property. One that is binary or too long for a short string is added to
+/// `headers` under `name` instead.
+#[inline]
+fn id_or_header<'a>(
+    value: Value<'a>,
+    name: &[u8],
+    headers: &mut TableWriter,
+) -> Option<Cow<'a, [u8]>> {
+    let id = fields::id_bytes(value)?;
+    if id.len() > ShortStr::LEN_MAX || matches!(value, Value::Binary(_)) {
+        fields::with_field(value, &mut |field| headers.push(name, field));
+        return None;
+    }
+    Some(id)
 }
 
 /// The parts of a message that was published through AMQP 1.0, other than its header and payload.
@@ -256,15 +271,7 @@ pub(crate) fn encode(
 
     // Dead-lettering removes the time-to-live.
     let ttl = if is_dead_letter { None } else { view.expiration };
-    let ttl = ttl.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    let header = [
-        Value::Bool(record.is_persistent()),
-        view.priority.map_or(Value::Null, Value::U8),
-        ttl.map_or(Value::Null, Value::U32),
-        Value::Bool(attempt.is_first),
-        Value::U32(attempt.failed),
-    ];
-    Section::Header.put_fields(head, &header);
+    put_header(head, record, view.priority, ttl, attempt);
 
     let mut annotations = server_annotations(message, attempt.stream_offset);
     // Adds an annotation of the message, unless the server has set its own under that name.
@@ -287,7 +294,8 @@ pub(crate) fn encode(
         return [record.payload(), original.footer];
     }
 
-    // The conversion is recursive, and the block can come from another server.
+    // Validate the block first, which limits its nesting. It can come from another server, and the
+    // conversion is recursive.
     let checked = amqp_codec::Properties::checked(basic.as_bytes().clone()).unwrap_or_default();
     let application_properties = split_headers(&checked.view(), &mut annotate);
     Section::MessageAnnotations.put(head, Value::Map(annotations.items()));
@@ -297,11 +305,33 @@ pub(crate) fn encode(
     }
 
     let payload = record.payload();
+    // Start a body section, unless the payload already consists of encoded body sections, as the
+    // `type` property `ENCODED_BODY` announces.
     if view.kind != Some(ENCODED_BODY) || !is_encoded_body(&payload) {
         let is_text = record.properties.as_ref().is_some_and(|neutral| neutral.text);
         put_body_start(head, is_text && str::from_utf8(&payload).is_ok(), payload.len());
     }
     [payload, Bytes::new()]
+}
+
+/// Appends the header section. `ttl` is the time-to-live in milliseconds, as decimal digits.
+#[inline]
+fn put_header(
+    head: &mut BytesMut,
+    record: &Record,
+    priority: Option<u8>,
+    ttl: Option<&[u8]>,
+    attempt: Attempt,
+) {
+    let ttl = ttl.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+    let header = [
+        Value::Bool(record.is_persistent()),
+        priority.map_or(Value::Null, Value::U8),
+        ttl.map_or(Value::Null, Value::U32),
+        Value::Bool(attempt.is_first),
+        Value::U32(attempt.failed),
+    ];
+    Section::Header.put_fields(head, &header);
 }
 
 /// Returns `true` if a payload consists of body sections, as when a 0-9-1 client has forwarded them.

@@ -183,27 +183,9 @@ impl Connection {
             return Err(error(Condition::NotImplemented, "only the message format 0 is supported"));
         }
 
-        let (mut incoming, mut bytes) = match (unfinished.take(), transfer.delivery_id) {
-            (Some(started), _) => started,
-            (None, None) => {
-                return Err(error(
-                    Condition::InvalidField,
-                    "the first frame of a message needs a delivery-id",
-                ));
-            }
-            (None, Some(_)) if link.credit == 0 => {
-                return Err(error(LinkError::TransferLimitExceeded, "the link has no credit"));
-            }
-            (None, Some(id)) => (
-                Incoming {
-                    publisher: number,
-                    channel: link.channel,
-                    id,
-                    is_settled: false,
-                    transaction,
-                },
-                Vec::new(),
-            ),
+        let (mut incoming, mut bytes) = match unfinished.take() {
+            Some(started) => started,
+            None => (Self::begin_message(number, link, &transfer)?, Vec::new()),
         };
         incoming.is_settled |= transfer.settled;
         incoming.transaction = incoming.transaction.or(transaction);
@@ -226,9 +208,29 @@ impl Connection {
         // An aborted message uses credit too.
         link.credit -= 1;
         link.delivery_count = link.delivery_count.wrapping_add(1);
+        if transfer.aborted {
+            return Ok(None);
+        }
+
+        let is_single_frame = bytes.is_empty();
         let encoded =
-            if bytes.is_empty() { transfer.payload } else { bytes.into_boxed_slice().into() };
-        if transfer.aborted { Ok(None) } else { Ok(Some((incoming, encoded))) }
+            if is_single_frame { transfer.payload } else { bytes.into_boxed_slice().into() };
+        Ok(Some((incoming, encoded)))
+    }
+
+    /// Checks the first frame of a message, and returns the message's initial state.
+    #[inline]
+    fn begin_message(publisher: u32, link: &Link, transfer: &Transfer) -> Result<Incoming, Error> {
+        let Some(id) = transfer.delivery_id else {
+            return Err(error(
+                Condition::InvalidField,
+                "the first frame of a message needs a delivery-id",
+            ));
+        };
+        if link.credit == 0 {
+            return Err(error(LinkError::TransferLimitExceeded, "the link has no credit"));
+        }
+        Ok(Incoming { publisher, channel: link.channel, id, is_settled: false, transaction: None })
     }
 
     fn on_message(&mut self, cx: &mut Context<'_>, incoming: Incoming, encoded: &Bytes) {
@@ -236,7 +238,8 @@ impl Connection {
             Ok(sections) => self
                 .route_message(cx, incoming, encoded, &sections)
                 .map_err(|cause| self.client.error(cause)),
-            // RabbitMQ's Python client puts an empty body before the properties of a management request.
+            // Retry without a leading empty body, which RabbitMQ's Python client puts before the
+            // properties of a management request.
             Err(_)
                 if encoded.starts_with(NULL_BODY)
                     && self.is_management(incoming)
@@ -276,6 +279,7 @@ impl Connection {
         let node = match &publisher.target {
             Target::Fixed(route) => {
                 let route = route.clone();
+                // The reply can use the route of the link, so no copy is kept.
                 let pending = PendingPublish { incoming, route: None };
                 return self.publish(cx, pending, route, encoded, sections);
             }
@@ -371,27 +375,38 @@ impl Connection {
             return Ok(());
         }
 
-        // Only an unsettled message has an outcome that can tell the client about a full queue.
+        // The sender of a settled message cannot be told of a rejection, so a durable message waits
+        // for capacity. For an unsettled message, the broker reports a full queue instead.
         publish.block_when_full = incoming.is_settled && publish.ack_level == AckLevel::Stored;
         publish.report_queue_drops = !incoming.is_settled;
 
-        if let Some(publisher) = self.publishers.get_mut(&incoming.publisher) {
+        let publish_number = self.track_publish(pending);
+
+        // Look up the queue of a delayed message first. The broker would notice a missing one only
+        // after the delay, when the client has already got `accepted`.
+        if publish.extras.delay_ms > 0
+            && !incoming.is_settled
+            && let Address::Queue(queue) = &publish.to
+        {
+            // The lookup runs as a task, so count the message as that task's memory.
+            self.task_bytes = encoded.len();
+            self.publish_if_exists(queue.clone(), publish_number, publish);
+        } else {
+            cx.out.send_request(Purpose::Publish.id(publish_number), Request::Publish(publish));
+        }
+        Ok(())
+    }
+
+    /// Records a publish until the broker's reply, and returns the number for its request.
+    #[inline]
+    fn track_publish(&mut self, pending: PendingPublish) -> u32 {
+        if let Some(publisher) = self.publishers.get_mut(&pending.incoming.publisher) {
             publisher.in_flight += 1;
         }
         self.last_publish = self.last_publish.wrapping_add(1);
         self.publisher_bytes += pending.memory();
         self.publishes.insert(self.last_publish, pending);
-
-        if publish.extras.delay_ms > 0
-            && !incoming.is_settled
-            && let Address::Queue(queue) = &publish.to
-        {
-            self.task_bytes = encoded.len();
-            self.publish_if_exists(queue.clone(), self.last_publish, publish);
-        } else {
-            cx.out.send_request(Purpose::Publish.id(self.last_publish), Request::Publish(publish));
-        }
-        Ok(())
+        self.last_publish
     }
 
     /// Publishes a delayed message unless its queue is missing. The broker would notice that only at the
@@ -433,7 +448,8 @@ impl Connection {
             {
                 self.accept(cx, incoming);
             }
-            // A full queue reports an error for an unsettled message, so this queue does not exist.
+            // No queue took the message, and a full one would have reported an error. So the link's
+            // queue has been deleted, which ends the link.
             (Reply::Published(_), Address::Queue(name))
                 if uses_link_route && !incoming.is_settled =>
             {

@@ -64,7 +64,7 @@ pub(crate) fn remaining(granted: u32, seen: Option<u32>, sent: u32) -> u32 {
 
 /// Returns the settlement for a tag. A message that has ended with an earlier leader cannot return to its
 /// queue, and only `Requeue` tells the client so (ADR 118).
-pub(crate) fn for_tag(tag: DeliveryTag, settlement: Settlement) -> Settlement {
+pub(crate) fn effective_settlement(tag: DeliveryTag, settlement: Settlement) -> Settlement {
     let is_lost = tag == DeliveryTag::LOST && settlement == Settlement::RequeueUndelivered;
     if is_lost { Settlement::Requeue } else { settlement }
 }
@@ -152,7 +152,7 @@ impl Session {
     }
 
     /// Makes a consumer wait for the window.
-    pub(crate) fn block(&mut self, consumer: u32) {
+    pub(crate) fn add_blocked(&mut self, consumer: u32) {
         if !self.blocked.contains(&consumer) {
             self.blocked.push_back(consumer);
         }
@@ -243,7 +243,7 @@ impl Session {
         let deliveries =
             self.unsettled.extract_if(.., |_, delivery| is_affected(delivery.consumer));
         for (_, Unsettled { tag, .. }) in deliveries {
-            settle(cx, [tag], for_tag(tag, outcome));
+            settle(cx, [tag], effective_settlement(tag, outcome));
         }
     }
 

@@ -250,8 +250,14 @@ async fn open_stream(
     filters: &Filters,
 ) -> Result<Source, AmqpError> {
     let Attaching { topology, number, .. } = attaching;
-    let mut reader =
-        StreamReader::new(declared_name.clone(), &filters.arguments, 1, topology.now.unix_ms)?;
+    // The link's credit limits the deliveries, but the reader refuses a prefetch count of 0.
+    let unused_prefetch = 1;
+    let mut reader = StreamReader::new(
+        declared_name.clone(),
+        &filters.arguments,
+        unused_prefetch,
+        topology.now.unix_ms,
+    )?;
     if let Some(start_ms) = filters.start_ms {
         reader.seek(StartPosition::Time(start_ms));
     }
@@ -261,7 +267,8 @@ async fn open_stream(
     let mut stream =
         Stream { name: declared_name, reader, filter, next_offset: 0, drain_offset: 0 };
 
-    // The position is resolved first, so that the link gets every message after its attach.
+    // Read once before answering the attach. That fixes the start position, so the link gets every
+    // message that is published afterward.
     while let Some(read) = stream.reader.take_read(*number) {
         match topology.calls.call(read).await {
             Ok(batch) => {

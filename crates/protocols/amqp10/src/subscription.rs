@@ -103,25 +103,14 @@ pub(crate) async fn open(
     let topology = &attaching.topology;
     let previous_topic = topic_of(attaching, &queue).await?;
     let is_new = previous_topic.as_ref() != Some(&topic);
-    if is_new && previous_topic.is_some() {
-        // Another topic replaces a subscription that has no consumers (Jakarta Messaging 3.1 §8.3.3).
-        let delete = queue::Delete { queue: queue.clone(), if_unused: true, ..Default::default() };
-        topology.execute(delete.into()).await?;
-    }
-
     if is_new {
-        // The default type of the virtual host could be a stream, which has no position for a subscription.
-        let arguments = TableWriter::new().with("x-queue-type", Value::LongStr(b"classic"));
-        let arguments =
-            arguments.with(SUBSCRIPTION_TOPIC, Value::LongStr(topic.as_bytes())).finish();
-        let declare = queue::Declare {
-            queue: queue.clone(),
-            durable,
-            auto_delete: !durable,
-            arguments,
-            ..Default::default()
-        };
-        topology.execute(declare.into()).await?;
+        if previous_topic.is_some() {
+            // Another topic replaces a subscription that has no consumers (Jakarta Messaging 3.1 §8.3.3).
+            let delete =
+                queue::Delete { queue: queue.clone(), if_unused: true, ..Default::default() };
+            topology.execute(delete.into()).await?;
+        }
+        topology.execute(queue_declaration(&queue, &topic, durable).into()).await?;
     }
 
     // Each link binds again, which checks its permission and completes an interrupted creation.
@@ -139,4 +128,19 @@ pub(crate) async fn open(
         attaching.link.lifetime = Lifetime::DurableSubscription(queue.clone().into_bytes());
     }
     Ok(queue)
+}
+
+/// Builds the method that creates the queue of a subscription to `topic`.
+fn queue_declaration(queue: &ShortStr, topic: &str, durable: bool) -> queue::Declare {
+    // Ask for a classic queue explicitly. The default type could be a stream, which keeps no
+    // position for a subscription.
+    let arguments = TableWriter::new().with("x-queue-type", Value::LongStr(b"classic"));
+    let arguments = arguments.with(SUBSCRIPTION_TOPIC, Value::LongStr(topic.as_bytes())).finish();
+    queue::Declare {
+        queue: queue.clone(),
+        durable,
+        auto_delete: !durable,
+        arguments,
+        ..Default::default()
+    }
 }

@@ -82,7 +82,8 @@ impl KnownNodes {
                 }
 
                 let address = rules::address(&exchange.id, key)?;
-                // Streams store the messages of `amq.topic`, and a client would repeat a released one.
+                // Treat `amq.topic` as a topic, which accepts a message without subscribers. A
+                // stream may have stored it, so the client must not send it again.
                 let is_topic = *is_topic || exchange.id.is_shared();
                 Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic }))
             }

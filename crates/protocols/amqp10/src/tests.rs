@@ -85,12 +85,18 @@ impl Script {
             node: Arc::default(),
         };
         let mut script = Self { session: crate::Amqp10.open(now, peer), out: Outbox::new(), now };
+
         script.input(Input::Bytes(&mut SASL_HEADER.into()));
         script.send(SASL_INIT, &[Symbol(b"ANONYMOUS")]);
         script.reply(authenticated(user));
         script.input(Input::Bytes(&mut AMQP_HEADER.into()));
         script.out.take_bytes();
+
         script.send(OPEN, &[Value::String(b"client"), Null, U32(FRAME_MIN as u32)]);
+        if !user.is_empty() {
+            // The broker must confirm that a named user has access to the virtual host.
+            script.reply(Reply::Done);
+        }
         script.send(BEGIN, &[Null, U32(0), U32(100), U32(100)]);
         assert!(matches!(script.frames()[..], [Frame::Open(_), Frame::Begin(_)]));
         script

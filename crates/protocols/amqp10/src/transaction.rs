@@ -167,22 +167,30 @@ impl Connection {
                     "distributed transactions are not supported; use a local one",
                 ));
             }
-            Control::Declare(_) => {
-                let Transactions { open, last_id, .. } = &mut self.transactions;
-                if exceeds(OPEN_LIMIT, open.len() + 1, OPEN_MAX) {
-                    return Err(AmqpError::new(ReplyCode::ResourceError, describe(OPEN_LIMIT)));
-                }
-
-                last_id.0 += 1;
-                open.insert(
-                    *last_id,
-                    Transaction { coordinator: Some(incoming.publisher), ..Default::default() },
-                );
-                let declared = Declared { txn_id: last_id.encode() };
-                self.send_outcome(cx, incoming, Outcome::Declared(declared));
-            }
+            Control::Declare(_) => self.declare_transaction(cx, incoming)?,
             Control::Discharge(discharge) => self.discharge(cx, incoming, &discharge),
         }
+        Ok(())
+    }
+
+    /// Opens a transaction and sends its id to the client.
+    fn declare_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+    ) -> Result<(), AmqpError> {
+        let Transactions { open, last_id, .. } = &mut self.transactions;
+        if exceeds(OPEN_LIMIT, open.len() + 1, OPEN_MAX) {
+            return Err(AmqpError::new(ReplyCode::ResourceError, describe(OPEN_LIMIT)));
+        }
+
+        last_id.0 += 1;
+        open.insert(
+            *last_id,
+            Transaction { coordinator: Some(incoming.publisher), ..Default::default() },
+        );
+        let declared = Declared { txn_id: last_id.encode() };
+        self.send_outcome(cx, incoming, Outcome::Declared(declared));
         Ok(())
     }
 
@@ -212,7 +220,8 @@ impl Connection {
             return;
         }
 
-        // The broker would drop a message to a missing queue, although the client has got `accepted`.
+        // Fail the commit if a queue is missing. The broker would drop its messages silently,
+        // although the client has got `accepted` for them.
         let queues: BTreeSet<&Bytes> = transaction.publishes.iter().filter_map(queue_of).collect();
         let queues = queues.into_iter().cloned().collect();
         self.spawn(
@@ -232,11 +241,15 @@ impl Connection {
         );
     }
 
+    /// Submits a transaction's publishes and settlements as one atomic request, and answers the
+    /// discharge message `incoming` when the broker replies.
     fn commit(&mut self, incoming: Incoming, id: TransactionId) -> Result<(), Error> {
         let transaction = self.transactions.get(id)?;
-        let runs = transaction.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
-        let settlements = runs.map(|run| {
+        let runs_of_same_outcome =
+            transaction.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
+        let settlements = runs_of_same_outcome.map(|run| {
             let (_, outcome) = run[0];
+            // Leave out the deliveries of stream queues, which the broker does not need to settle.
             let tags = run.iter().map(|(tag, _)| *tag).filter(|tag| must_send(tag, outcome));
             Settle { tags: tags.collect(), outcome }
         });
@@ -244,6 +257,8 @@ impl Connection {
         let commit =
             AtomicPublish { publishes, queues: Vec::new(), settlements: settlements.collect() };
 
+        // Separate the transaction from the link that declared it, which marks the commit as
+        // started.
         transaction.coordinator = None;
         // The broker counts the messages from now on.
         self.transactions.bytes -= std::mem::take(&mut transaction.bytes);

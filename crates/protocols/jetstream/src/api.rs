@@ -209,7 +209,8 @@ impl JetStream {
             return;
         }
 
-        // An acknowledgement is not an API request, and must not be overtaken.
+        // Handle acknowledgements and flow control at once, without the broker's permission check
+        // for API requests, so that later messages cannot overtake them.
         if !message.subject.starts_with(b"$JS.API.") {
             self.dispatch(connection, message);
             if let Some(pull) = consumers::implied_pull(message) {
@@ -225,7 +226,8 @@ impl JetStream {
         self.request_admission(connection, message, subject);
     }
 
-    /// Asks the broker whether the connection may send an API request to `subject`.
+    /// Asks the broker whether the connection may send an API request to `subject`. This check is
+    /// called admission, and `on_admission_reply` continues after it.
     #[inline]
     fn request_admission(
         &mut self,
@@ -233,7 +235,8 @@ impl JetStream {
         message: &Publish,
         subject: Subject,
     ) {
-        // Starting a direct get has no effect, so one request can both admit and execute it.
+        // Save a round trip for a direct get. Preparing it only builds a read, which is safe before
+        // the admission, so one broker request can both admit and execute it.
         if message.subject.starts_with(DIRECT_GET) {
             let (call, next) = self.prepare(connection, message);
             match next {
@@ -260,7 +263,7 @@ impl JetStream {
     }
 
     /// Continues with a request whose subject the broker has checked.
-    fn on_checked(
+    fn on_admission_reply(
         &mut self,
         connection: &mut Connection<'_>,
         message: &Publish,
@@ -271,18 +274,7 @@ impl JetStream {
         if let Reply::Error(error @ (RequestError::Reserved | RequestError::ShardUnavailable)) =
             reply
         {
-            let name = String::from_utf8_lossy(&message.subject);
-            let call = Call::new(message, &tokens_of(&name));
-            if name.starts_with("$JS.API.CONSUMER.MSG.NEXT.") {
-                // A pull request is answered with a status message instead of JSON.
-                let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
-                cx.respond(no_responders(&message.subject), Bytes::new());
-            } else {
-                let is_disabled = *error == RequestError::Reserved;
-                let code =
-                    if is_disabled { ErrorCode::NOT_ENABLED } else { ErrorCode::UNAVAILABLE };
-                self.advance(connection, call, Err(code.into()));
-            }
+            self.respond_unavailable(connection, message, error);
             return;
         }
 
@@ -293,7 +285,8 @@ impl JetStream {
             return;
         }
 
-        // Subscribers can observe the other requests, but cannot answer them.
+        // Publish a copy without a reply subject, so that subscribers can observe the request but
+        // not answer it. Direct gets and transfers are left out.
         let is_transfer = message.subject.starts_with(transfers::SUBJECT_PREFIX.as_bytes());
         if !message.subject.starts_with(DIRECT_GET) && !is_transfer {
             let record = Record { value: Some(message.payload.clone()), ..Record::default() };
@@ -303,6 +296,26 @@ impl JetStream {
                 .send_oneway(WriteRequest::PublishSystem(broker_api::Publish::new(to, record)));
         }
         self.dispatch(connection, message);
+    }
+
+    /// Tells the client that JetStream is disabled for its account (`Reserved`) or unavailable.
+    fn respond_unavailable(
+        &mut self,
+        connection: &mut Connection<'_>,
+        message: &Publish,
+        error: &RequestError,
+    ) {
+        let name = String::from_utf8_lossy(&message.subject);
+        let call = Call::new(message, &tokens_of(&name));
+        if name.starts_with("$JS.API.CONSUMER.MSG.NEXT.") {
+            // A pull request is answered with a status message instead of JSON.
+            let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
+            cx.respond(no_responders(&message.subject), Bytes::new());
+        } else {
+            let is_disabled = *error == RequestError::Reserved;
+            let code = if is_disabled { ErrorCode::NOT_ENABLED } else { ErrorCode::UNAVAILABLE };
+            self.advance(connection, call, Err(code.into()));
+        }
     }
 
     fn dispatch(&mut self, connection: &mut Connection<'_>, message: &Publish) {
@@ -344,14 +357,14 @@ impl JetStream {
         self.call_bytes -= call.memory() + step.memory();
 
         if matches!(reply, Reply::Error(RequestError::UnknownOutcome)) {
-            // An error response would claim that the call had no effect.
+            // Send no response, because an error would claim that the call had no effect.
             return;
         }
 
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
             Step::Admission(message, subject) => {
-                self.on_checked(cx.connection, &message, subject, &reply);
+                self.on_admission_reply(cx.connection, &message, subject, &reply);
                 return;
             }
             Step::Task(task) => task.resume(cx.connection, reply).map(|next| next.map(Step::Task)),
@@ -392,9 +405,9 @@ impl JetStream {
                 let number = self.next_id;
                 let headers = RequestHeaders::parse(request.message.headers.as_ref());
                 let identity_bytes = headers.stream_identity.as_ref().map_or(0, String::len);
-                let bytes = subject.len() + body.len() + identity_bytes;
+                let task_memory = subject.len() + body.len() + identity_bytes;
                 let handler = |cx| handle(cx, subject, body, number, headers);
-                Ok(ApiTask::start(cx.connection, bytes, handler)?.map(Step::Task))
+                Ok(ApiTask::start(cx.connection, task_memory, handler)?.map(Step::Task))
             }
         }
     }

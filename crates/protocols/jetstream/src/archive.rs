@@ -27,6 +27,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::limits::Limits;
 use model::record::Address;
 use model::subject::Subject;
+use storage::batch::BuiltBy;
 
 const MAGIC: &[u8] = b"RobustMQ snapshot 1";
 /// The size of an entry above which its buffer is not kept, in bytes.
@@ -170,8 +171,7 @@ impl ArchiveEntry {
                 let time = body.try_get_i64_le().ok()?;
                 let subject = Subject::from_canonical(take_name(&mut body)?).ok()?;
                 let view = storage::batch::record(offset, time, body).ok()?;
-                let trusted = true;
-                let (_, record) = storage::record::decode(&subject, &view, trusted);
+                let (_, record) = storage::record::decode(&subject, &view, BuiltBy::Broker);
                 Self::Record(FoundRecord { offset, subject, record })
             }
             b'E' => Self::EndOffset(body.try_get_u64_le().ok()?),
@@ -260,7 +260,8 @@ impl ArchiveReader {
                 NextEntry::Complete(entry) => {
                     let entry_bytes = bytes_before - self.plain.len();
                     if entry_bytes > LARGE_ENTRY_BYTES.max(self.plain.len()) {
-                        // The rest would keep the buffer of the large entry allocated.
+                        // Copy the remaining bytes, so that they do not keep the large entry's
+                        // buffer allocated.
                         self.plain = BytesMut::from(&self.plain[..]);
                     }
                     return Ok(Some(entry));
@@ -292,6 +293,11 @@ impl ArchiveReader {
             return Ok(NextEntry::Missing(1));
         }
 
+        self.take_native_entry(limits)
+    }
+
+    /// Takes the next entry of an archive in RobustMQ's own format: a kind, a length and a body.
+    fn take_native_entry(&mut self, limits: EntryLimits) -> Result<NextEntry, &'static str> {
         let invalid = if self.has_header { CORRUPT } else { FOREIGN };
         let Some(&[kind, a, b, c, d]) = self.plain.first_chunk() else {
             return Ok(NextEntry::Missing(1));

@@ -93,7 +93,7 @@ pub(crate) fn with_replicas(mut description: Value, node: &Node, shard: ShardId)
     let Some(topology) = node.topology.get() else { return description };
     let shard = topology.shard(shard);
 
-    // Only the leader has a consumer that is not stored.
+    // List no followers for a consumer that is not stored, because only the leader has it.
     let is_stored = ["mem_storage", "direct"].iter().all(|key| description["config"][key] != true);
     let follower = |replica: &ShardReplica| {
         let is_listed = is_stored && replica.is_voter && Some(replica.node) != shard.leader;

@@ -15,8 +15,8 @@ pub(crate) mod output;
 mod relay;
 
 use broker_api::{
-    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerProgress, ConsumerRequest,
-    ConsumerStatus, FixedSetting, PutMode, Reply, Request, RequestError,
+    Call, ConsumerCounts, ConsumerError, ConsumerName, ConsumerOperation, ConsumerProgress,
+    ConsumerRequest, ConsumerStatus, FixedSetting, PutMode, Reply, Request, RequestError,
 };
 use bytes::Bytes;
 use serde::Deserialize;
@@ -317,7 +317,8 @@ pub(crate) async fn put_named(
     put(cx, request, 0, None).await
 }
 
-/// Creates or updates a consumer.
+/// Creates or updates a consumer. `number` is unique within the connection, and selects generated
+/// names. A mirror or source can send `expected_identity` to detect a recreated stream.
 async fn put(
     cx: &mut TaskContext,
     request: CreateRequest,
@@ -332,7 +333,8 @@ async fn put(
     // The stream supplies defaults and limits.
     let reply = cx.call(streams::describe(&target.stream)).await;
     let (stream, details) = streams::described(&target.stream, reply)?;
-    let identity = if config.is_for_copy() { Some(identity_of(&details)) } else { None };
+    let identity =
+        if config.is_for_mirror_or_source() { Some(identity_of(&details)) } else { None };
     if let Some(identity) = &identity
         && expected_identity.is_some_and(|expected| !expected.is_empty() && expected != identity)
     {
@@ -346,22 +348,14 @@ async fn put(
     if is_durable_sourcing {
         config.make_durable_sourcing(&target.name);
     } else if is_sourcing {
-        // A mirror or source uses the same name each time, with a later start.
+        // Make the name unique, because a mirror or source asks for the same name each time, with a
+        // later start.
         target.name = format!("{}-{}", target.name, new_name(cx, 2 * number + 1));
     }
 
     let config = config.normalized(&target.name, &stream, &cx.peer.node, pedantic)?;
     let config = config.to_broker(&details.declaration, &cx.private)?;
-    let mode = match action {
-        Action::CreateOrUpdate => PutMode::CreateOrUpdate,
-        Action::Create => PutMode::Create,
-        Action::Update => PutMode::Update,
-    };
-    let is_filtered = !config.filters.is_empty();
-    let reply = cx.call(Call::put_consumer(target.consumer(), config, mode)).await;
-    let status = reply.map_err(|error| {
-        put_error(&error, mode, is_filtered).unwrap_or_else(|| failure(&target, &error))
-    })?;
+    let status = submit_config(cx, &target, config, action).await?;
 
     let mut response = if is_durable_sourcing && status.delivered.sequence > 0 {
         // An existing consumer must continue at its first unacknowledged message.
@@ -377,6 +371,25 @@ async fn put(
     Ok(response)
 }
 
+/// Asks the broker to create or update a consumer, and converts a refusal to its API error.
+async fn submit_config(
+    cx: &mut TaskContext,
+    target: &Target,
+    config: broker_api::ConsumerConfig,
+    action: Action,
+) -> Result<ConsumerStatus, ApiError> {
+    let mode = match action {
+        Action::CreateOrUpdate => PutMode::CreateOrUpdate,
+        Action::Create => PutMode::Create,
+        Action::Update => PutMode::Update,
+    };
+    let is_filtered = !config.filters.is_empty();
+    let reply = cx.call(Call::put_consumer(target.consumer(), config, mode)).await;
+    reply.map_err(|error| {
+        put_error(&error, mode, is_filtered).unwrap_or_else(|| failure(target, &error))
+    })
+}
+
 pub(crate) async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiResult {
     target.execute(cx, ConsumerOperation::Reset(to)).await?;
     let status = target.status(cx).await?;
@@ -389,7 +402,8 @@ async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8])
     let stream = StreamName::parse(stream);
     let offset = parse::<PageRequest>(body)?.offset;
     let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
-    let list = Call::list_consumers(consumer_name(&stream, ""), offset, limit, !names_only);
+    let counts = if names_only { ConsumerCounts::Estimated } else { ConsumerCounts::Exact };
+    let list = Call::list_consumers(consumer_name(&stream, ""), offset, limit, counts);
     let reply = cx.call(list).await;
     let page = reply.map_err(|error| streams::failure(&stream, &error, GENERAL))?;
     if let Some(first) = page.consumers.first() {

@@ -84,12 +84,13 @@ impl State {
 pub struct HeldAcks {
     /// The hash of the last inbox that got a message while a publish was in flight. A reply from
     /// another worker can overtake the result of its request.
-    early_inbox: u64,
+    early_reply_inbox: u64,
     state: Option<Box<State>>,
 }
 
 impl HeldAcks {
-    /// Takes the acknowledgement for the broker's reply to a publish. Returns the one to send now.
+    /// Decides whether the acknowledgement of a publish is sent, held or dropped. Returns the one
+    /// to send now: `ack` itself, or the oldest held one if `ack` displaces it.
     pub fn admit(&mut self, now: Instant, reply: &Reply, mut ack: Response) -> Option<Response> {
         let Reply::Stored(stored) = reply else { return Some(ack) };
         let Some(responders) = stored.responders else { return Some(ack) };
@@ -101,19 +102,21 @@ impl HeldAcks {
         if state.services.contains(&responders) {
             return None;
         }
-        // The reply of a subscriber has already arrived.
-        if message.inbox == self.early_inbox {
-            self.early_inbox = 0;
+        // Drop the acknowledgement if a subscriber's reply has overtaken it. The value 0 clears the
+        // note of that reply.
+        if message.inbox == self.early_reply_inbox {
+            self.early_reply_inbox = 0;
             state.on_answered(responders);
             return None;
         }
         // These subscribers did not reply last time, so the client does not wait for them again.
-        if let Some(first) = state.take_unanswered(responders) {
-            remember(&mut state.unanswered, [first, message]);
+        if let Some(first_unanswered) = state.take_unanswered(responders) {
+            remember(&mut state.unanswered, [first_unanswered, message]);
             return Some(ack);
         }
 
-        // The subject would keep the read buffer alive.
+        // Hold the acknowledgement, so that a subscriber can reply first. Copy its subject, which
+        // would keep the read buffer alive.
         ack.to = Bytes::copy_from_slice(&ack.to);
         let held = HeldAck { message, due: now + HOLD_TIME, response: ack };
         let is_full = state.held.len() == HELD_ACKS_MAX;
@@ -129,7 +132,7 @@ impl HeldAcks {
         let plain = deliveries.iter().filter(|delivery| delivery.message.envelope.is_none());
         let subjects = plain.filter_map(|delivery| delivery.message.subject());
         if is_publishing && let Some(inbox) = subjects.clone().rfind(|subject| subject.is_inbox()) {
-            self.early_inbox = hash(inbox);
+            self.early_reply_inbox = hash(inbox);
         }
 
         let Some(state) = &mut self.state else { return };

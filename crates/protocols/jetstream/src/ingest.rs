@@ -223,6 +223,8 @@ impl Ingest {
         } else if !is_atomic && options.counter {
             counter::start(cx, message, &target, &options)
         } else {
+            // The stream does not treat the message specially, so leave it for the session to take
+            // back.
             self.declined = Some(Box::new(message));
             Next::Done
         }

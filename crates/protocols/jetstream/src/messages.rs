@@ -85,8 +85,8 @@ impl GetRequest {
 
     /// Returns the records that the request selects. Contradictory fields are an error.
     fn selector(&self) -> Result<RecordSelector, ApiError> {
-        let last = optional_filter(&self.last_by_subj)?;
-        let next = optional_filter(&self.next_by_subj)?;
+        let last_by_subject = optional_filter(&self.last_by_subj)?;
+        let next_by_subject = optional_filter(&self.next_by_subj)?;
         let from = match (offset(self.seq), self.start_time) {
             (Some(_), Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
             (Some(offset), None) => Some(RecordBound::Offset(offset)),
@@ -94,33 +94,39 @@ impl GetRequest {
         };
 
         if !self.multi_last.is_empty() {
-            // Both bounds are inclusive, and the offset after a message is its sequence.
-            let before = match (self.up_to_seq, self.up_to_time) {
-                (0, time) => time.map(|time| RecordBound::Time(time.0.saturating_add(1))),
-                (seq, None) => Some(RecordBound::Offset(seq)),
-                (_, Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
-            };
-            if last.is_some() || next.is_some() || self.start_time.is_some() {
+            if last_by_subject.is_some() || next_by_subject.is_some() || self.start_time.is_some() {
                 return Err(ErrorCode::BAD_REQUEST.into());
             }
-            let filters: Option<_> =
-                self.multi_last.iter().map(|subject| parse_filter(subject)).collect();
-            let filters = filters.ok_or(ErrorCode::BAD_REQUEST)?;
-            let from = self.seq.saturating_sub(1);
-            return Ok(RecordSelector::LastPerSubject { filters, before, from });
+            return self.multi_last_selector();
         }
 
-        match (last, next, from) {
+        match (last_by_subject, next_by_subject, from) {
             (Some(filter), None, None) if self.batch == 0 => Ok(RecordSelector::Last(filter)),
             (None, None, Some(RecordBound::Offset(offset))) if self.batch == 0 => {
                 Ok(RecordSelector::Offset(offset))
             }
             (Some(_), ..) | (None, None, None) => Err(ErrorCode::BAD_REQUEST.into()),
-            (None, next, from) => Ok(RecordSelector::From(
-                next.unwrap_or_else(|| Filter::everything(WildcardScope::All)),
+            (None, next_by_subject, from) => Ok(RecordSelector::From(
+                next_by_subject.unwrap_or_else(|| Filter::everything(WildcardScope::All)),
                 from.unwrap_or(RecordBound::Offset(0)),
             )),
         }
+    }
+
+    /// Selects the last record of each subject that matches `multi_last`.
+    fn multi_last_selector(&self) -> Result<RecordSelector, ApiError> {
+        // Both bounds are inclusive, and the offset after a message is its sequence.
+        let before = match (self.up_to_seq, self.up_to_time) {
+            (0, time) => time.map(|time| RecordBound::Time(time.0.saturating_add(1))),
+            (seq, None) => Some(RecordBound::Offset(seq)),
+            (_, Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
+        };
+
+        let filters: Option<_> =
+            self.multi_last.iter().map(|subject| parse_filter(subject)).collect();
+        let filters = filters.ok_or(ErrorCode::BAD_REQUEST)?;
+        let from = self.seq.saturating_sub(1);
+        Ok(RecordSelector::LastPerSubject { filters, before, from })
     }
 
     fn to_request(&self, name: &StreamName) -> Result<GetRecords, ApiError> {
@@ -176,7 +182,7 @@ pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     }
 
     let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
-    // The name must not stand for a view or several partitions.
+    // Look up the stream only to refuse a name that stands for a view or several partitions.
     describe_for(cx, Action::Purge, &name).await?;
 
     let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };

@@ -73,8 +73,8 @@ impl PublishHeaders {
                 (b"TTL", b"never") => write.has_ttl = true,
                 (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
                 (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
-                // This code passes the message to `ingest`, which checks for a counter stream.
-                // any.
+                // Assume that counters are disabled. This error code sends the message to `ingest`,
+                // which accepts it if its stream is a counter stream.
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
                 (b"Batch-Id", _) => has_batch_id = true,
                 (b"Schedule" | b"Schedule-Next", _) => has_schedule = true,
@@ -96,10 +96,13 @@ impl PublishHeaders {
             invalid = Some(code);
         }
         if has_batch_id {
-            // This code passes the message to its batch, which must end if another header is invalid.
+            // This error code sends the message to its batch in `ingest`. It replaces any other
+            // error, because the batch must see an invalid message in order to end.
             invalid = Some(&ErrorCode::ATOMIC_DISABLED);
         }
 
+        // Connected subscribers get the message even if the stream refuses it for an unmet
+        // expectation.
         write.deliver_unexpected = write.expected_end.is_some()
             || write.expected_subject_end.is_some()
             || write.expected_last_id.is_some();
@@ -199,7 +202,7 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             StreamViolation::WrongLastId => ErrorCode::WRONG_LAST_ID.into(),
             StreamViolation::DeleteDenied
             | StreamViolation::PurgeDenied
-            | StreamViolation::WrongCheckpoint
+            | StreamViolation::WrongBookmark
             | StreamViolation::SourceCycle
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption

@@ -103,7 +103,7 @@ impl Transfers {
             _ => return Err(unsupported(request.tokens)),
         };
 
-        self.make_room()?;
+        self.evict_idle_snapshot_if_full()?;
         self.last_id += 1;
         let subject = transfer_subject(cx.connection, &StreamName::parse(token), self.last_id);
         let (transfer, first) = if verb == "SNAPSHOT" {
@@ -119,7 +119,7 @@ impl Transfers {
     }
 
     /// Ends the oldest snapshot that waits for its client, if the connection is at its limit.
-    fn make_room(&mut self) -> Result<(), ApiError> {
+    fn evict_idle_snapshot_if_full(&mut self) -> Result<(), ApiError> {
         if exceeds("snapshots and restores per connection", self.running.len() + 1, TRANSFERS_MAX) {
             let oldest_idle = self
                 .running

@@ -136,21 +136,7 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
     let Some((resource, kind)) = RESOURCES.into_iter().find(|(_, kind)| *kind == grant.kind) else {
         return Vec::new();
     };
-    let Some((text, is_prefix)) = grant.pattern.as_prefix() else { return Vec::new() };
-    let (name, pattern_type) = if kind == ResourceKind::Admin {
-        // Only a grant for all areas of the admin API corresponds to the cluster.
-        let covers_all_areas = text.is_empty() && is_prefix;
-        if !covers_all_areas {
-            return Vec::new();
-        }
-        (CLUSTER.to_owned(), LITERAL)
-    } else if text.is_empty() {
-        (WILDCARD.to_owned(), LITERAL)
-    } else if is_prefix {
-        (text, PREFIXED)
-    } else {
-        (text, LITERAL)
-    };
+    let Some((name, pattern_type)) = acl_pattern(grant) else { return Vec::new() };
 
     let effect = match grant.effect {
         Effect::Allow => ALLOW,
@@ -166,27 +152,53 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
         grant,
     };
 
+    acl_operations(grant, kind).into_iter().map(to_acl).collect()
+}
+
+/// Returns the resource name and the pattern type of a grant, if Kafka can express its pattern.
+fn acl_pattern(grant: &Grant) -> Option<(String, i8)> {
+    let (text, is_prefix) = grant.pattern.as_prefix()?;
+    let pattern = if grant.kind == ResourceKind::Admin {
+        // Only a grant for all areas of the admin API corresponds to the cluster.
+        let covers_all_areas = text.is_empty() && is_prefix;
+        if !covers_all_areas {
+            return None;
+        }
+        (CLUSTER.to_owned(), LITERAL)
+    } else if text.is_empty() {
+        (WILDCARD.to_owned(), LITERAL)
+    } else if is_prefix {
+        (text, PREFIXED)
+    } else {
+        (text, LITERAL)
+    };
+    Some(pattern)
+}
+
+/// Returns the Kafka operations that stand for the actions of a grant.
+fn acl_operations(grant: &Grant, kind: ResourceKind) -> Vec<i8> {
     if grant.actions == kind.actions() {
-        return vec![to_acl(ALL)];
+        return vec![ALL];
     }
+    // Several operations map to the same action. The grant's label says which one created it.
     for (operation, action, label) in LABELS {
         if grant.label.as_deref() == Some(label) && grant.actions == Actions::of([action]) {
-            return vec![to_acl(operation)];
+            return vec![operation];
         }
     }
 
     // Each action is reported once, as the first operation that has it.
     let mut covered = Actions::default();
-    let mut acls = Vec::new();
+    let mut operations = Vec::new();
     for (operation, actions) in OPERATIONS {
         let adds_action =
             actions.iter().any(|action| grant.actions.has(*action) && !covered.has(*action));
         if adds_action {
             covered = covered.with(actions.iter().copied());
-            acls.push(to_acl(operation));
+            operations.push(operation);
         }
     }
-    acls
+    operations
 }
 
 fn all_acls<'a>(policy: &'a AccessPolicy, roles: &'a [Arc<Role>]) -> impl Iterator<Item = Acl<'a>> {
@@ -402,8 +414,8 @@ fn plan_deletion(
     policy: &AccessPolicy,
 ) -> Option<(Vec<DeleteAclsFilterResult>, Vec<Change>)> {
     let roles = policy.roles();
-    let mut remaining: Vec<_> = all_acls(policy, &roles).collect();
-    if filters.len() > FILTERS_MIN && filters.len() * remaining.len() > COMPARISONS_MAX {
+    let mut unmatched_acls: Vec<_> = all_acls(policy, &roles).collect();
+    if filters.len() > FILTERS_MIN && filters.len() * unmatched_acls.len() > COMPARISONS_MAX {
         return None;
     }
 
@@ -422,7 +434,8 @@ fn plan_deletion(
             operation: filter.operation,
             effect: filter.permission_type,
         };
-        let deleted: Vec<_> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
+        let deleted: Vec<_> =
+            unmatched_acls.extract_if(.., |acl| acl_filter.matches(acl)).collect();
 
         let matching_acls = deleted.iter().map(|acl| DeleteAclsMatchingAcl {
             resource_type: acl.resource,
@@ -441,13 +454,15 @@ fn plan_deletion(
             // Several ACLs can be derived from the same grant.
             match removal_indexes.entry((acl.grantee.id(), acl.grant)) {
                 Entry::Occupied(index) => {
-                    let (_, rest) = &mut removals[*index.get()];
-                    *rest = rest.as_ref().and_then(|grant| remove_operation(grant, acl.operation));
+                    let (_, reduced_grant) = &mut removals[*index.get()];
+                    *reduced_grant = reduced_grant
+                        .as_ref()
+                        .and_then(|grant| remove_operation(grant, acl.operation));
                 }
                 Entry::Vacant(index) => {
                     index.insert(removals.len());
-                    let rest = remove_operation(acl.grant, acl.operation);
-                    removals.push((acl, rest));
+                    let reduced_grant = remove_operation(acl.grant, acl.operation);
+                    removals.push((acl, reduced_grant));
                 }
             }
         }
@@ -455,9 +470,9 @@ fn plan_deletion(
 
     // A grant is revoked as a whole, and its remaining actions are granted again.
     let mut changes = Vec::new();
-    for (acl, rest) in removals {
+    for (acl, reduced_grant) in removals {
         changes.push(Change::Revoke(acl.grantee.clone(), acl.grant.clone()));
-        if let Some(grant) = rest {
+        if let Some(grant) = reduced_grant {
             changes.push(Change::Grant(acl.grantee, grant));
         }
     }

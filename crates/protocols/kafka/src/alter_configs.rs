@@ -132,17 +132,11 @@ async fn alter_all(
     }
 
     let mut alterations = Vec::new();
-    let create_missing = false;
-    let mut statuses = cx.streams(streams, create_missing).await.into_iter();
+    let mut statuses = cx.existing_streams(streams).await.into_iter();
     for index in topic_indexes {
         let resource = &mut resources[index];
-        let changed = found(statuses.next()).and_then(|status| {
-            let mut config = TopicConfig::of(&status.retention);
-            if verb == Verb::Replace {
-                config.clear();
-            }
-            config.change(&resource.changes, cx.node()).map(|()| config.into_retention())
-        });
+        let changed = found(statuses.next())
+            .and_then(|status| changed_retention(&status.retention, resource, verb, cx));
         let stream = StreamRef::Name(resource.name.bytes().clone());
         match check_flush(resource, cx).await.and(changed) {
             Ok(retention) => {
@@ -166,6 +160,29 @@ async fn alter_all(
     }
 
     // New defaults are applied last, because that reads the settings of the topics altered above.
+    apply_defaults_and_respond(resources, dry_run, cx).await
+}
+
+/// Returns the retention of a topic with the requested changes applied.
+fn changed_retention(
+    current: &Retention,
+    resource: &Resource,
+    verb: Verb,
+    cx: &TaskContext,
+) -> Result<Retention, ConfigError> {
+    let mut config = TopicConfig::of(current);
+    if verb == Verb::Replace {
+        config.clear();
+    }
+    config.change(&resource.changes, cx.node()).map(|()| config.into_retention())
+}
+
+/// Applies the new defaults of each altered broker, and returns the result of each resource.
+async fn apply_defaults_and_respond(
+    resources: Vec<Resource>,
+    dry_run: bool,
+    cx: &TaskContext,
+) -> Vec<AlterConfigsResourceResponse> {
     let mut results = Vec::with_capacity(resources.len());
     for Resource { kind, name, mut error, .. } in resources {
         if kind == BROKER && error.is_none() && !dry_run {

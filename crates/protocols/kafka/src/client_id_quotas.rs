@@ -134,15 +134,16 @@ pub(crate) struct ClientThrottle {
     usage: [RateUsage; 2],
     /// The bytes in each direction that the coordinator has not been told about.
     unreported: [u64; 2],
-    is_reporting: bool,
+    is_report_in_flight: bool,
     next_lookup: Option<Instant>,
     /// The time until which no request is read.
     pub(crate) paused_until: Option<Instant>,
 }
 
 impl ClientThrottle {
-    /// Counts transferred bytes, and reports them if that is due.
-    pub(crate) fn count(
+    /// Charges transferred bytes to the client id, and extends `paused_until` if they exceed its
+    /// rate. Also reports them to the coordinator, whose reply has the current rates.
+    pub(crate) fn charge_and_report(
         &mut self,
         now: Instant,
         direction: Direction,
@@ -158,16 +159,20 @@ impl ClientThrottle {
             self.pause(now, pause);
         }
 
+        // With a rate, report as often as possible. Without one, report only occasionally, to learn
+        // from the reply whether a rate has been set.
         let has_rate = self.rates[index].is_some();
-        let is_lookup_due =
+        let must_ask_for_rate =
             self.unreported[index] >= LOOKUP_BYTES && self.next_lookup.is_none_or(|due| due <= now);
-        if (has_rate || is_lookup_due) && !self.is_reporting {
-            self.is_reporting = true;
+        if (has_rate || must_ask_for_rate) && !self.is_report_in_flight {
+            self.is_report_in_flight = true;
             self.next_lookup = Some(now + LOOKUP_INTERVAL);
-            // A new rate must not be charged with all that was sent before it was known.
-            let limit = if has_rate { u64::MAX } else { bytes.max(LOOKUP_BYTES) };
-            let reported = std::mem::take(&mut self.unreported[index]).min(limit);
+            // Cap the report while no rate is known, so that a new rate is not charged with all
+            // earlier traffic.
+            let max_reported_bytes = if has_rate { u64::MAX } else { bytes.max(LOOKUP_BYTES) };
+            let reported = std::mem::take(&mut self.unreported[index]).min(max_reported_bytes);
 
+            // A report has the form of a config change, with the byte count as its value.
             let change = AlterableConfig {
                 name: CLIENT_KEYS[index].name.into(),
                 config_operation: SET,
@@ -187,7 +192,7 @@ impl ClientThrottle {
 
     /// Handles the reply to a report.
     pub(crate) fn on_rates(&mut self, now: Instant, reply: Reply) {
-        self.is_reporting = false;
+        self.is_report_in_flight = false;
         // After a failed report, the known rates stay in effect.
         let Reply::Coordinator(body) = reply else { return };
         let Ok(results) = decode_reply(Ok(body), ErrorCode::ClusterAuthorizationFailed) else {

@@ -83,13 +83,15 @@ fn resolve(
     lookup: &Lookup,
     mut replies: Vec<Result<Vec<StreamStatus>, RequestError>>,
 ) -> Result<Resolution, ErrorCode> {
-    let mut resolution = Resolution { has_matches: !lookup.regex.is_empty(), ..Default::default() };
-    if resolution.has_matches {
+    let has_regex = !lookup.regex.is_empty();
+    let mut resolution = Resolution { has_matches: has_regex, ..Default::default() };
+    if has_regex {
         let mut pattern = NamePattern::new(&lookup.regex)?;
         let Some(Ok(streams)) = replies.pop() else {
             return Err(ErrorCode::CoordinatorNotAvailable);
         };
-        // The default stream is left out, because its subjects are listed as topics of their own.
+        // Leave out internal streams other than the offsets topic. One of them is the default
+        // stream, whose subjects are listed as topics of their own.
         let listed =
             streams.iter().filter(|topic| !topic.internal || topic.name == crate::OFFSETS_TOPIC);
         let listed = listed.filter(|stream| stream.error.is_none());
@@ -130,39 +132,45 @@ pub(crate) async fn describe(
     let mut seen = hashbrown::HashSet::new();
     groups.retain(|group| seen.insert(group.clone()));
 
+    match kind {
+        GroupKind::Share => describe_share_groups(groups, cx).await,
+        GroupKind::Consumer => describe_consumer_groups(groups, cx).await,
+    }
+}
+
+async fn describe_share_groups(groups: Vec<Text>, cx: TaskContext) -> AnyResponse {
     let commands = groups.iter().map(|group| {
-        let group_ids = vec![group.clone()];
-        let command = match kind {
-            GroupKind::Share => {
-                command_of(&ShareGroupDescribeRequest { group_ids, ..Default::default() }, &cx)
-            }
-            GroupKind::Consumer => {
-                command_of(&ConsumerGroupDescribeRequest { group_ids, ..Default::default() }, &cx)
-            }
-        };
-        coordinate(group, Operation::Describe, command)
+        let request =
+            ShareGroupDescribeRequest { group_ids: vec![group.clone()], ..Default::default() };
+        coordinate(group, Operation::Describe, command_of(&request, &cx))
     });
     let replies = cx.calls.call_all(commands.collect()).await;
 
     let version = cx.version();
     let replies = groups.into_iter().zip(replies);
-    if kind == GroupKind::Share {
-        let groups = replies.flat_map(|(group_id, reply)| {
-            match internal::response::<ShareGroupDescribeResponse>(reply, version, DENIED) {
-                Ok(response) => response.groups,
-                Err(code) => vec![share_group_describe_response::DescribedGroup {
-                    error_code: code.number(),
-                    group_id,
-                    ..Default::default()
-                }],
-            }
-        });
-        return AnyResponse::from(ShareGroupDescribeResponse {
-            groups: groups.collect(),
-            ..Default::default()
-        });
-    }
+    let groups = replies.flat_map(|(group_id, reply)| {
+        match internal::response::<ShareGroupDescribeResponse>(reply, version, DENIED) {
+            Ok(response) => response.groups,
+            Err(code) => vec![share_group_describe_response::DescribedGroup {
+                error_code: code.number(),
+                group_id,
+                ..Default::default()
+            }],
+        }
+    });
+    AnyResponse::from(ShareGroupDescribeResponse { groups: groups.collect(), ..Default::default() })
+}
 
+async fn describe_consumer_groups(groups: Vec<Text>, cx: TaskContext) -> AnyResponse {
+    let commands = groups.iter().map(|group| {
+        let request =
+            ConsumerGroupDescribeRequest { group_ids: vec![group.clone()], ..Default::default() };
+        coordinate(group, Operation::Describe, command_of(&request, &cx))
+    });
+    let replies = cx.calls.call_all(commands.collect()).await;
+
+    let version = cx.version();
+    let replies = groups.into_iter().zip(replies);
     let groups = replies.flat_map(|(group_id, reply)| {
         match internal::response::<ConsumerGroupDescribeResponse>(reply, version, DENIED) {
             Ok(response) => response.groups,

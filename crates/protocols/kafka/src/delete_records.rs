@@ -37,6 +37,7 @@ pub(crate) async fn handle(
                 ..Default::default()
             };
             let below = match partition.offset {
+                // The offset -1 asks to delete all records, so the purge has no bound.
                 -1 => Ok(None),
                 offset => u64::try_from(offset).map(Some).map_err(|_| ErrorCode::OffsetOutOfRange),
             };

@@ -65,8 +65,7 @@ pub(crate) async fn describe(
         results[index] = result_of(&request, index, configs);
     }
 
-    let create_missing = false;
-    let mut statuses = cx.streams(streams, create_missing).await.into_iter();
+    let mut statuses = cx.existing_streams(streams).await.into_iter();
     for index in topic_indexes {
         results[index] = result_of(&request, index, topic_configs(statuses.next(), cx.node()));
     }

@@ -12,7 +12,7 @@ use crate::error;
 use crate::handler::RequestStatus;
 use crate::metadata::{describe, is_topic_name, text, topic_operations};
 use crate::placement::Placement;
-use crate::task::TaskContext;
+use crate::task::{MissingTopics, TaskContext};
 
 /// The maximum number of partitions in one page, regardless of the client's limit.
 const PAGE_MAX: u32 = 2000;
@@ -40,8 +40,7 @@ pub(crate) async fn handle(
 
     let requested =
         if lists_all { None } else { Some(valid.into_iter().map(StreamRef::Name).collect()) };
-    let create_missing = false;
-    let mut streams = match describe(requested, create_missing, &cx).await {
+    let mut streams = match describe(requested, MissingTopics::Report, &cx).await {
         Ok(streams) => streams,
         Err(close) => return RequestStatus::Close(close),
     };
@@ -57,12 +56,25 @@ pub(crate) async fn handle(
         });
     }
 
-    // A full page ends with a cursor, which can point into the middle of a topic.
     let limit = u32::try_from(request.response_partition_limit).unwrap_or_default();
+    fill_page(&mut response, &streams, &start_topic, start_partition, limit, &placement);
+    response.into()
+}
+
+/// Adds up to `limit` partitions of the sorted `streams`, from the given start on. If more remain,
+/// the page ends with a cursor, which can point into the middle of a topic.
+fn fill_page(
+    response: &mut DescribeTopicPartitionsResponse,
+    streams: &[StreamStatus],
+    start_topic: &Bytes,
+    start_partition: u32,
+    limit: u32,
+    placement: &Placement,
+) {
     let mut remaining = limit.clamp(1, PAGE_MAX);
-    for stream in streams.iter().filter(|stream| requested_name(stream) >= &start_topic) {
+    for stream in streams.iter().filter(|stream| requested_name(stream) >= start_topic) {
         let name = requested_name(stream);
-        let first = if *name == start_topic { start_partition } else { 0 };
+        let first = if name == start_topic { start_partition } else { 0 };
         if remaining == 0 {
             response.next_cursor =
                 Some(Cursor { topic_name: text(name), partition_index: index(first) });
@@ -71,14 +83,13 @@ pub(crate) async fn handle(
 
         let end = stream.partitions.min(first.saturating_add(remaining));
         remaining -= end.saturating_sub(first);
-        response.topics.push(topic(stream, first..end, &placement));
+        response.topics.push(topic(stream, first..end, placement));
         if end < stream.partitions {
             response.next_cursor =
                 Some(Cursor { topic_name: text(name), partition_index: index(end) });
             break;
         }
     }
-    response.into()
 }
 
 /// Returns the name under which the stream was requested, even if the stream does not exist.

@@ -59,21 +59,22 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
         });
     }
 
-    // Respond without waiting if there is nothing to read or a partition already has an error.
-    let rejected = pending
-        .topics
-        .iter()
-        .any(|topic| topic.partitions.iter().any(|partition| partition.error_code != 0));
     if items.is_empty() {
         return HandlerResult::respond(pending.build_response(Vec::new(), version));
     }
+
+    // Do not wait for records if a partition already has an error to report.
+    let has_error = pending
+        .topics
+        .iter()
+        .any(|topic| topic.partitions.iter().any(|partition| partition.error_code != 0));
 
     let max_bytes = size(request.max_bytes).min(RESPONSE_BYTES_MAX);
     let read = Read {
         items,
         min_bytes: size(request.min_bytes).min(max_bytes),
         max_bytes,
-        wait_ms: if rejected { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
+        wait_ms: if has_error { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
     };
     cx.submit(0, ReadRequest::Batches(read));
     HandlerResult::pending(pending)

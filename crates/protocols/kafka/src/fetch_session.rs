@@ -134,7 +134,8 @@ impl FetchSession {
         topics.collect()
     }
 
-    /// Records what a response tells the client, and removes what it knows from an incremental one.
+    /// Records the offsets that a response reports. From an incremental response, removes each
+    /// partition that has no records, no error and the same offsets as last time.
     fn finish(&mut self, status: &mut RequestStatus, id: i32, is_incremental: bool) {
         let RequestStatus::Response(response) = status else { return };
         let AnyResponse::Fetch(response) = &mut **response else { return };
@@ -154,17 +155,18 @@ impl FetchSession {
                     partition.last_stable_offset,
                     partition.log_start_offset,
                 ];
-                let has_moved = cached.reported != Some(offsets);
+                let offsets_changed = cached.reported != Some(offsets);
                 cached.reported = Some(offsets);
 
                 let has_records =
                     partition.records.as_ref().is_some_and(|records| !records.is_empty());
                 if has_records {
+                    // Read this partition last next time, so that the others get their turn.
                     self.next_rank += 1;
                     cached.rank = self.next_rank;
                 }
 
-                let has_news = has_moved || has_records || partition.error_code != 0;
+                let has_news = offsets_changed || has_records || partition.error_code != 0;
                 !is_incremental || has_news
             });
         }
@@ -202,6 +204,7 @@ pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> H
         0
     };
 
+    // The request now lists all its partitions, so execute it like one without a session.
     request.session_id = 0;
     request.session_epoch = FINAL_EPOCH;
     match fetch::begin(request, cx) {

@@ -80,7 +80,7 @@ use crate::GROUP_MODULE;
 use crate::metadata::text;
 use crate::settings::Settings;
 use command::{ClientIdentity, Command};
-use context::{Context, ParkedByConnection, Random, ReplyTo};
+use context::{Context, ParkedByConnection, ParkedMember, Random, ReplyTo};
 use limits::{GROUP_ID_BYTES_MAX, INITIAL_MEMORY_BYTES, NEW_GROUP_BYTES, TIMERS_PER_CALL};
 use member::JoinCommand;
 use membership_rows::RowId;
@@ -152,8 +152,8 @@ impl GroupCoordinator {
                 continue;
             };
             let timeouts = SessionTimeouts {
-                consumer: self.timing(&id, false).session_timeout,
-                share: self.timing(&id, true).session_timeout,
+                consumer: self.consumer_timing(&id).session_timeout,
+                share: self.share_timing(&id).session_timeout,
             };
             self.with_group(&id, now, out, |group, cx| {
                 group.empty_since_ms = now.unix_ms;
@@ -292,6 +292,7 @@ impl GroupCoordinator {
     ) -> OffsetCommitResponse {
         let id = &request.group_id;
         let error = |code| offset_requests::commit_response(request, |_, _| code);
+        // The coordinator knows topics only by name. The session translates IDs beforehand.
         if version >= offset_requests::FIRST_BY_ID {
             return error(ErrorCode::UnknownTopicId);
         }
@@ -318,24 +319,8 @@ impl GroupCoordinator {
     }
 
     fn fetch(&self, version: i16, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        // An old request names one group directly, and is converted to the newer form and back.
         if version < FIRST_FETCH_OF_GROUPS {
-            let topics = request.topics.map(|topics| {
-                let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
-                    name: topic.name,
-                    partition_indexes: topic.partition_indexes,
-                    ..Default::default()
-                });
-                topics.collect()
-            });
-            let group_id = request.group_id;
-            let query = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
-            let fetched = offset_requests::fetch_response(self.groups.get(&query.group_id), &query);
-            let fetched = self.mark_unstable(fetched, request.require_stable);
-            return OffsetFetchResponse {
-                topics: offset_requests::to_legacy_topics(fetched),
-                ..Default::default()
-            };
+            return self.fetch_single_group(request);
         }
 
         let mut seen = BTreeSet::new();
@@ -356,6 +341,27 @@ impl GroupCoordinator {
             OffsetFetchResponseGroup { group_id, error_code, ..Default::default() }
         });
         OffsetFetchResponse { groups: groups.collect(), ..Default::default() }
+    }
+
+    /// Handles an old OffsetFetch, which names one group, by converting it to the newer form and
+    /// back.
+    fn fetch_single_group(&self, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let topics = request.topics.map(|topics| {
+            let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
+                name: topic.name,
+                partition_indexes: topic.partition_indexes,
+                ..Default::default()
+            });
+            topics.collect()
+        });
+        let group_id = request.group_id;
+        let query = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
+        let fetched = offset_requests::fetch_response(self.groups.get(&query.group_id), &query);
+        let fetched = self.mark_unstable(fetched, request.require_stable);
+        OffsetFetchResponse {
+            topics: offset_requests::to_legacy_topics(fetched),
+            ..Default::default()
+        }
     }
 
     fn list(&self, request: &ListGroupsRequest) -> ListGroupsResponse {
@@ -452,6 +458,7 @@ impl GroupCoordinator {
             AnyRequest::LeaveGroup(request) => self.leave(waiter, &request, now, out),
 
             AnyRequest::OffsetCommit(request) => {
+                // `out.change` goes to the audit log. A reset is logged if it has written a row.
                 let is_reset = self.is_reset(&request, &client.host);
                 let response = self.commit(version, &request, now, out);
                 let has_reset = is_reset && !out.rows.is_empty();
@@ -524,11 +531,13 @@ impl Coordinator for GroupCoordinator {
         self.restored = true;
     }
 
-    /// Reverts an offset, and writes a row of the membership again later. A client repeats the refused
-    /// change of any other row in full.
+    /// Handles a row whose write was refused. `stored` is its durable value. An offset returns to
+    /// that value, and a membership row is written again later. Other rows need no action, because
+    /// the client repeats the whole change.
     fn revert(&mut self, now: Now, key: &[u8], stored: Option<&[u8]>) {
         if let Some((id, row)) = RowId::parse(key) {
-            // The refused change can have removed the group, whose row is then still stored.
+            // If the row is still stored, create the group again, because the refused change can
+            // have removed it.
             if stored.is_some() {
                 self.groups.entry(id.clone()).or_insert_with_key(|id| Group::new(id, now.unix_ms));
             }
@@ -580,20 +589,16 @@ impl Coordinator for GroupCoordinator {
 
     fn on_disconnect(&mut self, now: Now, conn: ConnId, out: &mut Effects) {
         self.start_restored_timers(now, out);
-        let first = (conn, Text::default(), Text::default());
-        let waiting: Vec<_> = self
-            .parked
-            .range(first..)
-            .take_while(|(parked_conn, _, _)| *parked_conn == conn)
-            .cloned()
-            .collect();
-        for (_, group, member) in &waiting {
+        let first = ParkedMember { conn, group: Text::default(), member: Text::default() };
+        let waiting: Vec<_> =
+            self.parked.range(first..).take_while(|parked| parked.conn == conn).cloned().collect();
+        for ParkedMember { group, member, .. } in &waiting {
             self.with_group(group, now, out, |group, cx| group.disconnect(member, conn, cx));
         }
 
         // Complete rebalances only after all members of this connection are disconnected. Otherwise
         // some of them would still count as joined.
-        for (_, group, _) in &waiting {
+        for ParkedMember { group, .. } in &waiting {
             self.with_group(group, now, out, Group::try_complete);
         }
     }
@@ -622,7 +627,7 @@ impl Coordinator for GroupCoordinator {
         let admitted =
             self.transactions.admit(&text(&transaction.id), transaction.may_join, part, now);
         admitted.map_err(|code| {
-            crate::internal::encode(&transaction_requests::code_of::<()>(Err(code), false).number())
+            crate::internal::encode(&transaction_requests::legacy_code_of::<()>(Err(code)).number())
         })
     }
 

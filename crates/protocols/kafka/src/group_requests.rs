@@ -130,7 +130,8 @@ pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) ->
 
     let code = match call_group(&group, api, cx.version(), &body, &cx).await {
         Ok(body) => return RequestStatus::EncodedResponse(body),
-        // The Java consumer fails if a membership request gets REQUEST_TIMED_OUT.
+        // Report an unavailable coordinator, because the Java consumer fails if a membership
+        // request gets REQUEST_TIMED_OUT.
         Err(RequestError::UnknownOutcome) => UNAVAILABLE,
         Err(error) => coordinator_error(&error),
     };
@@ -183,6 +184,7 @@ async fn call_groups(
         pending.push((reply, fallback));
     }
 
+    // `part` starts as the group's fallback response, which a successful reply replaces.
     for (reply, mut part) in pending {
         match reply.await {
             Ok(body) => {

@@ -144,14 +144,16 @@ encoded! {
 }
 
 pub(crate) fn encode(value: &impl Field) -> Bytes {
-    let mut writer = Writer::new(0, true);
+    let is_flexible = true;
+    let mut writer = Writer::new(0, is_flexible);
     writer.put(value);
     writer.into_bytes()
 }
 
 /// Decodes a value, and returns it with the bytes after it.
 pub(crate) fn decode<T: Field>(bytes: Bytes) -> Option<(T, Bytes)> {
-    let mut reader = Reader::new(bytes, 0, true, &Limits::default());
+    let is_flexible = true;
+    let mut reader = Reader::new(bytes, 0, is_flexible, &Limits::default());
     Some((reader.read().ok()?, reader.into_rest()))
 }
 
@@ -174,7 +176,8 @@ pub(crate) fn versioned_command<M: Message>(request: &M, version: i16, cx: &Task
 
 /// Encodes the body of a Kafka request as a command.
 pub(crate) fn encoded_command(api: ApiKey, version: i16, body: &[u8], cx: &TaskContext) -> Bytes {
-    let mut command = Writer::new(version, false);
+    let is_flexible = false;
+    let mut command = Writer::new(version, is_flexible);
     command.put(&api.number());
     command.put(&version);
     command.put(&Text::from(format!("/{}", cx.peer.remote.ip().to_canonical())));

@@ -12,7 +12,7 @@ use kafka_codec::{ErrorCode, Text, Uuid};
 
 use crate::handler::RequestStatus;
 use crate::placement::Placement;
-use crate::task::TaskContext;
+use crate::task::{MissingTopics, TaskContext};
 use crate::{cluster, error};
 
 /// The authorized operations reported for a topic, as a bit set by operation code. The value is
@@ -35,7 +35,8 @@ const NAME_BYTES_MAX: usize = 249;
 pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> RequestStatus {
     // Versions up to 3 lack this field, so only the node's configuration decides.
     let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
-    let create = allowed && cx.node().auto_create_streams;
+    let may_create = allowed && cx.node().auto_create_streams;
+    let missing = if may_create { MissingTopics::Create } else { MissingTopics::Report };
     let mut invalid = Vec::new();
     let requested = match request.topics {
         None => None,
@@ -44,13 +45,14 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Request
         Some(topics) => Some(requested_streams(topics, &mut invalid)),
     };
     let lists_all = requested.is_none();
-    let streams = match describe(requested, create, &cx).await {
+    let streams = match describe(requested, missing, &cx).await {
         Ok(streams) => streams,
         Err(close) => return RequestStatus::Close(close),
     };
 
     let placement = Placement::of(&cx.peer);
-    // The stream of a stream queue can have a name that Kafka clients cannot use.
+    // When listing all topics, omit the streams whose names Kafka clients cannot use, such as those
+    // of some stream queues.
     let mut topics: Vec<_> = streams
         .iter()
         .filter(|stream| !lists_all || is_topic_name(&stream.name))
@@ -80,13 +82,13 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Request
 /// topics is unavailable, so the connection closes instead, which makes the client ask again.
 pub(crate) async fn describe(
     requested: Option<Vec<StreamRef>>,
-    create: bool,
+    missing: MissingTopics,
     cx: &TaskContext,
 ) -> Result<Vec<StreamStatus>, Close> {
     let close =
         |error: RequestError| Close::Rejected(format!("failed to list the topics: {error}"));
     match requested {
-        Some(streams) => Ok(cx.streams(streams, create).await),
+        Some(streams) => Ok(cx.streams(streams, missing).await),
         None => cx.all_streams(true).await.map_err(close),
     }
 }
@@ -101,7 +103,7 @@ fn requested_streams(
     let mut refs = Vec::with_capacity(topics.len());
     for topic in topics {
         let stream = match topic.name {
-            // The Java client sends an empty name beside an ID.
+            // An ID takes precedence, because the Java client sends an empty name beside it.
             _ if topic.topic_id != Uuid::ZERO => StreamRef::Id(topic.topic_id.0),
             Some(name) if !is_topic_name(name.as_bytes()) => {
                 if seen.insert(StreamRef::Name(name.bytes().clone())) {

@@ -71,7 +71,7 @@ impl OffsetCommit {
     fn known_partitions(&mut self) -> Option<OffsetCommitRequest> {
         // The topics are taken out so that only the other fields are cloned.
         let requested = std::mem::take(&mut self.request.topics);
-        let mut known = self.request.clone();
+        let mut forwarded = self.request.clone();
         self.request.topics = requested;
 
         let mut topics: BTreeMap<&Text, BTreeMap<i32, &OffsetCommitRequestPartition>> =
@@ -81,7 +81,7 @@ impl OffsetCommit {
             let Ok(found) = self.topics.get(&self.stream(topic)) else { continue };
             let row_bytes = |partition: &OffsetCommitRequestPartition| {
                 let metadata = partition.committed_metadata.as_ref().map_or(0, Text::len);
-                ROW_BYTES + known.group_id.len() + found.name.len() + metadata
+                ROW_BYTES + forwarded.group_id.len() + found.name.len() + metadata
             };
             let partitions = topics.entry(&found.name).or_default();
             for partition in
@@ -98,12 +98,12 @@ impl OffsetCommit {
         }
 
         let topics = topics.into_iter().filter(|(_, partitions)| !partitions.is_empty());
-        known.topics.extend(topics.map(|(name, partitions)| OffsetCommitRequestTopic {
+        forwarded.topics.extend(topics.map(|(name, partitions)| OffsetCommitRequestTopic {
             name: name.clone(),
             partitions: partitions.into_values().cloned().collect(),
             ..Default::default()
         }));
-        Some(known)
+        Some(forwarded)
     }
 
     /// Combines the errors of the lookup with `body`, which is the coordinator's response. An

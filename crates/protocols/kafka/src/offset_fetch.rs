@@ -7,7 +7,9 @@
 use broker_api::{Call, RequestError, StreamRef, StreamStatus};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestTopics;
+use kafka_codec::messages::offset_fetch_request::{
+    OffsetFetchRequestGroup, OffsetFetchRequestTopics,
+};
 use kafka_codec::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
@@ -58,15 +60,8 @@ async fn fetch_groups(
 
     let mut pending = Vec::new();
     for group in &request.groups {
-        let mut named_group = group.clone();
-        if let Some(topics) = &mut named_group.topics {
-            topics.retain(|topic| names.contains_key(&topic.topic_id));
-            for topic in topics {
-                topic.name = names.get(&topic.topic_id).cloned().unwrap_or_default();
-            }
-        }
         let named_request = OffsetFetchRequest {
-            groups: vec![named_group],
+            groups: vec![with_topic_names(group, &names)],
             require_stable: request.require_stable,
             ..Default::default()
         };
@@ -87,18 +82,43 @@ async fn fetch_groups(
         look_up(unfiltered.flat_map(|(_, group)| &group.topics).map(|topic| by_name(&topic.name)));
     names.extend(find_names(lookups, cx).await?);
 
+    restore_topic_ids(request, &mut groups, &names);
+    Some(groups)
+}
+
+/// Returns a group's request with topic names, by which the coordinator knows topics. It leaves out
+/// the unknown IDs.
+fn with_topic_names(
+    group: &OffsetFetchRequestGroup,
+    names: &TopicNames,
+) -> OffsetFetchRequestGroup {
+    let mut named_group = group.clone();
+    if let Some(topics) = &mut named_group.topics {
+        topics.retain(|topic| names.contains_key(&topic.topic_id));
+        for topic in topics {
+            topic.name = names.get(&topic.topic_id).cloned().unwrap_or_default();
+        }
+    }
+    named_group
+}
+
+/// Converts the topic names in the result of each group back to IDs.
+fn restore_topic_ids(
+    request: &OffsetFetchRequest,
+    groups: &mut [OffsetFetchResponseGroup],
+    names: &TopicNames,
+) {
     let ids: HashMap<&Text, Uuid> = names.iter().map(|(id, name)| (name, *id)).collect();
-    for (requested, group) in request.groups.iter().zip(&mut groups) {
+    for (requested, group) in request.groups.iter().zip(groups) {
         let mut fetched = std::mem::take(&mut group.topics).into_iter();
         group.topics = match &requested.topics {
             _ if group.error_code != 0 => Vec::new(),
             None => fetched.filter_map(|topic| with_id(topic, &ids)).collect(),
             Some(topics) => {
-                topics.iter().map(|topic| topic_result(&names, topic, &mut fetched)).collect()
+                topics.iter().map(|topic| topic_result(names, topic, &mut fetched)).collect()
             }
         };
     }
-    Some(groups)
 }
 
 /// Returns the coordinator's result for a group, with topic names.

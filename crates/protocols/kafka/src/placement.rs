@@ -108,6 +108,8 @@ impl Placement {
 
     /// Returns the nodes that a partition has, or would have, on a shard.
     pub(crate) fn assignment_on(&self, topic: &[u8], partition: u32, id: ShardId) -> Assignment {
+        // Choose the node to advertise as leader. With one shard, this can be any broker, which
+        // forwards to the shard's leader. With several, it depends on the partition's shard.
         let mut leader = self.broker_for(topic, partition).id;
         let Some(topology) = &self.topology else { return Assignment::of(leader, 0) };
         let shard = topology.shard(id);
@@ -116,18 +118,19 @@ impl Placement {
         }
 
         let epoch = topology.leader_epoch;
-        // A shard without replicas is so new that this node has not heard of it yet.
+        // Report a missing leader only for a shard with known replicas. One without them is so new
+        // that this node has not heard of it yet.
         let mut assignment = if shard.leader.is_none() && !shard.replicas.is_empty() {
             Assignment { leader: NO_LEADER, epoch, ..Assignment::default() }
         } else {
             Assignment::of(leader, epoch)
         };
 
-        // The advertised leader is already in the lists. It stands for its own replica, or else for
-        // the shard's leader, to which it forwards.
+        // Add all replicas but one, because the advertised leader is already in the lists. Skip its
+        // own replica or, if it has none, that of the shard's leader, to which it forwards.
         let has_replica = shard.replicas.iter().any(|replica| replica.node == assignment.leader);
-        let replaced = if has_replica { Some(leader) } else { shard.leader };
-        for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != replaced) {
+        let skipped_node = if has_replica { Some(leader) } else { shard.leader };
+        for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != skipped_node) {
             assignment.replicas.push(replica.node);
             if replica.is_in_sync {
                 assignment.in_sync.push(replica.node);

@@ -72,7 +72,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
             };
             let checked = match &request_error {
                 Some(error) => Err(error.clone()),
-                None => append(topic, partition, no_response, cx.version()),
+                None => build_append(topic, partition, no_response, cx.version()),
             };
 
             match checked {
@@ -84,17 +84,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                 }
                 Err((code, text)) => {
                     if no_response {
-                        let batch = partition.records.clone().map(Records::into_bytes);
-                        let records = record_count(&batch.unwrap_or_default());
-                        report_drop(
-                            cx.out,
-                            &topic.name,
-                            topic.topic_id,
-                            result.index,
-                            records,
-                            &text,
-                        );
-                        pending.is_refused = true;
+                        pending.refuse_without_response(topic, partition, &text, cx.out);
                     }
                     result.error_code = code.into();
                     result.error_message = Some(text);
@@ -132,7 +122,7 @@ fn check_request(request: &ProduceRequest, version: i16) -> Option<(ErrorCode, T
     }
 }
 
-fn append(
+fn build_append(
     topic: &TopicProduceData,
     partition: &PartitionProduceData,
     no_response: bool,
@@ -152,7 +142,7 @@ fn append(
 /// i32][magic: i8][crc: u32][attributes: i16]...`. The length counts the bytes after the length
 /// field.
 const LENGTH_AT: usize = 8;
-const LENGTH_FROM: usize = 12;
+const LENGTH_FIELD_END: usize = 12;
 const MAGIC_AT: usize = 16;
 const ATTRIBUTES_AT: usize = 21;
 const RECORD_COUNT_AT: usize = 57;
@@ -195,7 +185,7 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
             );
         }
     };
-    match batch.len().cmp(&LENGTH_FROM.saturating_add(length)) {
+    match batch.len().cmp(&LENGTH_FIELD_END.saturating_add(length)) {
         std::cmp::Ordering::Less => {
             return reject(
                 ErrorCode::CorruptMessage,
@@ -229,7 +219,8 @@ impl PendingRequest for PendingProduce {
         let Some(submitted) = self.appends.get_mut(index as usize) else {
             return RequestStatus::Pending;
         };
-        // The producer's first batch has not added the partition, so this one has overtaken it.
+        // Only a transaction's first batch may add the partition to it. A later batch that finds
+        // the partition missing has overtaken the first, so report it as out of order.
         let lacks_predecessor = submitted.needs_predecessor && is_outside_transaction(&reply);
         let reply = if lacks_predecessor { Reply::Error(RequestError::OutOfOrder) } else { reply };
         let ticket = submitted.ticket.take();
@@ -244,7 +235,8 @@ impl PendingRequest for PendingProduce {
         };
 
         if let Reply::Records(found) = reply {
-            // The topic is a filter view. Its records are published to their own subjects.
+            // The topic is a filter view, so the broker has returned the records instead of
+            // appending them. Publish each to its own subject.
             let ack_level = if self.no_response { AckLevel::Routed } else { AckLevel::Stored };
             for addressed in found.records {
                 let publish = Publish::new(Address::shared(addressed.subject), addressed.record);
@@ -270,12 +262,15 @@ impl PendingRequest for PendingProduce {
         } else if matches!(reply, Reply::Error(RequestError::OutOfOrder))
             && ticket.is_some_and(|ticket| ticket.follows_unacknowledged)
         {
-            // Kafka refuses the rest of the batches in flight with this code after a failover.
+            // An earlier batch that failed has caused the gap in the sequence. Make the client
+            // retry both, with the code that Kafka gives to the batches in flight at a failover.
             result.error_code = ErrorCode::NotLeaderOrFollower.into();
             result.error_message = Some(Text::from_static(
                 "the batch follows one that has failed; send both again in order",
             ));
-        } else if !matches!(reply, Reply::Published(_)) {
+        } else if let Reply::Published(_) = reply {
+            // One record of a filter view was published. That adds nothing to the result.
+        } else {
             let rejected = reply.error().clone();
             // A failover keeps the connection open, because this node forwards to the next leader.
             let is_failover =
@@ -289,6 +284,7 @@ impl PendingRequest for PendingProduce {
             set_error(result, code, rejected);
         }
 
+        // Report the result of an idempotent batch, so that those held behind it can continue.
         if let Some(ticket) = ticket {
             cx.producers.complete(ticket, result.error_code, cx.out);
         }
@@ -337,7 +333,7 @@ impl PendingProduce {
         let index = u32::try_from(self.appends.len()).unwrap_or(u32::MAX);
         let records = if self.no_response { record_count(&append.batch) } else { 0 };
         let ticket = if self.no_response {
-            // The client learns of no failure, so it repeats no batch.
+            // Bypass the ordering of retries: the client sees no failure, so it repeats no batch.
             cx.submit(index, WriteRequest::Append(append));
             None
         } else {
@@ -350,6 +346,20 @@ impl PendingProduce {
             ticket,
             needs_predecessor,
         });
+    }
+
+    /// Reports an invalid batch with `acks=0` as dropped, and makes the connection close.
+    fn refuse_without_response(
+        &mut self,
+        topic: &TopicProduceData,
+        partition: &PartitionProduceData,
+        reason: &Text,
+        out: &mut Outbox,
+    ) {
+        let batch = partition.records.clone().map(Records::into_bytes);
+        let records = record_count(&batch.unwrap_or_default());
+        report_drop(out, &topic.name, topic.topic_id, partition.index, records, reason);
+        self.is_refused = true;
     }
 
     fn finish(&mut self) -> RequestStatus {

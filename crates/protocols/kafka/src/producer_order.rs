@@ -120,14 +120,14 @@ impl ProducerOrder {
 
         self.forget_idle();
         let sequence = self.sequences.entry(key).or_default();
-        let continues = sequence.next == Some(first);
+        let continues_run = sequence.next == Some(first);
         sequence.next = Some(next);
-        if !continues {
+        if !continues_run {
             sequence.run += 1;
         }
         let run = sequence.run;
         let follows_unacknowledged =
-            continues && (sequence.in_flight > 0 || sequence.failed_run == Some(run));
+            continues_run && (sequence.in_flight > 0 || sequence.failed_run == Some(run));
 
         let batch = HeldBatch { id, run, append };
         if sequence.held.is_empty() && sequence.can_start(run) {
@@ -147,11 +147,13 @@ impl ProducerOrder {
         if error_code == ErrorCode::None.number() {
             sequence.is_known = true;
         } else if is_retriable || !sequence.is_known {
-            // The topic can have been replaced by one whose log does not know the producer.
+            // Fail the rest of this run. Also return to one batch in flight, because the topic can
+            // have been replaced by one whose log does not know the producer.
             sequence.is_known = false;
             sequence.failed_run = sequence.failed_run.max(Some(ticket.run));
         } else if ticket.run == sequence.run && sequence.failed_run != Some(ticket.run) {
-            // The client gives this batch up, and the log tells it about the gap, as Kafka does.
+            // The client does not retry this batch. Let the next one start a new run, so that the
+            // client gets the log's error about the gap, as with Kafka.
             sequence.next = None;
         }
 
@@ -226,7 +228,8 @@ fn parse(append: &Append) -> Option<BatchRange> {
     let epoch = i16::from_be_bytes(*field(EPOCH_AT)?.first_chunk()?);
     let sequence = i32::from_be_bytes(*field(SEQUENCE_AT)?.first_chunk()?);
     let count = i32::from_be_bytes(*field(COUNT_AT)?.first_chunk()?);
-    // The broker rejects an empty batch, whose retry would look like its successor.
+    // Do not track an empty batch, whose retry would look like its successor. The broker rejects
+    // it.
     if count <= 0 {
         return None;
     }

@@ -112,7 +112,8 @@ fn choose_shard(
     }
 
     let topology = cx.node().topology.get().unwrap_or_default();
-    // The newest shard is first, because the oldest is a home, to which no partition can move.
+    // Try the newest shard first, because the oldest is a home shard (one with the catalogs of
+    // tenants) and accepts no moved partition.
     let others = topology.shards.iter().rev().map(|shard| {
         (Some(shard.id), placement.assignment_on(&stream.name, partition, shard.id).replicas)
     });

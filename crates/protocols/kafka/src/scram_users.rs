@@ -97,6 +97,7 @@ fn fail(outcomes: &mut Outcomes, name: &str, code: ErrorCode, reason: &str) {
 }
 
 /// Returns the changes to apply, each with its user. Every user gets an entry in `outcomes`.
+/// That entry has the error of an invalid change, or `None` if all are valid.
 fn valid_changes(
     request: &AlterUserScramCredentialsRequest,
     outcomes: &mut Outcomes,

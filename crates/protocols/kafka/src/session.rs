@@ -81,7 +81,7 @@ pub struct KafkaSession {
     buffered_bytes: usize,
     pending_bytes: usize,
     /// The number of requests other than Produce that wait for the broker.
-    queries: usize,
+    non_produce_requests: usize,
     /// The time by which the client must have authenticated. `None` if it has, or need not.
     login_deadline: Option<Instant>,
     /// The time of the last complete request or broker reply.
@@ -143,7 +143,7 @@ impl KafkaSession {
             first_sequence: 0,
             buffered_bytes: 0,
             pending_bytes: 0,
-            queries: 0,
+            non_produce_requests: 0,
             active_at: now.instant,
             received_request: false,
             draining: false,
@@ -171,7 +171,7 @@ impl KafkaSession {
             || (self.is_next_deferred && !self.pending.is_empty())
             || self.pending.len() >= PENDING_MAX
             || self.client_throttle.paused_until.is_some()
-            || self.queries >= QUERIES_MAX
+            || self.non_produce_requests >= QUERIES_MAX
             || self.buffered_bytes >= BUFFERED_BYTES_MAX
             || self.pending_bytes >= PENDING_BYTES_MAX
     }
@@ -185,7 +185,7 @@ impl KafkaSession {
     }
 
     /// Starts the handler of a request, and gives the request its position among the responses.
-    fn request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
+    fn start_request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
         let violation = |error: kafka_codec::DecodeError| Close::Violation(error.to_string());
         let bytes = frame.len();
         let header::SplitRequest { header, body } =
@@ -198,23 +198,12 @@ impl KafkaSession {
 
         // There is no body if the API or its version is not supported.
         let Some((api, body)) = body else {
-            if header.key == ApiKey::ApiVersions.number() {
-                self.respond_in_version_zero(header, &versions::unsupported());
-                return Ok(());
-            }
-            // The response format is unknown, so close the connection, as Kafka does.
-            let key = header.key;
-            let version = header.version;
-            let unknown = format!("unsupported API key {key} or version {version}");
-            return Err(Close::Violation(unknown));
+            return self.on_unsupported(header);
         };
 
-        if self.peer.auth_required && !self.sasl.allows(api) {
-            let reason =
-                format!("authentication required: received {api:?} before SASL authentication");
-            return Err(Close::Rejected(reason));
-        }
-        // The initial state allows exactly the requests of the handshake.
+        self.check_authenticated(api)?;
+        // The first request beyond the handshake establishes the connection. The handshake's
+        // requests are those that the initial SASL state allows.
         self.is_established = self.is_established || !SaslState::Initial.allows(api);
 
         // The copy lets the read buffer be freed while the request waits.
@@ -226,7 +215,13 @@ impl KafkaSession {
         let sequence = self.first_sequence + self.pending.len() as u64;
         if api == ApiKey::Produce {
             let client_id = header.client_id.as_ref();
-            self.client_throttle.count(now.instant, Direction::Produce, bytes, client_id, out);
+            self.client_throttle.charge_and_report(
+                now.instant,
+                Direction::Produce,
+                bytes,
+                client_id,
+                out,
+            );
         }
 
         let mut cx = RequestContext {
@@ -245,18 +240,43 @@ impl KafkaSession {
         let state = match started {
             HandlerResult::Pending(handler) => {
                 if api != ApiKey::Produce {
-                    self.queries += 1;
+                    self.non_produce_requests += 1;
                 }
                 ResponseState::Pending(handler)
             }
             HandlerResult::Complete(status) => {
                 if matches!(status, RequestStatus::Refused) {
+                    // A refused Produce with `acks=0` has no response, so close by this deadline.
                     self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
                 }
                 encode_response(&header, api, status, self.throttle_ms(now))?
             }
         };
         self.push(InflightRequest { header, api, bytes, state });
+        Ok(())
+    }
+
+    /// Handles a request whose API or version is not supported. Only ApiVersions gets a response.
+    fn on_unsupported(&mut self, header: RequestHeader) -> Result<(), Close> {
+        if header.key == ApiKey::ApiVersions.number() {
+            self.respond_in_version_zero(header, &versions::unsupported());
+            return Ok(());
+        }
+        // The response format is unknown, so close the connection, as Kafka does.
+        let key = header.key;
+        let version = header.version;
+        let unknown = format!("unsupported API key {key} or version {version}");
+        Err(Close::Violation(unknown))
+    }
+
+    /// Rejects a request that must wait until the client has authenticated.
+    #[inline]
+    fn check_authenticated(&self, api: ApiKey) -> Result<(), Close> {
+        if self.peer.auth_required && !self.sasl.allows(api) {
+            let reason =
+                format!("authentication required: received {api:?} before SASL authentication");
+            return Err(Close::Rejected(reason));
+        }
         Ok(())
     }
 
@@ -309,10 +329,10 @@ impl KafkaSession {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
             self.buffered_bytes += pending.state.bytes();
             if pending.api != ApiKey::Produce {
-                self.queries -= 1;
+                self.non_produce_requests -= 1;
             }
             if matches!(pending.api, ApiKey::Fetch | ApiKey::ShareFetch) {
-                self.client_throttle.count(
+                self.client_throttle.charge_and_report(
                     now.instant,
                     Direction::Fetch,
                     pending.state.bytes(),
@@ -410,6 +430,8 @@ impl KafkaSession {
                 }
             }
 
+            // Defer a query for the end of a log until the earlier requests are answered, because
+            // that end must include their records.
             self.is_next_deferred = !self.pending.is_empty() && asks_for_log_end(buffer);
             if self.is_next_deferred {
                 return Ok(());
@@ -418,11 +440,31 @@ impl KafkaSession {
             let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
-            let result =
-                self.request(now, frame, out).and_then(|()| self.fail_refused_batches(now, out));
+            let result = self
+                .start_request(now, frame, out)
+                .and_then(|()| self.fail_refused_batches(now, out));
             // The completed responses are sent even if the connection then closes.
             self.flush(now, out);
             result?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the connection must now close after a failed login, a refused write or a drain.
+    fn check_close(&self, now: Now) -> Result<(), Close> {
+        if self.sasl == SaslState::Failed && self.pending.is_empty() {
+            return Err(Close::Rejected("authentication failed".to_owned()));
+        }
+
+        // A write with acks=0 has no response, so disconnect to make the client refresh its
+        // metadata. Its other requests can complete first, until `refused_until`.
+        let is_idle = self.pending.is_empty() && !self.has_unread_input;
+        if self.refused_until.is_some_and(|until| is_idle || until <= now.instant) {
+            return Err(Close::Rejected("a produce request with acks=0 was rejected".to_owned()));
+        }
+
+        if self.draining && self.pending.is_empty() && self.linger_until.is_none() {
+            return Err(Close::Draining);
         }
         Ok(())
     }
@@ -536,17 +578,7 @@ impl Session for KafkaSession {
             }
         }
 
-        if self.sasl == SaslState::Failed && self.pending.is_empty() {
-            return Err(Close::Rejected("authentication failed".to_owned()));
-        }
-        // The disconnect makes the client refresh its metadata.
-        let is_idle = self.pending.is_empty() && !self.has_unread_input;
-        if self.refused_until.is_some_and(|until| is_idle || until <= now.instant) {
-            return Err(Close::Rejected("a produce request with acks=0 was rejected".to_owned()));
-        }
-        if self.draining && self.pending.is_empty() && self.linger_until.is_none() {
-            return Err(Close::Draining);
-        }
+        self.check_close(now)?;
 
         if self.is_full() || self.draining {
             out.pause();

@@ -69,33 +69,18 @@ pub(crate) async fn describe(
     // Without a list of topics, the partitions without a position are left out.
     let lists_all: Vec<_> = request.groups.iter().map(|group| group.topics.is_none()).collect();
     let mut groups = list_partitions(request, &cx).await;
-    let topics = groups.iter().flat_map(|group| &group.topics);
-    let lookups = look_up(topics.map(|topic| by_name(&topic.topic_name)));
-    let found = FoundTopics::new(cx.calls.call_all(lookups).await);
-
-    let mut requests = Vec::new();
-    for group in &mut groups {
-        for topic in &mut group.topics {
-            topic.topic_id =
-                found.get(&by_name(&topic.topic_name)).map(|found| found.id).unwrap_or_default();
-            requests.extend(topic.partitions.iter().map(|partition| {
-                let name =
-                    consumer_name(&group.group_id, &topic.topic_name, partition.partition_index);
-                Call::describe_consumer(name)
-            }));
-        }
-    }
-
+    let requests = consumer_lookups(&mut groups, &cx).await;
     let replies = cx.calls.call_all(requests).await;
-    // Both lists have one element per partition, in the order of the loops above and below.
-    let ends: Vec<_> =
+    // A consumer that reads uncommitted records needs the end of its log to compute the lag. Both
+    // lists have one element per partition, in the order of the loops below.
+    let log_end_replies: Vec<_> =
         replies.iter().map(|reply| end_request(reply).map(|request| cx.call(request))).collect();
-    let mut replies = replies.into_iter().zip(ends);
+    let mut replies = replies.into_iter().zip(log_end_replies);
 
     for (group, lists_all) in groups.iter_mut().zip(lists_all) {
         for topic in &mut group.topics {
             for (partition, (reply, end)) in topic.partitions.iter_mut().zip(&mut replies) {
-                if let Some(status) = own_status(&reply) {
+                if let Some(status) = share_consumer_status(&reply) {
                     let mut backlog = status.backlog;
                     if let Some(end_reply) = end
                         && let Ok(Some(located)) = end_reply.await
@@ -113,6 +98,30 @@ pub(crate) async fn describe(
         }
     }
     DescribeShareGroupOffsetsResponse { groups, ..Default::default() }
+}
+
+/// Fills in the topic IDs, and returns for each partition the call that describes its consumer.
+async fn consumer_lookups(
+    groups: &mut [DescribeShareGroupOffsetsResponseGroup],
+    cx: &TaskContext,
+) -> Vec<Call<ConsumerStatus>> {
+    let topics = groups.iter().flat_map(|group| &group.topics);
+    let lookups = look_up(topics.map(|topic| by_name(&topic.topic_name)));
+    let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+
+    let mut requests = Vec::new();
+    for group in groups {
+        for topic in &mut group.topics {
+            topic.topic_id =
+                found.get(&by_name(&topic.topic_name)).map(|found| found.id).unwrap_or_default();
+            requests.extend(topic.partitions.iter().map(|partition| {
+                let name =
+                    consumer_name(&group.group_id, &topic.topic_name, partition.partition_index);
+                Call::describe_consumer(name)
+            }));
+        }
+    }
+    requests
 }
 
 /// Reports the start offset and the lag of a consumer that has `backlog` undelivered records.
@@ -144,14 +153,14 @@ fn remove_without_position(group: &mut DescribeShareGroupOffsetsResponseGroup) {
 }
 
 /// Returns the state of a share group's consumer from its description.
-fn own_status(reply: &Result<ConsumerStatus, RequestError>) -> Option<&ConsumerStatus> {
+fn share_consumer_status(reply: &Result<ConsumerStatus, RequestError>) -> Option<&ConsumerStatus> {
     if is_foreign(reply) { None } else { reply.as_ref().ok() }
 }
 
 /// Returns the request for the end of a consumer's partition, if the consumer reads uncommitted
 /// records. Its lag is the distance to that end, as in Kafka.
 fn end_request(reply: &Result<ConsumerStatus, RequestError>) -> Option<Call<Option<Located>>> {
-    let ConsumerStatus { consumer, config, .. } = own_status(reply)?;
+    let ConsumerStatus { consumer, config, .. } = share_consumer_status(reply)?;
     let stream = StreamRef::Name(consumer.stream.clone());
     let request = Call::list_offset(stream, consumer.partition, Position::HighWatermark);
     (config.isolation == Some(Isolation::Uncommitted)).then_some(request)
@@ -274,7 +283,8 @@ pub(crate) async fn alter(
         }
     };
 
-    // A consumer that exists rejects this, and the import then moves it.
+    // Create the missing consumers. Ignore the replies: an existing consumer rejects the creation,
+    // and the import below moves it.
     let creations = for_partitions(&request, &found, |consumer, offset| {
         let config = consumer_config(&state, ConsumerStart::Offset(offset));
         Call::put_consumer(consumer, config, PutMode::Create)

@@ -71,8 +71,8 @@ struct ShareFetch {
     /// The settlements that are not submitted yet.
     settlements: Vec<(PartitionKey, Request)>,
     /// The remaining limits.
-    records: u32,
-    bytes: usize,
+    remaining_records: u32,
+    remaining_bytes: usize,
     wait_ms: u64,
     completes_batch: bool,
     has_records: bool,
@@ -127,8 +127,14 @@ fn begin_fetch(
 ) -> Result<ShareFetch, ErrorCode> {
     let epoch = request.share_session_epoch;
     let mut fetch = ShareFetch {
-        records: if request.is_renew_ack { 0 } else { request.max_records.max(0).unsigned_abs() },
-        bytes: usize::try_from(request.max_bytes).unwrap_or_default().min(RESPONSE_BYTES_MAX),
+        remaining_records: if request.is_renew_ack {
+            0
+        } else {
+            request.max_records.max(0).unsigned_abs()
+        },
+        remaining_bytes: usize::try_from(request.max_bytes)
+            .unwrap_or_default()
+            .min(RESPONSE_BYTES_MAX),
         wait_ms: u64::try_from(request.max_wait_ms).unwrap_or_default(),
         completes_batch: request.share_acquire_mode != RECORD_LIMIT,
         ..Default::default()
@@ -148,7 +154,7 @@ fn begin_fetch(
     }
 
     let sessions = &mut *shares.lock();
-    let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
+    let session = fetch.bind_session(&request.group_id, &request.member_id, epoch, sessions)?;
     for (key, partition) in partitions {
         let batches = partition.acknowledgement_batches.iter().map(|batch| AckBatch {
             first: batch.first_offset,
@@ -161,7 +167,7 @@ fn begin_fetch(
             session.partitions.entry(key).or_default().is_fetched = true;
         } else {
             model::reached_limits::report("partitions per share session");
-            fetch.result(key).error_code = ErrorCode::InvalidRequest.number();
+            fetch.result_entry(key).error_code = ErrorCode::InvalidRequest.number();
         }
     }
 
@@ -189,7 +195,7 @@ fn begin_acknowledge(
     }
 
     let sessions = &mut *shares.lock();
-    let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
+    let session = fetch.bind_session(&request.group_id, &request.member_id, epoch, sessions)?;
     for topic in &request.topics {
         for partition in &topic.partitions {
             let key = (topic.topic_id, partition.partition_index);
@@ -199,7 +205,7 @@ fn begin_acknowledge(
                 types: &batch.acknowledge_types,
             });
             // A partition gets a result even if it has no batches.
-            fetch.result(key);
+            fetch.result_entry(key);
             fetch.acknowledge(session, key, batches);
         }
     }
@@ -208,7 +214,7 @@ fn begin_acknowledge(
 
 impl ShareFetch {
     /// Checks the names and the epoch of the request, and returns its session.
-    fn enter<'a>(
+    fn bind_session<'a>(
         &mut self,
         group: &Option<Text>,
         member: &Option<Text>,
@@ -228,7 +234,7 @@ impl ShareFetch {
     }
 
     /// Returns the result of a partition, which adds the partition to the response.
-    fn result(&mut self, key: PartitionKey) -> &mut PartitionData {
+    fn result_entry(&mut self, key: PartitionKey) -> &mut PartitionData {
         let new = || PartitionData { partition_index: key.1, ..Default::default() };
         self.results.entry(key).or_insert_with(new)
     }
@@ -241,7 +247,7 @@ impl ShareFetch {
         batches: impl Iterator<Item = AckBatch<'a>>,
     ) {
         let Some(runs) = runs_of(batches) else {
-            self.result(key).acknowledge_error_code = ErrorCode::InvalidRequest.number();
+            self.result_entry(key).acknowledge_error_code = ErrorCode::InvalidRequest.number();
             return;
         };
         if runs.is_empty() {
@@ -249,7 +255,7 @@ impl ShareFetch {
         }
         let renews = runs.iter().any(|run| run.outcome == AckOutcome::InProgress);
         if renews && !session.allows_renewal {
-            self.result(key).acknowledge_error_code = ErrorCode::InvalidRecordState.number();
+            self.result_entry(key).acknowledge_error_code = ErrorCode::InvalidRecordState.number();
             return;
         }
         self.renews |= renews;
@@ -260,7 +266,8 @@ impl ShareFetch {
             let taken = session.take(key, first, last);
             let held: u64 = taken.iter().map(|range| range.last - range.first + 1).sum();
             let acknowledged = last - first + 1;
-            // A gap can be a marker that the session has already settled.
+            // The client may acknowledge only records that it holds. Gaps are exempt, because they
+            // can be transaction markers that the session has already settled.
             are_all_held &= is_gap || held >= acknowledged;
 
             // `take` returns descending ranges. The client continues to hold those that it renews.
@@ -275,7 +282,7 @@ impl ShareFetch {
         // The held records are settled even if others cause an error.
         let consumer =
             session.partitions.get(&key).and_then(|partition| partition.consumer.as_ref());
-        let result = self.result(key);
+        let result = self.result_entry(key);
         if !are_all_held || consumer.is_none() {
             result.acknowledge_error_code = ErrorCode::InvalidRecordState.number();
         }
@@ -303,22 +310,23 @@ impl ShareFetch {
             }
         }
 
-        let (fetched, new) = self.partitions(shares);
-        self.open_partitions(new, shares, cx).await?;
+        let (to_read, to_open) = self.rotate_partitions(shares);
+        self.open_partitions(to_open, shares, cx).await?;
 
         // The settlements and the first acquisition share one round trip to the broker.
         let settlements: Vec<_> =
             self.settlements.drain(..).map(|(key, request)| (key, cx.call(request))).collect();
-        let (first, others) = fetched.split_at(fetched.len().min(1));
+        let (first, others) = to_read.split_at(to_read.len().min(1));
         self.acquire(first, shares, cx).await;
         for (key, reply) in settlements {
             if let Err(error) = reply.await {
-                self.result(key).acknowledge_error_code = code_of(&error, key).number();
+                self.result_entry(key).acknowledge_error_code = code_of(&error, key).number();
             }
         }
         self.acquire(others, shares, cx).await;
 
-        // After a wait, the partition that has ended it is read first.
+        // If the fetch is still empty and may wait, wait until any partition has records, and read
+        // that one first. Otherwise `waits` is empty.
         let (mut keys, waits) = self.waits(shares);
         if let Some(available) = cx.calls.call_any(waits).await {
             keys.rotate_left(available);
@@ -334,7 +342,7 @@ impl ShareFetch {
 
     /// Returns `true` if the request can acquire or renew records.
     fn takes_locks(&self) -> bool {
-        (self.records > 0 || self.renews) && !self.is_final
+        (self.remaining_records > 0 || self.renews) && !self.is_final
     }
 
     fn apply_settings(&mut self, state: &ShareState, shares: &ShareSessionsHandle) {
@@ -344,9 +352,12 @@ impl ShareFetch {
         }
     }
 
-    /// Returns the partitions to read in the order of their turns, and those without a consumer that
-    /// has the current settings.
-    fn partitions(&self, shares: &ShareSessionsHandle) -> (Vec<PartitionKey>, Vec<PartitionKey>) {
+    /// Returns the partitions to read, and those whose consumer is missing or has outdated settings.
+    /// Each fetch starts one partition later, so that all of them get to be read first.
+    fn rotate_partitions(
+        &self,
+        shares: &ShareSessionsHandle,
+    ) -> (Vec<PartitionKey>, Vec<PartitionKey>) {
         let mut sessions = shares.lock();
         let Some(session) = sessions.get_mut(&self.key) else { return Default::default() };
         if !self.takes_locks() {
@@ -354,7 +365,7 @@ impl ShareFetch {
         }
 
         // A request that only renews locks reads nothing, but needs the current lock duration.
-        if self.records == 0 {
+        if self.remaining_records == 0 {
             let is_outdated = |key: &PartitionKey| {
                 session.partitions.get(key).is_some_and(|partition| partition.is_outdated)
             };
@@ -390,7 +401,7 @@ impl ShareFetch {
                     new.push((key, consumer_name(&self.key.group, &topic.name, partition)));
                     command.added.push(topic.clone());
                 }
-                Err(code) => self.result(key).error_code = code.number(),
+                Err(code) => self.result_entry(key).error_code = code.number(),
             }
         }
         command.added.dedup();
@@ -411,23 +422,35 @@ impl ShareFetch {
         let replies = cx.calls.call_all(puts.collect()).await;
 
         for ((key, consumer), reply) in new.into_iter().zip(replies) {
-            if is_foreign(&reply) {
-                let result = self.result(key);
-                result.error_code = FOREIGN_CODE.number();
-                result.error_message = Some(Text::from(FOREIGN_MESSAGE));
-            } else if matches!(reply, Err(RequestError::Exists)) {
-                // Another client has just created it. The next fetch checks its owner.
-                self.wait_ms = 0;
-            } else if let Err(error) = &reply {
-                self.result(key).error_code = code_of(error, key).number();
-            } else if let Some(session) = shares.lock().get_mut(&self.key) {
-                session.partitions.entry(key).and_modify(|partition| {
-                    partition.consumer = Some(consumer);
-                    partition.is_outdated = false;
-                });
-            }
+            self.on_consumer_put(key, consumer, &reply, shares);
         }
         Ok(())
+    }
+
+    /// Records a partition's consumer in the session, or handles the failure to set it up.
+    fn on_consumer_put(
+        &mut self,
+        key: PartitionKey,
+        consumer: ConsumerName,
+        reply: &Result<ConsumerStatus, RequestError>,
+        shares: &ShareSessionsHandle,
+    ) {
+        if is_foreign(reply) {
+            let result = self.result_entry(key);
+            result.error_code = FOREIGN_CODE.number();
+            result.error_message = Some(Text::from(FOREIGN_MESSAGE));
+        } else if matches!(reply, Err(RequestError::Exists)) {
+            // Another client has just created the consumer. Respond without waiting, so that
+            // the next fetch can check its owner.
+            self.wait_ms = 0;
+        } else if let Err(error) = reply {
+            self.result_entry(key).error_code = code_of(error, key).number();
+        } else if let Some(session) = shares.lock().get_mut(&self.key) {
+            session.partitions.entry(key).and_modify(|partition| {
+                partition.consumer = Some(consumer);
+                partition.is_outdated = false;
+            });
+        }
     }
 
     /// Acquires records from one partition after another, up to the limits of the request.
@@ -438,7 +461,7 @@ impl ShareFetch {
         cx: &TaskContext,
     ) {
         for key in keys {
-            if self.records == 0 {
+            if self.remaining_records == 0 {
                 return;
             } else if self.results.get(key).is_some_and(|result| result.error_code != 0) {
                 // A client ignores the records of a partition that has an error.
@@ -446,9 +469,9 @@ impl ShareFetch {
             }
 
             let acquire = Acquire {
-                records: self.records,
+                records: self.remaining_records,
                 completes_batch: self.completes_batch,
-                max_bytes: self.bytes,
+                max_bytes: self.remaining_bytes,
                 has_others: self.has_records,
                 member: broker_api::member_token(self.key.member.as_bytes()),
             };
@@ -468,7 +491,8 @@ impl ShareFetch {
     fn waits(&self, shares: &ShareSessionsHandle) -> (Vec<PartitionKey>, Vec<Request>) {
         let has_result =
             self.has_records || self.results.values().any(|result| result.error_code != 0);
-        let can_wait = !has_result && self.wait_ms > 0 && self.records > 0 && !self.is_final;
+        let can_wait =
+            !has_result && self.wait_ms > 0 && self.remaining_records > 0 && !self.is_final;
         if !can_wait {
             return Default::default();
         }
@@ -502,7 +526,7 @@ impl ShareFetch {
                 return;
             }
             Err(error) => {
-                self.result(key).error_code = code_of(&error, key).number();
+                self.result_entry(key).error_code = code_of(&error, key).number();
                 return;
             }
         };
@@ -511,12 +535,15 @@ impl ShareFetch {
         }
 
         let records: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
-        self.bytes = self.bytes.saturating_sub(batches.iter().map(Bytes::len).sum());
+        self.remaining_bytes =
+            self.remaining_bytes.saturating_sub(batches.iter().map(Bytes::len).sum());
         self.has_records = true;
-        self.records = if self.bytes == 0 || is_alone {
+        // Stop acquiring if the response is full, or if these records are throttled redeliveries,
+        // which the client must get without others (`is_alone`).
+        self.remaining_records = if self.remaining_bytes == 0 || is_alone {
             0
         } else {
-            self.records.saturating_sub(u32::try_from(records).unwrap_or(u32::MAX))
+            self.remaining_records.saturating_sub(u32::try_from(records).unwrap_or(u32::MAX))
         };
 
         let consumer =
@@ -524,7 +551,8 @@ impl ShareFetch {
         if let Some(consumer) = consumer
             && batches.iter().all(is_control)
         {
-            // librdkafka does not acknowledge markers that arrive without records (ADR 125).
+            // Settle the transaction markers here, because librdkafka does not acknowledge those
+            // that arrive without records (ADR 125).
             let processed = |&range| RangeOutcome { range, outcome: AckOutcome::Processed };
             let settle = ConsumerOperation::SettleRanges(ranges.iter().map(processed).collect());
             cx.calls.send_oneway(operate(consumer, settle));
@@ -532,7 +560,7 @@ impl ShareFetch {
             ranges.iter().for_each(|range| session.hold(key, *range));
         }
 
-        let result = self.result(key);
+        let result = self.result_entry(key);
         result.records = Records::new(batches);
         for range in ranges {
             result.acquired_records.push(AcquiredRecords {

@@ -23,6 +23,13 @@ pub(crate) struct TaskContext {
     pub(crate) calls: Calls,
 }
 
+/// Selects what a lookup does about topics that do not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MissingTopics {
+    Create,
+    Report,
+}
+
 impl TaskContext {
     /// Sends a request to the broker at once.
     pub(crate) fn call<T>(&self, call: impl Into<Call<T>>) -> ReplyFuture<'_, T> {
@@ -45,16 +52,21 @@ impl TaskContext {
 
     /// Describes streams like [`Self::streams`], without creating the missing ones.
     pub(crate) async fn existing_streams(&self, streams: Vec<StreamRef>) -> Vec<StreamStatus> {
-        self.streams(streams, false).await
+        self.streams(streams, MissingTopics::Report).await
     }
 
     /// Describes streams. If the request fails as a whole, each of them has its error.
-    pub(crate) async fn streams(&self, streams: Vec<StreamRef>, create: bool) -> Vec<StreamStatus> {
+    pub(crate) async fn streams(
+        &self,
+        streams: Vec<StreamRef>,
+        missing: MissingTopics,
+    ) -> Vec<StreamStatus> {
         if streams.is_empty() {
             return Vec::new();
         }
 
-        let request = Call::describe_streams(Some(streams.clone()), create);
+        let request =
+            Call::describe_streams(Some(streams.clone()), missing == MissingTopics::Create);
         self.call(request).await.unwrap_or_else(|error| {
             let failed = |requested| StreamStatus {
                 requested,

@@ -59,7 +59,8 @@ impl TopicConfig {
                 // Another protocol has set a limit, so the empty policy no longer applies.
                 config.texts.remove("cleanup.policy");
             } else {
-                // The suspended limits exist only as texts, and must not count as changed below.
+                // An empty policy suspends the limits, so they are stored only as texts. Apply
+                // them, so that the loop below does not mistake them for changed settings.
                 for name in ["retention.ms", "retention.bytes"] {
                     let text = config.texts.get(name).map(|(value, _)| value.clone());
                     config.apply(name, text.as_deref());
@@ -67,7 +68,8 @@ impl TopicConfig {
             }
         }
 
-        // A setting that differs from its text was changed through another protocol.
+        // Replace each text that disagrees with the stream's setting, which another protocol has
+        // then changed. `expected` has the setting that the text alone would give.
         for key in TOPIC_KEYS {
             let mut expected = Self::default();
             expected.apply(key.name, config.texts.get(key.name).map(|(value, _)| value.as_str()));
@@ -205,10 +207,10 @@ impl TopicConfig {
         let Self { retention, rules, .. } = self;
         // Kafka writes "no limit" as a negative number or as `i64::MAX`.
         let number = value.and_then(|value| value.parse::<u64>().ok());
-        let limit = number.filter(|number| *number < i64::MAX.unsigned_abs());
-        let small = number.and_then(|number| u32::try_from(number).ok());
+        let finite_limit = number.filter(|number| *number < i64::MAX.unsigned_abs());
+        let number_u32 = number.and_then(|number| u32::try_from(number).ok());
         // For local retention, -1 is no limit, and -2 leaves the setting unset.
-        let local = if value == Some("-1") { Some(i64::MAX.unsigned_abs()) } else { number };
+        let local_limit = if value == Some("-1") { Some(i64::MAX.unsigned_abs()) } else { number };
         let has = |item| value.is_some_and(|list| items(list).any(|listed| listed == item));
 
         match name {
@@ -221,12 +223,12 @@ impl TopicConfig {
                     codecs.find(|(name, _)| Some(*name) == value).map(|(_, codec)| codec);
             }
             "delete.retention.ms" => retention.compaction.delete_retention_ms = number,
-            "local.retention.bytes" => retention.local_max_bytes = local,
-            "local.retention.ms" => retention.local_max_age_ms = local,
-            "max.compaction.lag.ms" => retention.compaction.max_lag_ms = limit,
-            "max.message.bytes" => retention.max_message_bytes = small,
-            "message.timestamp.after.max.ms" => rules.max_future_ms = limit,
-            "message.timestamp.before.max.ms" => rules.max_past_ms = limit,
+            "local.retention.bytes" => retention.local_max_bytes = local_limit,
+            "local.retention.ms" => retention.local_max_age_ms = local_limit,
+            "max.compaction.lag.ms" => retention.compaction.max_lag_ms = finite_limit,
+            "max.message.bytes" => retention.max_message_bytes = number_u32,
+            "message.timestamp.after.max.ms" => rules.max_future_ms = finite_limit,
+            "message.timestamp.before.max.ms" => rules.max_past_ms = finite_limit,
             "message.timestamp.type" => rules.uses_append_time = value == Some("LogAppendTime"),
             "min.cleanable.dirty.ratio" => {
                 let ratio = value.and_then(|value| value.parse::<f64>().ok());
@@ -237,9 +239,9 @@ impl TopicConfig {
                 retention.compaction.min_dirty_percent = ratio.and_then(percent);
             }
             "min.compaction.lag.ms" => retention.compaction.min_lag_ms = number,
-            "min.insync.replicas" => rules.min_in_sync_replicas = small,
-            "retention.bytes" => retention.max_bytes = limit,
-            "retention.ms" => retention.max_age_ms = limit,
+            "min.insync.replicas" => rules.min_in_sync_replicas = number_u32,
+            "retention.bytes" => retention.max_bytes = finite_limit,
+            "retention.ms" => retention.max_age_ms = finite_limit,
             _ => {}
         }
     }

@@ -148,8 +148,8 @@ pub(crate) async fn commit_offsets(
     request: TxnOffsetCommitRequest,
     cx: TaskContext,
 ) -> TxnOffsetCommitResponse {
-    // A command is authorized for one name. This one checks the transactional id, and brings it
-    // back from the archive.
+    // A command is authorized for one name, and the commit below uses the group's. So first send an
+    // empty command for the transactional id, which authorizes it and loads it if it is archived.
     let nothing = internal::versioned_command(&DescribeTransactionsRequest::default(), 0, &cx);
     let check = cx.call(coordinate(&request.transactional_id, Operation::Transact, nothing));
     let topics = request.topics.iter().map(|topic| by_name(&topic.name)).collect();
@@ -169,7 +169,7 @@ pub(crate) async fn commit_offsets(
     let response: Result<TxnOffsetCommitResponse, _> =
         internal::response(reply, cx.version(), ErrorCode::GroupAuthorizationFailed);
 
-    // The coordinator accepts all partitions or none.
+    // Use the first partition's code for all, because the coordinator accepts all or none.
     let commit_code = match response {
         Ok(response) => {
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);

@@ -4,16 +4,18 @@
 //! presence of old versions. Ranges that are too wide make clients hang. Produce versions 0 to 2
 //! are advertised for that reason and get an error response, but no current client sends them.
 
+use std::ops::RangeInclusive;
+
 use kafka_codec::messages::api_versions_response::{
     ApiVersion, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
 };
 use kafka_codec::{ApiKey, ErrorCode};
 
-/// Returns each advertised API with its minimum and maximum version.
-pub fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
+/// Returns each advertised API with its versions.
+pub fn advertised() -> impl Iterator<Item = (ApiKey, RangeInclusive<i16>)> {
     ApiKey::ALL.iter().map(|api| {
         let (first, last) = api.versions();
-        (*api, first, last)
+        (*api, first..=last)
     })
 }
 

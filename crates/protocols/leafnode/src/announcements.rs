@@ -98,6 +98,7 @@ impl Announcements {
             self.remove_consumer(&oldest.clone(), out);
         }
 
+        // A weight of 1 announces the subjects, and 0 withdraws them.
         write_consumer(&name, 1, out);
         self.consumer_bytes += consumer_memory(&name);
         self.consumers.insert(name, now);

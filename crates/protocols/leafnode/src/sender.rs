@@ -165,7 +165,7 @@ impl Sender {
     /// Returns the time at which the bandwidth limit lets queued messages continue.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let pacer = self.pacer?;
-        let can_send = self.queued_bytes() > 0 && self.room() > 0;
+        let can_send = self.queued_bytes() > 0 && self.free_window_bytes() > 0;
         can_send.then_some(pacer.ready_at)
     }
 
@@ -203,7 +203,7 @@ impl Sender {
     /// Records that bytes have arrived from the peer.
     pub(crate) fn on_received(&mut self, now: Instant, bytes: usize) {
         self.received_since_progress += bytes as u64;
-        if self.room() == 0
+        if self.free_window_bytes() == 0
             && self.received_since_progress >= WINDOW_MIN
             && now >= self.progress_at + STALL
         {
@@ -226,12 +226,12 @@ impl Sender {
     /// Writes as many messages as the window and the bandwidth limit allow.
     pub(crate) fn flush_messages(&mut self, now: Instant, out: &mut Outbox) {
         while self.queued_bytes() > 0
-            && self.room() > 0
+            && self.free_window_bytes() > 0
             && self.pacer.is_none_or(|pacer| pacer.ready_at <= now)
         {
             // A block should fit an eighth of the window, and a quarter second of the bandwidth.
             let paced_size = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
-            let size = self.room().min(self.window / 8).min(paced_size);
+            let size = self.free_window_bytes().min(self.window / 8).min(paced_size);
             let block = self.take_block(size);
             let before = self.sent;
             self.write(&block, out);
@@ -240,7 +240,8 @@ impl Sender {
                 pacer.charge(now, self.sent - before);
             }
 
-            // A metered link needs few measurements while nothing waits.
+            // Send PINGs, because their PONGs confirm the sent bytes and open the window. To save
+            // traffic, a metered link (one with a dictionary) sends fewer while nothing waits.
             let is_sparing = self.dictionary.is_some() && self.queued_bytes() == 0;
             let pings_per_window = if is_sparing { 2 } else { 8 };
             if self.sent - self.probed >= self.window / pings_per_window {
@@ -252,7 +253,7 @@ impl Sender {
             // An idle link keeps no buffers.
             self.chunks = VecDeque::new();
             self.tail = BytesMut::new();
-        } else if self.room() == 0 && self.probes.is_empty() {
+        } else if self.free_window_bytes() == 0 && self.probes.is_empty() {
             // The window is full, and no PONG is expected that would open it.
             self.ping(now, out);
         }
@@ -299,7 +300,7 @@ impl Sender {
         self.sent - self.acknowledged
     }
 
-    fn room(&self) -> u64 {
+    fn free_window_bytes(&self) -> u64 {
         (self.window + self.extra).saturating_sub(self.in_flight())
     }
 }

@@ -145,7 +145,7 @@ pub(crate) struct LeafLinkSession {
     tick_at: Instant,
     last_activity_ms: i64,
     /// The reason for closing, and the least time before the next attempt.
-    end: Option<(String, Duration)>,
+    close_reason_and_delay: Option<(String, Duration)>,
 }
 
 impl LeafLinkSession {
@@ -185,7 +185,7 @@ impl LeafLinkSession {
             heard_at: now.instant,
             tick_at: now.instant + HANDSHAKE_TIMEOUT,
             last_activity_ms: now.unix_ms,
-            end: None,
+            close_reason_and_delay: None,
         }
     }
 
@@ -193,25 +193,7 @@ impl LeafLinkSession {
     fn step(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         match input {
             Input::Opened => self.start(now, out),
-            Input::Bytes(buffer) => {
-                let received = buffer.len().saturating_sub(self.unread_bytes);
-                self.heard_at = now.instant;
-                if let Some(keepalive) = &mut self.keepalive {
-                    keepalive.on_received(received);
-                }
-                self.sender.on_received(now.instant, received);
-                self.count(|counters| &counters.bytes_in, received);
-
-                let result = self.read(now, buffer, out);
-                // The driver repeats only the input that it holds itself. With the padding, its
-                // backpressure also applies to the rest of a decompressed block.
-                let has_rest = self.decompressed.as_ref().is_some_and(|plain| !plain.is_empty());
-                if has_rest && buffer.is_empty() && self.is_blocked() {
-                    buffer.extend_from_slice(compression::PADDING);
-                }
-                self.unread_bytes = buffer.len();
-                result
-            }
+            Input::Bytes(buffer) => self.on_bytes(now, buffer, out),
             Input::Reply(id, reply) => self.on_reply(now, id, reply, out),
             Input::Deliveries(deliveries) => {
                 self.deliver(now, deliveries, out);
@@ -229,6 +211,28 @@ impl LeafLinkSession {
         }
     }
 
+    /// Counts the newly received bytes, and executes the operations in the buffer.
+    fn on_bytes(&mut self, now: Now, buffer: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
+        let received = buffer.len().saturating_sub(self.unread_bytes);
+        self.heard_at = now.instant;
+        if let Some(keepalive) = &mut self.keepalive {
+            keepalive.on_received(received);
+        }
+        self.sender.on_received(now.instant, received);
+        self.count(|counters| &counters.bytes_in, received);
+
+        let result = self.read(now, buffer, out);
+
+        // After a pause, the driver passes the buffer again only if it is not empty. If just
+        // decompressed input remains, add a padding chunk, so that reading resumes.
+        let has_rest = self.decompressed.as_ref().is_some_and(|plain| !plain.is_empty());
+        if has_rest && buffer.is_empty() && self.is_blocked() {
+            buffer.extend_from_slice(compression::PADDING);
+        }
+        self.unread_bytes = buffer.len();
+        result
+    }
+
     /// Returns `true` while reading is paused.
     fn is_blocked(&self) -> bool {
         self.stage == Stage::Opening
@@ -239,7 +243,7 @@ impl LeafLinkSession {
     /// Executes the operations in the input, until it is used up or reading must pause.
     fn read(&mut self, now: Now, wire: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let mut decompressed_bytes = 0;
-        let mut operations = 0;
+        let mut decompressed_operations = 0;
         while !self.is_blocked() {
             let (limits, block_max) = self.input_limits();
             let buffer = self.decompressed.as_mut().unwrap_or(&mut *wire);
@@ -247,9 +251,9 @@ impl LeafLinkSession {
                 Ok(Some(op)) => {
                     self.operation(now, op, out)?;
                     if self.decompressed.is_some() {
-                        operations += 1;
+                        decompressed_operations += 1;
                     }
-                    self.is_yielding = operations == DECOMPRESSED_OPERATIONS_MAX;
+                    self.is_yielding = decompressed_operations == DECOMPRESSED_OPERATIONS_MAX;
                     continue;
                 }
                 Ok(None) => {}
@@ -346,7 +350,7 @@ impl LeafLinkSession {
             Duration::ZERO
         };
         let reason = format!("the other server reported {error:?}");
-        self.end = Some((reason.clone(), delay));
+        self.close_reason_and_delay = Some((reason.clone(), delay));
         Close::Rejected(reason)
     }
 
@@ -426,14 +430,15 @@ impl LeafLinkSession {
         }
 
         let interval = self.links.settings().ping_interval;
-        let silence = interval * SILENT_INTERVALS + self.sender.drain_time();
+        let max_silence = interval * SILENT_INTERVALS + self.sender.drain_time();
 
         // A metered link may be silent for as long as this server expects no answer.
         let since = match &self.keepalive {
             Some(keepalive) => keepalive.waiting_since,
             None => Some(self.heard_at),
         };
-        let is_stale = since.is_some_and(|since| now.instant >= since.max(self.heard_at) + silence);
+        let is_stale =
+            since.is_some_and(|since| now.instant >= since.max(self.heard_at) + max_silence);
         // Until the link is open, `tick_at` is the deadline of the handshake.
         if self.stage != Stage::Open || is_stale {
             encode::err(&mut self.sender.control, "Stale Connection");
@@ -450,6 +455,16 @@ impl LeafLinkSession {
             self.sender.ping(now.instant, out);
         }
         Ok(())
+    }
+
+    /// Applies the bandwidth limit that was set at run time, if this link is the uplink.
+    fn apply_uplink_rate(&mut self, now: Now) {
+        // The rate is 0 until it is set at run time, and `u64::MAX` for no limit.
+        if self.is_uplink()
+            && let rate @ 1.. = self.links.uplink_rate.load(Ordering::Relaxed)
+        {
+            self.sender.set_rate(now.instant, (rate < u64::MAX).then_some(rate));
+        }
     }
 
     /// Sends an error to the peer, and returns the reason for closing.
@@ -488,7 +503,7 @@ impl LeafLinkSession {
     /// Removes the link from the list, and reports the end to the task that has made it.
     fn finish(&mut self) {
         let closed = || ("the connection was closed".to_owned(), Duration::ZERO);
-        let (reason, delay) = self.end.take().unwrap_or_else(closed);
+        let (reason, delay) = self.close_reason_and_delay.take().unwrap_or_else(closed);
         let link = self.link.take();
         let was_up = link.as_ref().is_some_and(|link| link.is_up());
         if let Some(link) = link {
@@ -520,11 +535,12 @@ impl Session for LeafLinkSession {
             result = Err(Close::Rejected("it does not answer pings".to_owned()));
         }
         if let Err(close) = &result {
-            self.end.get_or_insert_with(|| (describe(close), Duration::ZERO));
+            self.close_reason_and_delay.get_or_insert_with(|| (describe(close), Duration::ZERO));
             return result;
         }
 
-        // A metered leaf node that sends messages expects to hear from its hub.
+        // Only a metered link has a `keepalive`. When its leaf node has messages to send, start the
+        // time within which the hub must answer.
         if let Some(keepalive) = &mut self.keepalive
             && self.dialed.is_some()
             && self.sender.queued_bytes() > 0
@@ -532,14 +548,10 @@ impl Session for LeafLinkSession {
             keepalive.waiting_since.get_or_insert(now.instant);
         }
 
-        // A request must not overtake the announcement of its inbox.
+        // Hold the messages back while a change of interest is missing, because a request must not
+        // overtake the announcement of its inbox.
         if !self.announcements.has_gap() {
-            // The rate is 0 until it is set at run time, and `u64::MAX` for no limit.
-            if self.is_uplink()
-                && let rate @ 1.. = self.links.uplink_rate.load(Ordering::Relaxed)
-            {
-                self.sender.set_rate(now.instant, (rate < u64::MAX).then_some(rate));
-            }
+            self.apply_uplink_rate(now);
             self.sender.flush_messages(now.instant, out);
         }
 

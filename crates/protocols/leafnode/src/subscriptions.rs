@@ -66,6 +66,8 @@ impl Subscriptions {
             weight: u16::try_from(weight).unwrap_or(u16::MAX),
         };
 
+        // Subjects that start with `$` are on the private exchange. A leading wildcard matches them
+        // too, so it needs a second subscription there, with the next number.
         let is_private = interest.subject.starts_with(b"$");
         let exchange = if is_private { private.clone() } else { Exchange::SHARED };
         let mut requests = vec![subscribe(number, exchange, filter.clone())];

@@ -128,6 +128,7 @@ impl Frame {
             if packet_bytes as u64 > u64::from(max) {
                 return Err(DecodeError::TooLarge { size: packet_bytes as u64, max });
             }
+            // A final zero byte means that the length could have been encoded in fewer bytes.
             let shortest = byte != 0 || position == 0;
             let frame = Self { packet, flags: first & 0x0F, shortest, header_bytes, packet_bytes };
             let is_complete = packet_bytes <= buffer.len();

@@ -208,7 +208,7 @@ const fn allowed(packet: PacketType) -> u64 {
 const NOT_ALLOWED: DecodeError = DecodeError::Packet("a property is not allowed in this packet");
 
 /// Stores a property that may appear only once in a packet.
-fn once<T>(slot: &mut Option<T>, value: T) -> Result<(), DecodeError> {
+fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), DecodeError> {
     match slot.replace(value) {
         None => Ok(()),
         Some(_) => Err(DecodeError::Protocol("duplicate property")),
@@ -245,7 +245,7 @@ impl MessageSection {
             match rest.u8()? {
                 id::TOPIC_ALIAS if kind == MessageKind::Publish => {
                     let alias = NonZeroU16::new(rest.u16()?).ok_or(DecodeError::TopicAlias)?;
-                    once(&mut section.topic_alias, alias)?;
+                    set_once(&mut section.topic_alias, alias)?;
                 }
                 id::SUBSCRIPTION_ID if kind == MessageKind::Publish => {
                     if section.subscription_ids.len() >= usize::from(limits.filters_max) {
@@ -254,7 +254,7 @@ impl MessageSection {
                     section.subscription_ids.push(subscription_id(&mut rest)?);
                 }
                 id::WILL_DELAY if kind == MessageKind::Will => {
-                    once(&mut section.will_delay_secs, rest.u32()?)?;
+                    set_once(&mut section.will_delay_secs, rest.u32()?)?;
                 }
                 other => section.message.get_or_insert_default().take(other, &mut rest, limits)?,
             }
@@ -310,17 +310,17 @@ impl MessageProperties {
     /// Reads the value of the property `id` into its field.
     fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
-            id::PAYLOAD_FORMAT => once(&mut self.payload_is_utf8, rest.flag()?),
-            id::MESSAGE_EXPIRY => once(&mut self.message_expiry_secs, rest.u32()?),
-            id::CONTENT_TYPE => once(&mut self.content_type, rest.text()?),
+            id::PAYLOAD_FORMAT => set_once(&mut self.payload_is_utf8, rest.flag()?),
+            id::MESSAGE_EXPIRY => set_once(&mut self.message_expiry_secs, rest.u32()?),
+            id::CONTENT_TYPE => set_once(&mut self.content_type, rest.text()?),
             id::RESPONSE_TOPIC => {
                 let topic = rest.text()?;
                 if topic.is_empty() || topic.has_wildcard() {
                     return Err(DecodeError::Protocol("the response topic is not a topic name"));
                 }
-                once(&mut self.response_topic, topic)
+                set_once(&mut self.response_topic, topic)
             }
-            id::CORRELATION_DATA => once(&mut self.correlation_data, rest.binary()?),
+            id::CORRELATION_DATA => set_once(&mut self.correlation_data, rest.binary()?),
             id::USER_PROPERTY => read_user_property(rest, &mut self.user_properties, limits),
             _ => Err(NOT_ALLOWED),
         }
@@ -359,44 +359,46 @@ impl Properties {
     /// Reads the value of the property `id` into its field.
     fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
-            id::SESSION_EXPIRY => once(&mut self.session_expiry_secs, rest.u32()?),
-            id::ASSIGNED_CLIENT_ID => once(&mut self.assigned_client_id, rest.text()?),
-            id::SERVER_KEEP_ALIVE => once(&mut self.server_keep_alive_secs, rest.u16()?),
-            id::AUTHENTICATION_METHOD => once(&mut self.authentication_method, rest.text()?),
-            id::AUTHENTICATION_DATA => once(&mut self.authentication_data, rest.binary()?),
+            id::SESSION_EXPIRY => set_once(&mut self.session_expiry_secs, rest.u32()?),
+            id::ASSIGNED_CLIENT_ID => set_once(&mut self.assigned_client_id, rest.text()?),
+            id::SERVER_KEEP_ALIVE => set_once(&mut self.server_keep_alive_secs, rest.u16()?),
+            id::AUTHENTICATION_METHOD => set_once(&mut self.authentication_method, rest.text()?),
+            id::AUTHENTICATION_DATA => set_once(&mut self.authentication_data, rest.binary()?),
             id::REQUEST_PROBLEM_INFORMATION => {
-                once(&mut self.request_problem_information, rest.flag()?)
+                set_once(&mut self.request_problem_information, rest.flag()?)
             }
             id::REQUEST_RESPONSE_INFORMATION => {
-                once(&mut self.request_response_information, rest.flag()?)
+                set_once(&mut self.request_response_information, rest.flag()?)
             }
-            id::RESPONSE_INFORMATION => once(&mut self.response_information, rest.text()?),
-            id::SERVER_REFERENCE => once(&mut self.server_reference, rest.text()?),
-            id::REASON_STRING => once(&mut self.reason_string, rest.text()?),
+            id::RESPONSE_INFORMATION => set_once(&mut self.response_information, rest.text()?),
+            id::SERVER_REFERENCE => set_once(&mut self.server_reference, rest.text()?),
+            id::REASON_STRING => set_once(&mut self.reason_string, rest.text()?),
             id::RECEIVE_MAXIMUM => {
                 let value = NonZeroU16::new(rest.u16()?)
                     .ok_or(DecodeError::Protocol("receive maximum zero"))?;
-                once(&mut self.receive_maximum, value)
+                set_once(&mut self.receive_maximum, value)
             }
-            id::TOPIC_ALIAS_MAXIMUM => once(&mut self.topic_alias_maximum, rest.u16()?),
+            id::TOPIC_ALIAS_MAXIMUM => set_once(&mut self.topic_alias_maximum, rest.u16()?),
             id::MAXIMUM_QOS => {
                 let qos = if rest.flag()? { Qos::AtLeastOnce } else { Qos::AtMostOnce };
-                once(&mut self.maximum_qos, qos)
+                set_once(&mut self.maximum_qos, qos)
             }
-            id::RETAIN_AVAILABLE => once(&mut self.retain_available, rest.flag()?),
+            id::RETAIN_AVAILABLE => set_once(&mut self.retain_available, rest.flag()?),
             id::MAXIMUM_PACKET_SIZE => {
                 let value = NonZeroU32::new(rest.u32()?)
                     .ok_or(DecodeError::Protocol("maximum packet size zero"))?;
-                once(&mut self.maximum_packet_size, value)
+                set_once(&mut self.maximum_packet_size, value)
             }
             id::WILDCARD_AVAILABLE => {
-                once(&mut self.wildcard_subscriptions_available, rest.flag()?)
+                set_once(&mut self.wildcard_subscriptions_available, rest.flag()?)
             }
             id::SUBSCRIPTION_IDS_AVAILABLE => {
-                once(&mut self.subscription_ids_available, rest.flag()?)
+                set_once(&mut self.subscription_ids_available, rest.flag()?)
             }
-            id::SHARED_AVAILABLE => once(&mut self.shared_subscriptions_available, rest.flag()?),
-            id::SUBSCRIPTION_ID => once(&mut self.subscription_id, subscription_id(rest)?),
+            id::SHARED_AVAILABLE => {
+                set_once(&mut self.shared_subscriptions_available, rest.flag()?)
+            }
+            id::SUBSCRIPTION_ID => set_once(&mut self.subscription_id, subscription_id(rest)?),
             id::USER_PROPERTY => read_user_property(rest, &mut self.user_properties, limits),
             _ => Err(NOT_ALLOWED),
         }

@@ -15,8 +15,10 @@ use crate::subscriptions::GrantedOptions;
 
 /// Returns the message of an event.
 pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Option<Publish> {
-    // Any client can choose any name, unless that is the name of a session.
-    let id = match client.is_unique {
+    // Use the client's name only if it is that of a session. Any client can claim any other name,
+    // so the others are identified by their connections.
+    let has_session = client.is_unique;
+    let id = match has_session {
         true => client.name.clone(),
         false => format!("{}:{:016x}", client.protocol, client.connection),
     };
@@ -28,7 +30,7 @@ pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Op
         "event": event,
         "clientid": id,
         "username": Some(&client.user).filter(|user| !user.is_empty()),
-        "protocol": if client.is_unique { "mqtt" } else { &client.protocol },
+        "protocol": if has_session { "mqtt" } else { &client.protocol },
         "node": client.node,
         "ts": at_ms,
     });

@@ -46,10 +46,12 @@ impl ClientRewriter {
     }
 
     fn rewrite(&self, action: TopicAction, topic: &mut MqttString) {
+        // An empty topic, as in a PUBLISH that uses a topic alias, has nothing to rewrite.
         if topic.is_empty() {
             return;
         }
 
+        // Split off a prefix such as `$share/GROUP/`, because the rules apply only to the rest.
         let text = topic.as_str();
         let prefix_levels = PREFIXES
             .iter()

@@ -86,6 +86,7 @@ impl Connected {
             enhanced_auth,
         } = negotiated;
         let durable = expiry.is_durable();
+        // Without topic aliases, the outbound state is allocated only at its first use.
         let outbound = OutboundAliases::new(topic_alias_maximum)
             .map(|aliases| Box::new(Outbound::new(window, durable, Some(aliases))));
 
@@ -159,6 +160,7 @@ impl Connected {
             self.restore_durable(&subscription, cx);
         }
 
+        // `handover` comes from the memory of the previous connection, and `state` from storage.
         let mut takeover = handover.and_then(TakeoverState::decode).unwrap_or_default();
         let mut streams = std::mem::take(&mut takeover.streams);
         let mut outbound_rows = Vec::new();
@@ -172,7 +174,8 @@ impl Connected {
                     self.resubscribe(number, granted, text, limits, cx);
                 }
                 Some(StateRow::Offsets { number, offsets }) => {
-                    // The takeover state is more recent than the stored rows.
+                    // Use stored offsets only if the previous connection has passed on none,
+                    // because its offsets are more recent.
                     if streams.iter().all(|(known, _)| *known != number) {
                         streams.push((number, offsets));
                     }
@@ -386,34 +389,53 @@ impl Connected {
         }
 
         let reply = &reply;
-        // Only the requests for QoS 2 state rows have a packet identifier as their number.
-        let id = PacketId::new((number & 0xFFFF) as u16);
-        match (kind, id) {
-            (RequestKind::Publish, _) => return self.inbound().on_reply(number, reply, writer, cx),
-            (RequestKind::Tail, _) => {
+        match kind {
+            RequestKind::Publish => return self.inbound().on_reply(number, reply, writer, cx),
+            RequestKind::Tail => {
                 if let Reply::Error(_) = reply {
+                    // A read for a stream subscription has failed. The low 32 bits identify it.
                     let subscription = (number & u64::from(u32::MAX)) as u32;
                     self.remove_stream_subscription(subscription, cx);
                 }
             }
-            (RequestKind::Item | RequestKind::Rows, _) => {
+            RequestKind::Item | RequestKind::Rows => {
                 self.on_subscribe_reply(number, kind, reply, cx);
             }
-            // PUBCOMP frees the identifier. If the receipt were still stored, the next message with
-            // this identifier would be mistaken for a duplicate after a restart. The client resends
-            // PUBREL when it reconnects.
-            (RequestKind::Released, Some(_)) if matches!(reply, Reply::Error(_)) => {
-                return Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED));
+            RequestKind::Released | RequestKind::Sending | RequestKind::Received => {
+                return self.on_qos2_row_reply(kind, number, reply, cx);
             }
-            (RequestKind::Released, Some(id)) => self.inbound().released(id, writer, cx),
-            (RequestKind::Sending | RequestKind::Received, Some(id)) => {
-                return self.on_outbound_row_reply(id, reply, cx);
-            }
-            (RequestKind::Released | RequestKind::Sending | RequestKind::Received, None)
-            | (RequestKind::Attach | RequestKind::Auth | RequestKind::Reread, _) => {
+            RequestKind::Attach | RequestKind::Auth | RequestKind::Reread => {
                 debug_assert!(false, "reply to an unknown request");
             }
         }
+        Ok(())
+    }
+
+    /// Handles the result of changing a QoS 2 state row. `number` is the packet identifier.
+    fn on_qos2_row_reply(
+        &mut self,
+        kind: RequestKind,
+        number: u64,
+        reply: &Reply,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let Some(id) = PacketId::new((number & 0xFFFF) as u16) else {
+            debug_assert!(false, "reply to an unknown request");
+            return Ok(());
+        };
+        let is_outbound = kind != RequestKind::Released;
+        if is_outbound {
+            return self.on_outbound_row_reply(id, reply, cx);
+        }
+
+        // If the inbound row was not deleted, disconnect, so that the client resends PUBREL.
+        // PUBCOMP would free the identifier, and after a restart the row would make the next
+        // message with that identifier look like a duplicate.
+        if matches!(reply, Reply::Error(_)) {
+            return Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED));
+        }
+        let writer = self.writer;
+        self.inbound().released(id, writer, cx);
         Ok(())
     }
 
@@ -437,8 +459,8 @@ impl Connected {
             }
         }
 
-        // Without its row, a crash would repeat the message or lose the next one with the same
-        // identifier.
+        // Disconnect, because without the row a crash would repeat the message or lose the next one
+        // with the same identifier.
         Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED))
     }
 
@@ -511,7 +533,7 @@ impl Connected {
         let mut streams = self.streams.as_mut_slice().iter_mut();
         // The client can have unsubscribed while the request was in flight.
         let Some(stream) = streams.find(|stream| stream.number == number) else { return Ok(()) };
-        let is_row_due = stream.on_batch(messages.len(), offsets);
+        let should_save_offsets = stream.on_batch(messages.len(), offsets);
 
         for (offset, message) in messages {
             let delivery = Delivery::live(message, Matched::One(number));
@@ -524,7 +546,7 @@ impl Connected {
             self.outbound().deliver(&delivery, options, limits, writer, cx)?;
         }
 
-        if is_row_due && self.durable() {
+        if should_save_offsets && self.durable() {
             self.save_offsets(cx);
         }
         Ok(())
@@ -682,6 +704,8 @@ impl Connected {
             outbound.forget_unsent(cx);
         }
 
+        // The client may already have the messages in flight, so the broker must keep them for this
+        // session instead of giving them to another consumer.
         let keep = self.outbound.as_deref().map(Outbound::inflight_tags).unwrap_or_default();
         let handover = if self.durable() {
             self.save_offsets(cx);

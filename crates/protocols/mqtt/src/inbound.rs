@@ -112,6 +112,7 @@ impl Inbound {
         if let Some(alias) = topic_alias {
             self.apply_alias(alias, &mut topic)?;
         }
+        // Remove a `$delayed/SECONDS/` prefix. Without one the delay is 0, and `None` is invalid.
         let Some(delay_ms) = take_delay(&mut topic) else {
             return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
         };
@@ -144,6 +145,7 @@ impl Inbound {
                 let content = content_hash(&to, &payload);
                 match self.qos2.publish(id, content, self.at_least_once).map_err(exceeded)? {
                     PublishAction::Append => {}
+                    // This repeats a message that is still being stored, whose PUBREC follows.
                     PublishAction::Wait => return Ok(()),
                     PublishAction::Duplicate => {
                         self.queue_ack(id, qos, Some(ReasonCode::Success));
@@ -232,8 +234,8 @@ impl Inbound {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         if let Some(id) = publish_qos.packet_id() {
-            // Such a client sees no error and continues with PUBREL, so the identifier stays in
-            // use.
+            // Before MQTT 5, the client sees no error and continues with PUBREL. So register the
+            // identifier as received. No message is stored, and 0 stands in for its content hash.
             if publish_qos.level() == Qos::ExactlyOnce && !writer.version.is_v5() {
                 match self.qos2.publish(id, 0, self.at_least_once).map_err(exceeded)? {
                     PublishAction::Append => self.qos2.confirm(id),

@@ -8,6 +8,9 @@
 //! resumed          Expected --redelivery--> Resend --window has capacity--> Published
 //! ```
 //!
+//! A message has a *tag* if the broker redelivers it until the session settles it. An *exchange* is
+//! the sequence of packets for one QoS 1 or 2 message.
+//!
 //! State rows are written only for persistent sessions. After a crash they give the packet
 //! identifier of each message and whether the client has received it. A message that the broker
 //! will not redeliver, such as a retained message, is recorded as received from the start.
@@ -191,16 +194,16 @@ impl Outbound {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         if let Some(tag) = self.take_completed_early(delivery.tag) {
-            // Settle again: after a restart, the queue did not know the delivery when it was first
-            // settled.
+            // The client has acknowledged this message before its redelivery, so do not send it.
+            // Settle it again, because after a restart the queue did not know it the first time.
             cx.settle(tag);
-            self.pump(writer, cx);
+            self.send_waiting(writer, cx);
             return Ok(());
         }
 
         let is_inherited = self.match_inherited(delivery, options.as_ref());
         if is_inherited {
-            self.pump(writer, cx);
+            self.send_waiting(writer, cx);
             return Ok(());
         }
 
@@ -208,7 +211,7 @@ impl Outbound {
             if let Some(tag) = delivery.tag {
                 cx.return_delivery(tag);
             }
-            self.pump(writer, cx);
+            self.send_waiting(writer, cx);
             return Ok(());
         };
 
@@ -225,7 +228,7 @@ impl Outbound {
         }
 
         self.enqueue(delivery, options, limits, cx)?;
-        self.pump(writer, cx);
+        self.send_waiting(writer, cx);
         Ok(())
     }
 
@@ -256,7 +259,7 @@ impl Outbound {
         limits: &Limits,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let mut outgoing = Outgoing::new(delivery, options);
+        let outgoing = Outgoing::new(delivery, options);
         let is_qos0 = outgoing.options.is_unacknowledged();
         // Retained messages are exempt from the limits because the broker paces them.
         if !outgoing.is_live() || delivery.retained {
@@ -264,7 +267,9 @@ impl Outbound {
             return Ok(());
         }
 
-        // A persistent session passes its queue to the next connection, which takes no offsets.
+        // A stored message can be read again by its offset. A persistent session cannot use that,
+        // because it passes its queue to the next connection, which takes no offsets.
+        // `settled` means that the broker does not track the delivery, and will not repeat it.
         let can_reread = delivery.settled && !is_qos0 && !self.durable;
         let stored_position = if can_reread { delivery.message.position.get() } else { None };
         let is_queued = match stored_position {
@@ -275,18 +280,7 @@ impl Outbound {
                 self.pending.push(outgoing);
                 true
             }
-            None => {
-                outgoing.is_transient = true;
-                let fits = self.pending.has_transient_capacity(&outgoing, limits);
-                if fits {
-                    if is_qos0 {
-                        // The copy does not keep the publisher's read buffer alive.
-                        outgoing.message = detached(&delivery.message);
-                    }
-                    self.pending.push(outgoing);
-                }
-                fits
-            }
+            None => self.enqueue_transient(outgoing, limits),
         };
         if is_queued {
             return Ok(());
@@ -301,6 +295,22 @@ impl Outbound {
         }
     }
 
+    /// Queues a message that cannot be read again. Returns `false` if it exceeds the limits.
+    #[inline]
+    fn enqueue_transient(&mut self, mut outgoing: Outgoing, limits: &Limits) -> bool {
+        outgoing.is_transient = true;
+        if !self.pending.has_transient_capacity(&outgoing, limits) {
+            return false;
+        }
+
+        if outgoing.options.is_unacknowledged() {
+            // Copy the message, so that it does not keep the publisher's read buffer alive.
+            outgoing.message = detached(&outgoing.message);
+        }
+        self.pending.push(outgoing);
+        true
+    }
+
     /// Sends the messages that were read again for the first `covered` offsets of the send queue.
     pub(crate) fn on_reread(
         &mut self,
@@ -310,7 +320,7 @@ impl Outbound {
         cx: &mut Context<'_>,
     ) {
         self.pending.on_reread(covered, messages);
-        self.pump(writer, cx);
+        self.send_waiting(writer, cx);
     }
 
     /// Matches a delivery to an exchange that a previous connection started, and returns `true` if
@@ -401,8 +411,8 @@ impl Outbound {
             !drops
         });
 
-        // The client has already seen a message that is being resent, but not one whose row is
-        // still being written.
+        // Of the messages in flight, drop only those whose row is still being written, because the
+        // client may have seen the others.
         let is_unsent_and_denied = |sent: &InFlight| {
             sent.state == SendState::Storing
                 && sent.outgoing.as_ref().is_some_and(|outgoing| is_denied(&outgoing.message))
@@ -447,9 +457,10 @@ impl Outbound {
     }
 
     /// Sends messages in order until one of them has to wait.
-    fn pump(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
+    fn send_waiting(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         while let Some(index) = self.next_resend() {
-            // After a crash, an earlier message can lack the row that a later one has.
+            // Also wait for the rows being written, to keep the order: after a crash, an earlier
+            // message can lack the row that a later one has.
             if self.window_used >= self.window || self.storing > 0 {
                 return;
             }
@@ -493,7 +504,7 @@ impl Outbound {
     }
 
     /// Allocates an unused packet identifier [MQTT-2.2.1-4].
-    fn free_id(&mut self, cx: &mut Context<'_>) -> PacketId {
+    fn allocate_id(&mut self, cx: &mut Context<'_>) -> PacketId {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             self.forget_expected(cx);
         }
@@ -547,12 +558,33 @@ impl Outbound {
     /// Starts a QoS 1 or 2 exchange: sends the PUBLISH, or first writes its state row.
     #[inline(always)]
     fn start(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
-        let id = self.free_id(cx);
+        let id = self.allocate_id(cx);
         let tag = outgoing.tag;
         let DeliveryOptions { qos, shared, .. } = outgoing.options;
 
+        // Only messages without a tag count toward `window_bytes`. The broker paces the others.
+        let bytes = if tag.is_none() { outgoing.message.record.size() } else { 0 };
+        let mut sent = InFlight {
+            id,
+            state: SendState::Published,
+            row: RowState::Idle,
+            qos,
+            tag,
+            inherited: false,
+            delivery_seen: true,
+            shared,
+            bytes,
+            outgoing: None,
+        };
+
         let needs_row = qos == Qos::ExactlyOnce && self.durable;
-        if !needs_row {
+        if needs_row {
+            // Keep the message, and send it when the row is stored.
+            sent.state = SendState::Storing;
+            sent.outgoing = Some(Box::new(outgoing));
+            self.storing += 1;
+            sent.write_row(RowState::Writing, cx);
+        } else {
             let transmission = Transmission { qos: Self::publish_qos(id, qos), dup: outgoing.dup };
             let is_sent = write(&outgoing, transmission, self.aliases.as_deref_mut(), writer, cx);
             if !is_sent {
@@ -562,30 +594,13 @@ impl Outbound {
                 }
                 return;
             }
+            // The broker does not redeliver a message without a tag, so keep it for the next
+            // connection.
+            if self.durable && tag.is_none() {
+                sent.outgoing = Some(Box::new(outgoing));
+            }
         }
 
-        // The broker neither limits nor redelivers the messages without a tag. They count against
-        // the window's size, and a persistent session keeps them for its next connection.
-        let bytes = if tag.is_none() { outgoing.message.record.size() } else { 0 };
-        let keeps_message = needs_row || (self.durable && tag.is_none());
-        let outgoing = keeps_message.then(|| Box::new(outgoing));
-        let mut sent = InFlight {
-            id,
-            state: if needs_row { SendState::Storing } else { SendState::Published },
-            row: RowState::Idle,
-            qos,
-            tag,
-            inherited: false,
-            delivery_seen: true,
-            shared,
-            bytes,
-            outgoing,
-        };
-
-        if needs_row {
-            self.storing += 1;
-            sent.write_row(RowState::Writing, cx);
-        }
         self.in_flight.push_back(sent);
         self.window_used += 1;
         self.window_bytes += bytes;
@@ -611,7 +626,7 @@ impl Outbound {
             None => false,
         };
 
-        // The broker redelivers a message with a tag if it is needed again.
+        // Free a message with a tag, because the broker redelivers it if it is needed again.
         if sent.tag.is_some() {
             sent.outgoing = None;
         }
@@ -646,7 +661,7 @@ impl Outbound {
         {
             self.publish(index, writer, cx);
         }
-        self.pump(writer, cx);
+        self.send_waiting(writer, cx);
     }
 
     /// Writes a refused row from the reserve. Returns `false` if that has been refused too.
@@ -682,7 +697,7 @@ impl Outbound {
 
         self.finish(index, cx);
         if self.has_unsent() {
-            self.pump(writer, cx);
+            self.send_waiting(writer, cx);
         }
         Ok(())
     }
@@ -702,7 +717,7 @@ impl Outbound {
                 if ack.code.is_failure() =>
             {
                 self.finish(index, cx); // [MQTT-4.3.3-4]
-                self.pump(writer, cx);
+                self.send_waiting(writer, cx);
             }
             SendState::Published | SendState::Expected | SendState::Resend => {
                 // The client can acknowledge an inherited message before it is resent.
@@ -712,7 +727,8 @@ impl Outbound {
                 sent.outgoing = None;
                 sent.state = SendState::Releasing;
 
-                // The row of a message without a tag has recorded the receipt from the start.
+                // A persistent session records the receipt before it sends PUBREL. Skip that for a
+                // message without a tag, whose row has recorded the receipt from the start.
                 match self.durable && sent.tag.is_some() {
                     true => sent.write_row(RowState::Writing, cx),
                     false => self.release(writer, cx),
@@ -740,7 +756,7 @@ impl Outbound {
         let Some(index) = self.find(id) else { return };
         if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Released) {
             self.finish(index, cx);
-            self.pump(writer, cx);
+            self.send_waiting(writer, cx);
         }
     }
 
@@ -859,7 +875,7 @@ impl Outbound {
             self.window_used += 1;
             writer.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), cx);
         }
-        self.pump(writer, cx);
+        self.send_waiting(writer, cx);
     }
 
     /// Makes the inherited QoS 2 exchanges agree with the stored rows. The previous connection can

@@ -62,7 +62,7 @@ impl DataStreamSession {
 
     /// Gives the session a name distinct from the first stream's, and removes the CONNACK from the
     /// output.
-    fn join(&mut self, version: Version, out: &mut Outbox) {
+    fn rename_session_and_hide_connack(&mut self, version: Version, out: &mut Outbox) {
         for (_, request) in &mut out.requests {
             if let Request::Session(SessionRequest::Attach(claim)) = request {
                 let name = String::from_utf8_lossy(&claim.name);
@@ -112,12 +112,14 @@ impl broker_api::Session for DataStreamSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         let outcome = match (&mut self.state, input) {
             (State::AwaitingData(origin), Input::Bytes(bytes)) if !bytes.is_empty() => {
+                // A stream that starts with its own CONNECT is an independent client.
                 if bytes[0] >> 4 == CONNECT {
                     self.state = State::Established;
                     self.is_client = true;
                     return self.session.handle(now, Input::Bytes(bytes), out);
                 }
 
+                // Any other stream logs in with a CONNECT derived from that of the first stream.
                 let (mut connect, version) = derive_connect(std::mem::take(&mut origin.first))?;
                 // Automatic subscriptions and client events apply only to the first stream.
                 Arc::make_mut(&mut origin.peer.node).auto_subscribe.clear();
@@ -130,7 +132,7 @@ impl broker_api::Session for DataStreamSession {
         };
 
         if let State::Attaching(version) = self.state {
-            self.join(version, out);
+            self.rename_session_and_hide_connack(version, out);
         }
         outcome
     }

@@ -164,7 +164,8 @@ impl Session {
             Input::Opened => Ok(()),
             Input::Bytes(buffer) => self.bytes(buffer, cx),
 
-            // The client keeps an unacknowledged packet and sends it again when it reconnects.
+            // Disconnect if the outcome is unknown, because the client then sends its
+            // unacknowledged packets again.
             Input::Reply(_, Reply::Error(RequestError::UnknownOutcome)) => {
                 let reason = "the outcome of a request is unknown";
                 if let State::Connected(connected) = &self.state {
@@ -212,7 +213,8 @@ impl Session {
             connected.poll_streams(&mut cx);
         }
 
-        // The close is postponed until the removal of the will is durable.
+        // A DISCONNECT has discarded the will. Cancel the close for now, and wait in `Detaching`
+        // until the broker confirms that the removal is durable.
         if matches!(&self.state, State::Connected(connected) if connected.has_discarded_will()) {
             self.end(&mut cx);
             self.state = State::Detaching(Box::new(cx.now.instant + DETACH_TIMEOUT));
@@ -241,6 +243,7 @@ impl Session {
             buffer.clear();
         }
 
+        // An accepted CONNECT changes the state to `Attaching`, so the next block runs too.
         if let State::AwaitingConnect(awaiting) = &self.state {
             let awaiting = **awaiting;
             let level = level_of(buffer);
@@ -328,12 +331,7 @@ impl Session {
             return Err(redirect(writer, other, cx));
         }
 
-        let requires_id = match version {
-            Version::V31 => true,
-            Version::V311 => !connect.clean_start, // [MQTT311-3.1.3-8]
-            Version::V5 => false,
-        };
-        if connect.client_id.is_empty() && requires_id {
+        if connect.client_id.is_empty() && Self::requires_client_id(connect) {
             let reason = "client identifier is required";
             return Err(reject(writer, ReasonCode::ClientIdentifierNotValid, reason, cx));
         }
@@ -392,6 +390,15 @@ impl Session {
         attaching.begin(credentials_of(connect), props, login, cx);
         self.state = State::Attaching(attaching);
         Ok(())
+    }
+
+    /// Returns whether the client must choose its identifier, because the server assigns none.
+    fn requires_client_id(connect: &Connect) -> bool {
+        match connect.version {
+            Version::V31 => true,
+            Version::V311 => !connect.clean_start, // [MQTT311-3.1.3-8]
+            Version::V5 => false,
+        }
     }
 
     /// Returns the effective keep-alive. The configured maximum applies only to MQTT 5, which can
@@ -487,6 +494,7 @@ impl Session {
         let automatic = subscribe::auto_subscriptions(&self.node.auto_subscribe, &name, &user);
         connected.auto_subscribe(&automatic, &self.node.limits, cx);
 
+        // Keep the name for the list of connections, which in a cluster cannot ask the sessions.
         let is_in_cluster = self.node.topology.get().is_some();
         self.name = is_in_cluster.then(|| Box::new(Bytes::copy_from_slice(&name)));
         self.state = State::Connected(connected);

@@ -182,7 +182,7 @@ impl PendingSubAcks {
             reason,
             ending: BTreeMap::new(),
         };
-        self.wait(suback, rows, scope.writer, cx);
+        self.write_rows_and_queue_ack(suback, rows, scope.writer, cx);
     }
 
     /// Handles an UNSUBSCRIBE.
@@ -238,11 +238,11 @@ impl PendingSubAcks {
             reason: None,
             ending,
         };
-        self.wait(suback, rows, scope.writer, cx);
+        self.write_rows_and_queue_ack(suback, rows, scope.writer, cx);
     }
 
     /// Writes the rows, and keeps the acknowledgement until no request for it is in flight.
-    fn wait(
+    fn write_rows_and_queue_ack(
         &mut self,
         mut suback: PendingSubAck,
         rows: Rows,

@@ -334,28 +334,34 @@ impl Subscriptions {
         }
 
         let slots = &self.slots;
-        let rehash = |&slot: &u32| match slots.get(slot as usize) {
+        if let Some(index) = &mut self.index {
+            index.by_filter.insert_unique(hashed, slot, |&slot| Self::slot_hash(slots, slot));
+        } else if slots.len() > SCAN_MAX {
+            self.index = Some(Box::new(Self::build_index(slots)));
+        }
+    }
+
+    /// Indexes the taken slots by their filters, and lists the free ones.
+    fn build_index(slots: &[Slot]) -> Index {
+        let rehash = |&slot: &u32| Self::slot_hash(slots, slot);
+        let mut by_filter = HashTable::with_capacity(slots.len());
+        let mut free = Vec::new();
+        for (slot, content) in (0..).zip(slots.iter()) {
+            match content {
+                Slot::Taken(_) => {
+                    by_filter.insert_unique(rehash(&slot), slot, rehash);
+                }
+                Slot::Free { .. } => free.push(slot),
+            }
+        }
+        Index { by_filter, free }
+    }
+
+    /// Returns the hash of the filter in a slot, or 0 for a free slot, which is never indexed.
+    fn slot_hash(slots: &[Slot], slot: u32) -> u64 {
+        match slots.get(slot as usize) {
             Some(Slot::Taken(found)) => hash(&found.text),
             Some(Slot::Free { .. }) | None => 0,
-        };
-        match &mut self.index {
-            Some(index) => {
-                index.by_filter.insert_unique(hashed, slot, rehash);
-            }
-            None if slots.len() > SCAN_MAX => {
-                let mut by_filter = HashTable::with_capacity(slots.len());
-                let mut free = Vec::new();
-                for (slot, content) in (0..).zip(slots.iter()) {
-                    match content {
-                        Slot::Taken(_) => {
-                            by_filter.insert_unique(rehash(&slot), slot, rehash);
-                        }
-                        Slot::Free { .. } => free.push(slot),
-                    }
-                }
-                self.index = Some(Box::new(Index { by_filter, free }));
-            }
-            None => {}
         }
     }
 
@@ -410,8 +416,8 @@ impl Subscriptions {
         self.delivery_options_with(delivery, |_| None)
     }
 
-    /// Like [`Self::delivery_options`]. For a number that is not in the table, `ending` returns the
-    /// options of the subscription and whether it is shared.
+    /// Merges the options of all subscriptions that match a delivery. For one that a pending
+    /// UNSUBSCRIBE has removed from the table, `ending` returns its options and whether it is shared.
     #[inline(always)]
     pub(crate) fn delivery_options_with(
         &self,
@@ -440,6 +446,7 @@ impl Subscriptions {
             }
         }
 
+        // `highest_qos` is `None` if all matched subscriptions are gone.
         let qos = highest_qos?.min(fields::qos(record.guarantee));
         Some(DeliveryOptions { qos, retain, ids, stream_offset: None, shared })
     }

@@ -74,13 +74,13 @@ impl ClientDecoder {
             return unfinished(buffer, CLIENT_VERBS).map(|()| None);
         };
         let text = buffer.get(..line.end).unwrap_or_default();
-        let (verb, start) = split_verb(text);
-        check_length(line, start, limits)?;
+        let (verb, args_start) = split_verb(text);
+        check_length(line, args_start, limits)?;
 
         match verb_of(verb)? {
             // PUB subject [reply] size
             Verb::Pub => {
-                let tokens = Tokens::split(text, start)?;
+                let tokens = Tokens::split(text, args_start)?;
                 let has_reply = has_optional_argument(&tokens, 2)?;
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(None, total, limits)?;
@@ -88,7 +88,7 @@ impl ClientDecoder {
             }
             // HPUB subject [reply] header_size total_size
             Verb::Hpub => {
-                let tokens = Tokens::split(text, start)?;
+                let tokens = Tokens::split(text, args_start)?;
                 let has_reply = has_optional_argument(&tokens, 3)?;
                 let headers = tokens.get(text, tokens.count() - 2);
                 let total = tokens.get(text, tokens.count() - 1);
@@ -97,7 +97,7 @@ impl ClientDecoder {
             }
             // SUB subject [queue] sid
             Verb::Sub => {
-                let tokens = Tokens::split(text, start)?;
+                let tokens = Tokens::split(text, args_start)?;
                 let has_queue = has_optional_argument(&tokens, 2)?;
                 let mut args = tokens.take(buffer);
                 let subject = args.token();
@@ -108,7 +108,7 @@ impl ClientDecoder {
             }
             // UNSUB sid [max]
             Verb::Unsub => {
-                let tokens = Tokens::split(text, start)?;
+                let tokens = Tokens::split(text, args_start)?;
                 // As in nats-server, an invalid count unsubscribes immediately.
                 let max = match tokens.count() {
                     1 => None,
@@ -121,14 +121,14 @@ impl ClientDecoder {
                 Ok(Some(ClientOp::Unsubscribe(Unsubscribe { sid, max })))
             }
             Verb::Connect => {
-                let connect = Connect::parse(text.get(start..).unwrap_or_default())?;
+                let connect = Connect::parse(text.get(args_start..).unwrap_or_default())?;
                 buffer.advance(line.next);
                 Ok(Some(ClientOp::Connect(Box::new(connect))))
             }
-            Verb::Ping => bare(buffer, line, start, ClientOp::Ping).map(Some),
-            Verb::Pong => bare(buffer, line, start, ClientOp::Pong).map(Some),
-            Verb::Ok => bare(buffer, line, start, ClientOp::Ok).map(Some),
-            Verb::Err => Ok(Some(ClientOp::Err(error_text(buffer, line, start)))),
+            Verb::Ping => bare(buffer, line, args_start, ClientOp::Ping).map(Some),
+            Verb::Pong => bare(buffer, line, args_start, ClientOp::Pong).map(Some),
+            Verb::Ok => bare(buffer, line, args_start, ClientOp::Ok).map(Some),
+            Verb::Err => Ok(Some(ClientOp::Err(error_text(buffer, line, args_start)))),
             Verb::Info | Verb::Msg | Verb::Hmsg => Err(DecodeError::UnknownOperation),
         }
     }

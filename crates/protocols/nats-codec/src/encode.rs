@@ -179,14 +179,14 @@ fn reserve_head(out: &mut BytesMut, subject: &[u8], sid: &[u8], reply: Option<&[
 
 /// Writes the end of a control line: the header size unless it is 0, the total size and CRLF.
 #[inline(always)]
-pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
-    if headers != 0 {
-        put_number(out, headers as u64);
+pub(crate) fn put_sizes(out: &mut BytesMut, header_bytes: usize, total_bytes: usize) {
+    if header_bytes != 0 {
+        put_number(out, header_bytes as u64);
         out.extend_from_slice(b" ");
     }
 
-    if body > 999_999 {
-        put_number(out, body as u64);
+    if total_bytes > 999_999 {
+        put_number(out, total_bytes as u64);
         out.extend_from_slice(b"\r\n");
         return;
     }
@@ -194,7 +194,7 @@ pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
     // Six digits and CRLF fit in a word, which is written without a call of `memcpy`.
     // The lowest byte is written first, so each step puts a digit in front of the others.
     let mut word = u64::from(u16::from_le_bytes(*b"\r\n"));
-    let mut rest = body as u64;
+    let mut rest = total_bytes as u64;
     let mut end = out.len() + 2;
     loop {
         word = word << 8 | (u64::from(b'0') + rest % 10);

@@ -46,8 +46,8 @@ impl Headers {
         Self::parse_first(block, usize::MAX)
     }
 
-    /// Parses a whole block, but keeps only its first `fields_max` fields. A field can have 3 bytes
-    /// in the block and has 64 when parsed.
+    /// Parses a whole block, but keeps only its first `fields_max` fields. This bounds the
+    /// memory, because a field of 3 bytes in the block takes 64 bytes when parsed.
     ///
     /// # Errors
     ///

@@ -55,7 +55,8 @@ impl Receiver<'_> {
     ) {
         let mut subjects = SubjectCache::default();
         let is_batch = deliveries.len() > 1;
-        // Each queue group has its own delivery of a message, so its copies can span deliveries.
+        // Track the last message, because `admit` counts each further copy against the output
+        // limit. Copies can span deliveries, since each queue group has its own.
         let mut last_written: Option<&Message> = None;
         for delivery in deliveries {
             let message = &*delivery.message;

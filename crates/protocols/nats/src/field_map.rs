@@ -75,31 +75,34 @@ const MAPPED_FIELDS: usize = 6;
 fn read_field(record: &mut Record, key: &Bytes, value: &Bytes, unix_ms: i64) -> bool {
     let is = |field| key.eq_ignore_ascii_case(name(field));
     if is(Field::Key) {
-        return fill(&mut record.key, value.clone());
+        return set_if_absent(&mut record.key, value.clone());
     }
     if is(Field::ContentType) {
-        return fill(&mut record.properties_mut().content_type, value.clone());
+        return set_if_absent(&mut record.properties_mut().content_type, value.clone());
     }
     if is(Field::Correlation) {
-        return fill(&mut record.properties_mut().correlation, value.clone());
+        return set_if_absent(&mut record.properties_mut().correlation, value.clone());
     }
     if is(Field::MessageId) {
-        return fill(&mut record.properties_mut().message_id, value.clone());
+        return set_if_absent(&mut record.properties_mut().message_id, value.clone());
     }
 
     if is(Field::Priority) {
         let Some(priority) = text(value).and_then(|text| text.parse().ok()) else { return false };
-        return fill(&mut record.properties_mut().priority, priority);
+        return set_if_absent(&mut record.properties_mut().priority, priority);
     }
     if is(Field::Expiry) {
         let Some(ttl_ms) = text(value).and_then(ttl_ms) else { return false };
-        return fill(&mut record.properties_mut().expires_at_ms, unix_ms.saturating_add(ttl_ms));
+        return set_if_absent(
+            &mut record.properties_mut().expires_at_ms,
+            unix_ms.saturating_add(ttl_ms),
+        );
     }
     false
 }
 
 /// Stores a value and returns `true`, unless the slot already has one.
-fn fill<T>(slot: &mut Option<T>, value: T) -> bool {
+fn set_if_absent<T>(slot: &mut Option<T>, value: T) -> bool {
     let free = slot.is_none();
     if free {
         *slot = Some(value);
@@ -203,29 +206,7 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
         put(name(Field::Key), key);
     }
 
-    if let Some(properties) = record.properties.as_deref() {
-        let texts = [
-            (Field::ContentType, &properties.content_type),
-            (Field::Correlation, &properties.correlation),
-            (Field::MessageId, &properties.message_id),
-        ];
-        for (field, value) in texts {
-            if let Some(value) = value.as_ref().filter(|value| text(value).is_some()) {
-                put(name(field), value);
-            }
-        }
-
-        // The messages that the server generates state their TTL as it was configured.
-        let states_ttl = record.headers.iter().any(|header| header.name == name(Field::Expiry));
-        if !states_ttl && let Some(expires_at_ms) = properties.expires_at_ms {
-            let remaining_ms = expires_at_ms.saturating_sub(unix_ms).max(1);
-            let rounded_up_secs = remaining_ms.saturating_add(999) / 1000;
-            put(name(Field::Expiry), rounded_up_secs.to_string().as_bytes());
-        }
-        if let Some(priority) = properties.priority {
-            put(name(Field::Priority), priority.to_string().as_bytes());
-        }
-    }
+    put_properties(record, unix_ms, &mut put);
 
     for header in record.headers.iter().filter(|header| !is_request_info(&header.name)) {
         if let Some(value) = header.value.as_ref().filter(|value| text(value).is_some()) {
@@ -234,6 +215,34 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
     }
 
     if builder.is_empty() { Bytes::new() } else { builder.finish() }
+}
+
+/// Passes each property of a record that maps to a header to `put`, as a name and a value.
+#[inline]
+fn put_properties(record: &Record, unix_ms: i64, put: &mut impl FnMut(&[u8], &[u8]) -> bool) {
+    let Some(properties) = record.properties.as_deref() else { return };
+    let texts = [
+        (Field::ContentType, &properties.content_type),
+        (Field::Correlation, &properties.correlation),
+        (Field::MessageId, &properties.message_id),
+    ];
+    for (field, value) in texts {
+        if let Some(value) = value.as_ref().filter(|value| text(value).is_some()) {
+            put(name(field), value);
+        }
+    }
+
+    // Add the remaining TTL unless the record has that header itself. The messages that the
+    // server generates do, with the TTL as it was configured.
+    let has_ttl_header = record.headers.iter().any(|header| header.name == name(Field::Expiry));
+    if !has_ttl_header && let Some(expires_at_ms) = properties.expires_at_ms {
+        let remaining_ms = expires_at_ms.saturating_sub(unix_ms).max(1);
+        let rounded_up_secs = remaining_ms.saturating_add(999) / 1000;
+        put(name(Field::Expiry), rounded_up_secs.to_string().as_bytes());
+    }
+    if let Some(priority) = properties.priority {
+        put(name(Field::Priority), priority.to_string().as_bytes());
+    }
 }
 
 #[cfg(test)]

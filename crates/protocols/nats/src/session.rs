@@ -249,6 +249,7 @@ impl NatsSession {
                 Ok(())
             }
             ClientOp::Unsubscribe(op) => {
+                // `end` returns the IDs if the subscription ends now, and otherwise stores `max`.
                 if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
                     self.unsubscribe(ids, out);
                 } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
@@ -257,7 +258,7 @@ impl NatsSession {
                         out.send_oneway(SessionRequest::LimitSubscription { number, remaining });
                     }
                 }
-                self.ok(out);
+                self.ok_if_verbose(out);
                 Ok(())
             }
             ClientOp::Connect(connect) => self.connect(&connect, out),
@@ -301,8 +302,9 @@ impl NatsSession {
         let connection = ConnectionType { is_leaf_node: false, is_websocket: self.is_websocket };
         let credentials = auth::credentials(&connect.text, &self.peer, connection)
             .ok_or_else(|| close_with_error("Authorization Violation", out))?;
-        // A call is admitted by its subject, so its later steps must not run as another user. A
-        // connection therefore cannot give up a user JWT, or switch to one after using JetStream.
+        // A JetStream call is authorized once, so its later steps must not run as another user. A
+        // connection therefore cannot give up a user JWT (which sets `user_limits`), or switch to
+        // one after using JetStream.
         let has_jwt = matches!(credentials, Credentials::UserJwt(_));
         if self.user_limits.is_some() || (has_jwt && self.has_used_jetstream()) {
             return Err(close_with_error("Authorization Violation", out));
@@ -330,7 +332,7 @@ impl NatsSession {
         if self.stage != Stage::InfoSent {
             self.stage = Stage::Connected;
         }
-        self.ok(out);
+        self.ok_if_verbose(out);
     }
 
     /// Returns `true` while reading is paused for a broker reply.
@@ -371,7 +373,7 @@ impl NatsSession {
         let Some(ids) = self.subscriptions.add(&op.sid, filter.clone(), is_grouped, exchanges)
         else {
             // As in nats-server, a sid that is in use is not an error.
-            self.ok(out);
+            self.ok_if_verbose(out);
             return Ok(());
         };
 
@@ -400,7 +402,7 @@ impl NatsSession {
             let filter = filter.with_scope(WildcardScope::All);
             out.send_oneway(request(private_number, self.private.clone(), filter));
         }
-        self.ok(out);
+        self.ok_if_verbose(out);
         Ok(())
     }
 
@@ -416,6 +418,20 @@ impl NatsSession {
 
     /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
+        self.await_last_request(out);
+
+        let is_in_cluster = self.peer.node.topology.get().is_some();
+        if is_in_cluster && !self.awaits_login() {
+            // Wait for a barrier too, because the earlier requests can go to several shards.
+            self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier, out);
+        }
+
+        self.pong_due = true;
+        self.send_due_pong(out);
+    }
+
+    /// Makes the next PONG wait for the last request in the outbox, even if that is one-way.
+    fn await_last_request(&mut self, out: &mut Outbox) {
         // JetStream and mq9 calls can wait for long, so a PONG does not wait for them.
         let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
         // A one-way request has no reply to wait for, so the last one gets an id after all.
@@ -425,6 +441,7 @@ impl NatsSession {
             let barrier = RequestId(self.next_token);
             self.next_token += 1;
             *token = Some(barrier);
+            // Keep the subject of a publish, to name it in the error if it is denied.
             let subject = if let Request::Publish(publish) = request
                 && let Address::Subject(_, subject) = &publish.to
             {
@@ -434,14 +451,6 @@ impl NatsSession {
             };
             self.pending.push_back((barrier, PendingReply::Barrier(subject)));
         }
-
-        if self.peer.node.topology.get().is_some() && !self.awaits_login() {
-            // The earlier requests can be on their way to several shards.
-            self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier, out);
-        }
-
-        self.pong_due = true;
-        self.send_due_pong(out);
     }
 
     /// Sends the PONG for a PING, if all earlier requests have completed.
@@ -490,7 +499,8 @@ impl NatsSession {
         };
 
         match pending {
-            // Clients send a request again after a 503 status, which could repeat this one.
+            // Send nothing if the outcome is unknown. After a 503 status, the client would repeat a
+            // request that may have taken effect.
             PendingReply::Request { .. } if is_unknown(reply) => {}
             #[cfg(feature = "jetstream")]
             PendingReply::Capturable { .. } if is_unknown(reply) => {}
@@ -563,7 +573,7 @@ impl NatsSession {
         self.held_acks.on_deliveries(deliveries, !self.pending.is_empty());
 
         let receiver = Receiver { private: &self.private, headers: self.options.headers };
-        // A user JWT can permit responses to the reply subjects that the client has received.
+        // Record the reply subjects, because the user's JWT permits responses to them.
         if let Some(limits) = &mut self.user_limits
             && limits.answers_requests()
         {
@@ -634,7 +644,7 @@ impl NatsSession {
         }
     }
 
-    fn ok(&self, out: &mut Outbox) {
+    fn ok_if_verbose(&self, out: &mut Outbox) {
         if self.options.verbose {
             encode::ok(out.buffer());
         }
@@ -698,7 +708,8 @@ impl NatsSession {
                 Ok(())
             }
             Notice::BrokersChanged => {
-                // The INFO that follows the first PONG has the current addresses.
+                // Send the new addresses. Before `InfoSent` that is unnecessary, because the INFO
+                // that follows the first PONG has them.
                 if self.stage == Stage::InfoSent && self.options.async_info && !self.lame_duck_sent
                 {
                     encode::info(out.buffer(), &info::initial(&self.peer));
@@ -749,7 +760,8 @@ impl NatsSession {
                 Ok(())
             }
 
-            // A NATS connection has no broker session, and its messages are transient.
+            // Ignore these: a NATS connection has no broker session, and its messages are
+            // transient.
             Notice::SessionTakenOver
             | Notice::Shard(_)
             | Notice::PublishingBlocked(_)

@@ -121,6 +121,8 @@ impl Subscriptions {
             return None;
         }
 
+        // Reserve two IDs. The second is for the private exchange, if the filter matches
+        // subjects of both exchanges.
         let base = self.next;
         self.next = base.checked_add(2)?;
         // Copy the sid, which would otherwise keep the whole read buffer alive.

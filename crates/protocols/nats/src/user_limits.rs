@@ -46,6 +46,7 @@ impl UserLimits {
         limits.max_subscriptions = lower(limits.max_subscriptions, user.max_subscriptions);
 
         // An account without the stream API needs no limits, because the broker rejects its calls.
+        // The entry of such an account lists its own tenant in `disabled_tenants`.
         let account_limits = server.stream_limits.tenants.get(&*identity.tenant);
         let account_limits = account_limits.filter(|limits| limits.disabled_tenants.is_empty());
         // The connection gets its own copy of the server's settings only if they differ.

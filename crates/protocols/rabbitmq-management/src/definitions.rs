@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use admin_api::{DEFINITION_SECTIONS, ImportProblem, ImportReport, User};
 use amqp::rules::RABBITMQ_VERSION;
+use broker_api::PolicyKind;
 use security::{Credential, DEFAULT_TENANT};
 use serde_json::{Value, json};
 
@@ -67,8 +68,8 @@ struct Import<'a> {
     caller: String,
     /// The connection of the last successful declaration.
     connection: Option<Connection>,
-    /// The parts of the current object that were left out.
-    omitted: Vec<String>,
+    /// Why the current object, or parts of it, were left out. `import` reports them.
+    skip_reasons: Vec<String>,
 }
 
 /// Checks the structure of a definitions file, but not its objects.
@@ -100,7 +101,7 @@ pub(crate) async fn import(
 ) -> ApiResult<ImportReport> {
     check_definitions(file)?;
     let caller = admin.whoami().await?.user;
-    let mut import = Import { admin, caller, connection: None, omitted: Vec::new() };
+    let mut import = Import { admin, caller, connection: None, skip_reasons: Vec::new() };
 
     let mut report = ImportReport::default();
     let mut skipped = Problems::default();
@@ -125,7 +126,8 @@ pub(crate) async fn import(
             }
 
             let vhost = vhost.unwrap_or_default();
-            for reason in import.omitted.drain(..) {
+            // `Import::item` has noted a reason for each part that it left out.
+            for reason in import.skip_reasons.drain(..) {
                 skipped.add(section, vhost, item, &reason);
             }
             match outcome {
@@ -188,13 +190,13 @@ fn name_of(item: &Value) -> String {
 impl Import<'_> {
     /// Records why an object is not imported. Returns `false`, as the result of its import.
     fn skip(&mut self, reason: impl Into<String>) -> bool {
-        self.omitted.push(reason.into());
+        self.skip_reasons.push(reason.into());
         false
     }
 
     /// Imports one object. Returns `false` if it was skipped.
     async fn item(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<bool> {
-        // The name of the virtual host is repeated in each request that an object causes.
+        // Reject a long name, because each of the object's requests repeats the virtual host.
         amqp::admin::short(vhost)?;
         let admin = self.admin;
         let name = text(item, "name");
@@ -210,9 +212,9 @@ impl Import<'_> {
             }
             ("permissions", _) => drop(permissions::set(admin.at(vhost, user), Some(item)).await?),
             ("topic_permissions", _) => import_topic_permission(admin, vhost, user, item).await?,
-            ("policies", _) => return self.policy(false, vhost, name, item).await,
+            ("policies", _) => return self.policy(PolicyKind::User, vhost, name, item).await,
             ("parameters", "operator_policy") => {
-                return self.policy(true, vhost, name, &item["value"]).await;
+                return self.policy(PolicyKind::Operator, vhost, name, &item["value"]).await;
             }
             ("parameters", "vhost-limits") => {
                 return Ok(self.limits(Owner::Vhost, vhost, &item["value"]).await);
@@ -285,7 +287,7 @@ impl Import<'_> {
                 let credential = hash.and_then(|hash| Credential::imported(&hash));
                 let is_default = item["password"] == "guest"
                     || credential.is_some_and(|credential| credential.is_password(b"guest"));
-                // RabbitMQ accepts this user only from localhost.
+                // Skip the default login, which RabbitMQ accepts only from localhost.
                 if name == "guest" && is_default {
                     return Ok(self.skip("guest has the default password, which everybody knows"));
                 }
@@ -293,7 +295,7 @@ impl Import<'_> {
             Err(error) => {
                 // The user is still imported, without the unusable hash.
                 item["password_hash"] = Value::Null;
-                self.omitted.push(format!("the password: {}", error.reason));
+                self.skip_reasons.push(format!("the password: {}", error.reason));
             }
         }
 
@@ -310,7 +312,7 @@ impl Import<'_> {
                 .await
             {
                 Ok(()) => is_set = true,
-                Err(error) => self.omitted.push(shorten(&error.reason)),
+                Err(error) => self.skip_reasons.push(shorten(&error.reason)),
             }
         }
         is_set
@@ -319,7 +321,7 @@ impl Import<'_> {
     /// Imports a policy without its unsupported keys.
     async fn policy(
         &mut self,
-        is_operator: bool,
+        kind: PolicyKind,
         vhost: &str,
         name: &str,
         item: &Value,
@@ -327,12 +329,12 @@ impl Import<'_> {
         let mut item = item.clone();
         if let Some(definition) = item.get_mut("definition").and_then(Value::as_object_mut) {
             definition.retain(|key, _| {
-                let Err(reason) = amqp::check_policy_key(key, is_operator) else { return true };
-                self.omitted.push(reason);
+                let Err(reason) = amqp::check_policy_key(key, kind) else { return true };
+                self.skip_reasons.push(reason);
                 false
             });
         }
-        policies::put(self.admin.at(vhost, name), is_operator, &item).await.map(|_| true)
+        policies::put(self.admin.at(vhost, name), kind, &item).await.map(|_| true)
     }
 }
 
@@ -347,7 +349,7 @@ pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Va
     let Declarations { queues, exchanges, bindings } = declarations(admin, only).await?;
     // The file lists operator policies and the limits of virtual hosts as parameters.
     let mut parameters = Vec::new();
-    for policy in policies::list(admin, true, only).await? {
+    for policy in policies::list(admin, PolicyKind::Operator, only).await? {
         let value = select_columns(policy.clone(), Some("pattern,apply-to,priority,definition"));
         parameters.push(json!({
             "component": "operator_policy",
@@ -364,7 +366,7 @@ pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Va
         "queues": fields(queues, "name,type,durable,auto_delete,arguments"),
         "exchanges": fields(exchanges, "name,type,durable,auto_delete,internal,arguments"),
         "bindings": fields(bindings, "source,destination,destination_type,routing_key,arguments"),
-        "policies": fields(policies::list(admin, false, only).await?, "name,pattern,apply-to,priority,definition"),
+        "policies": fields(policies::list(admin, PolicyKind::User, only).await?, "name,pattern,apply-to,priority,definition"),
     });
 
     if only.is_none() {

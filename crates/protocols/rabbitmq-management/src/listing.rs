@@ -122,7 +122,8 @@ impl Query<'_> {
                 if regex.is_match(text(&item, "name").as_bytes()) {
                     items.push(item);
                 }
-                // A match can take a millisecond, and other requests share this thread.
+                // Yield after each item, because a match can take a millisecond and other requests
+                // share this thread.
                 yield_now().await;
             }
         }

@@ -115,7 +115,8 @@ fn sort_parameter(
     };
 
     Some(match field.as_str() {
-        // All items are equal in the field, so they keep their order in both directions.
+        // `queue_field` returns an empty name for a field in which all queues are equal. They are
+        // then listed by key, in either direction.
         "" => "key".to_owned(),
         _ if is_reversed => format!("-{field}"),
         _ => field,
@@ -129,7 +130,7 @@ pub(crate) async fn get(
     path: &[&str],
     query: Query<'_>,
 ) -> ApiResult<Option<Response>> {
-    let is_plain_page = query.get("page").is_some() && query.get("name").is_none();
+    let is_unfiltered_page = query.get("page").is_some() && query.get("name").is_none();
     let parts: &[Part] = match path {
         ["queues"] | ["queues", _] => &[Part::Queues],
         ["exchanges"] | ["exchanges", _] => &[Part::DefaultExchange, Part::Exchanges],
@@ -137,15 +138,16 @@ pub(crate) async fn get(
             &[Part::DefaultBindings, Part::Bindings]
         }
         ["users"] => &[Part::Users],
-        ["connections"] if is_plain_page => &[Part::Connections],
-        ["channels"] if is_plain_page => &[Part::Channels],
-        ["consumers"] if is_plain_page => &[Part::Consumers],
+        ["connections"] if is_unfiltered_page => &[Part::Connections],
+        ["channels"] if is_unfiltered_page => &[Part::Channels],
+        ["consumers"] if is_unfiltered_page => &[Part::Consumers],
         _ => return Ok(None),
     };
 
     let window = query.window()?;
     let Some(sort) = sort_parameter(path[0], query, window.as_ref()) else { return Ok(None) };
 
+    // A source is one part of the list in one virtual host.
     let vhosts = match path {
         ["queues", "detailed"] => admin.vhosts(None).await?,
         ["queues" | "exchanges" | "bindings", ..] => admin.vhosts(path.get(1).copied()).await?,
@@ -202,33 +204,49 @@ async fn page(
     sort: &str,
     window: Range<usize>,
 ) -> ApiResult<Value> {
-    // Without an order, the sources follow each other. With one, each can have items of any page.
-    let must_merge = sources.len() > 1 && query.get("sort").is_some();
+    if sources.len() > 1 && query.get("sort").is_some() {
+        return merged_page(admin, sources, query, sort, window).await;
+    }
 
     let mut items = Vec::new();
     let mut total = 0;
     let mut matched = 0;
     for (vhost, part) in sources {
-        let wanted = match must_merge {
-            true => 0..window.end,
-            // The matches of the earlier sources fill the first positions.
-            false => window.start.saturating_sub(matched)..window.end.saturating_sub(matched),
-        };
+        // The sources follow each other, so shift the window by the matches of the earlier ones.
+        let wanted = window.start.saturating_sub(matched)..window.end.saturating_sub(matched);
         let page = read(admin, vhost, *part, query, sort, wanted).await?;
         total += page.total.unwrap_or(0);
         matched += page.matched.unwrap_or(0);
         items.extend(page.items);
-        if must_merge {
-            query.sort(&mut items);
-            items.truncate(window.end);
-        }
     }
-
-    let skipped = if must_merge { window.start } else { 0 };
-    query.page(&window, items.into_iter().skip(skipped), total, matched)
+    query.page(&window, items.into_iter(), total, matched)
 }
 
-/// Reads the matching items of a part at the wanted positions, and the lengths of the part.
+/// Returns a page of a list that is sorted across its sources. Each source is read from its start,
+/// because any of its first `window.end` items can belong to the page.
+async fn merged_page(
+    admin: Admin<'_>,
+    sources: &[(String, Part)],
+    query: Query<'_>,
+    sort: &str,
+    window: Range<usize>,
+) -> ApiResult<Value> {
+    let mut items = Vec::new();
+    let mut total = 0;
+    let mut matched = 0;
+    for (vhost, part) in sources {
+        let page = read(admin, vhost, *part, query, sort, 0..window.end).await?;
+        total += page.total.unwrap_or(0);
+        matched += page.matched.unwrap_or(0);
+        items.extend(page.items);
+        query.sort(&mut items);
+        items.truncate(window.end);
+    }
+    query.page(&window, items.into_iter().skip(window.start), total, matched)
+}
+
+/// Reads the matching items of a part at the wanted positions, and counts all of the part's
+/// items (`total`) and the matching ones (`matched`).
 async fn read(
     admin: Admin<'_>,
     vhost: &str,
@@ -261,7 +279,7 @@ async fn read(
     let mut after = wanted.start;
     loop {
         let missing = wanted.end - after;
-        // Even if no item is wanted, one call is needed for the lengths.
+        // Even if no item is wanted, one call is needed for the counts.
         let path = format!("{list}&after={after}&limit={}", missing.clamp(1, STEP));
         let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?)?;
         items.extend(page.items.into_iter().take(missing));

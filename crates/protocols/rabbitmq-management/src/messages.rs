@@ -117,13 +117,7 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
             tags.push(tag);
         }
 
-        let mut payload = message.body.to_vec();
-        payload.truncate(truncate.unwrap_or(usize::MAX));
-        let (encoding, payload) = match String::from_utf8(payload) {
-            Ok(payload) if text(body, "encoding") != "base64" => ("string", payload),
-            Ok(payload) => ("base64", STANDARD.encode(payload)),
-            Err(error) => ("base64", STANDARD.encode(error.as_bytes())),
-        };
+        let (encoding, payload) = encode_payload(&message.body, truncate, body);
         let message = json!({
             "exchange": message.exchange.to_text(), "routing_key": message.routing_key.to_text(),
             "redelivered": redelivered, "message_count": remaining,
@@ -142,4 +136,19 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
         connection.client().settle(tags, outcome).await;
     }
     Ok(messages.into())
+}
+
+/// Returns the name of an encoding, and the first `truncate` bytes of a payload in it.
+fn encode_payload(
+    payload: &[u8],
+    truncate: Option<usize>,
+    request: &Value,
+) -> (&'static str, String) {
+    let mut payload = payload.to_vec();
+    payload.truncate(truncate.unwrap_or(usize::MAX));
+    match String::from_utf8(payload) {
+        Ok(payload) if text(request, "encoding") != "base64" => ("string", payload),
+        Ok(payload) => ("base64", STANDARD.encode(payload)),
+        Err(error) => ("base64", STANDARD.encode(error.as_bytes())),
+    }
 }

@@ -123,7 +123,11 @@ pub(crate) struct Selection<'a> {
 /// Reads the permissions or the topic permissions of a user back from its grants. `only` selects
 /// one virtual host.
 pub(crate) fn views(user: &User, is_topic: bool, only: Option<&str>) -> Vec<Value> {
-    // The key is the virtual host and the exchange, which only a topic permission has.
+    if is_topic { topic_views(user, only) } else { vhost_views(user, only) }
+}
+
+/// Returns the topic permissions of a user, one for each virtual host and exchange.
+fn topic_views(user: &User, only: Option<&str>) -> Vec<Value> {
     let mut views = BTreeMap::new();
     for grant in grants_of(user) {
         let Some(vhost) = grant.tenant.as_deref() else { continue };
@@ -131,23 +135,34 @@ pub(crate) fn views(user: &User, is_topic: bool, only: Option<&str>) -> Vec<Valu
             continue;
         }
 
-        if is_topic {
-            let Some(exchange) = topic_exchange(&grant) else { continue };
-            let unrestricted = json!({
-                "user": user.name, "vhost": vhost, "exchange": exchange, WRITE: ".*", READ: ".*",
-            });
-            let view = views.entry((vhost.to_owned(), exchange)).or_insert(unrestricted);
-            for (permission, action) in [(WRITE, Action::Publish), (READ, Action::Consume)] {
-                if grant.actions.has(action) {
-                    view[permission] = json!(grant.unless_key.as_ref().map(KeyCondition::as_str));
-                }
+        let Some(exchange) = topic_exchange(&grant) else { continue };
+        let unrestricted = json!({
+            "user": user.name, "vhost": vhost, "exchange": exchange, WRITE: ".*", READ: ".*",
+        });
+        let view = views.entry((vhost.to_owned(), exchange)).or_insert(unrestricted);
+        for (permission, action) in [(WRITE, Action::Publish), (READ, Action::Consume)] {
+            if grant.actions.has(action) {
+                view[permission] = json!(grant.unless_key.as_ref().map(KeyCondition::as_str));
             }
-        } else if let Some((permission, regex)) = permission_of(&grant) {
-            let no_access =
-                json!({ "user": user.name, "vhost": vhost, CONFIGURE: "", WRITE: "", READ: "" });
-            let view = views.entry((vhost.to_owned(), String::new())).or_insert(no_access);
-            view[permission] = regex.into();
         }
+    }
+    views.into_values().collect()
+}
+
+/// Returns the permissions of a user, one for each virtual host.
+fn vhost_views(user: &User, only: Option<&str>) -> Vec<Value> {
+    let mut views = BTreeMap::new();
+    for grant in grants_of(user) {
+        let Some(vhost) = grant.tenant.as_deref() else { continue };
+        if only.is_some_and(|only| only != vhost) {
+            continue;
+        }
+
+        let Some((permission, regex)) = permission_of(&grant) else { continue };
+        let no_access =
+            json!({ "user": user.name, "vhost": vhost, CONFIGURE: "", WRITE: "", READ: "" });
+        let view = views.entry(vhost.to_owned()).or_insert(no_access);
+        view[permission] = regex.into();
     }
     views.into_values().collect()
 }

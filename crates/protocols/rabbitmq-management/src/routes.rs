@@ -1,5 +1,6 @@
 //! Selects the handler of a request by its method and path.
 
+use broker_api::PolicyKind;
 use serde_json::{Value, json};
 
 use crate::access::{self, Owner};
@@ -78,11 +79,11 @@ async fn route(admin: Admin<'_>, request: Request<'_>) -> ApiResult<Response> {
             if let Some(response) = Box::pin(long_lists::get(admin, path, query)).await? {
                 return Ok(response);
             }
-            let found = match Box::pin(list(admin, path)).await? {
+            let unfiltered = match Box::pin(list(admin, path)).await? {
                 Some(items) => items.into(),
                 None => Box::pin(show(admin, path)).await?,
             };
-            query.apply(found).await.map(Response::from)
+            query.apply(unfiltered).await.map(Response::from)
         }
         ("PUT", path) => Box::pin(put(admin, path, &body)).await,
         ("POST", path) => Box::pin(post(admin, path, query, &body)).await,
@@ -98,8 +99,8 @@ fn not_allowed() -> ApiError {
     }
 }
 
-fn is_operator(resource: &str) -> bool {
-    resource == "operator-policies"
+fn policy_kind(resource: &str) -> PolicyKind {
+    if resource == "operator-policies" { PolicyKind::Operator } else { PolicyKind::User }
 }
 
 fn owner(resource: &str) -> Owner {
@@ -175,7 +176,7 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
 
         [resource @ ("policies" | "operator-policies")]
         | [resource @ ("policies" | "operator-policies"), _] => {
-            policies::list(admin, is_operator(resource), only).await?
+            policies::list(admin, policy_kind(resource), only).await?
         }
 
         ["nodes"] => monitoring::nodes(admin).await?,
@@ -229,7 +230,7 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
             first(permissions::list(admin, selection(resource, Some(vhost), Some(user))).await?)
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::show(admin.at(vhost, name), is_operator(resource)).await
+            policies::show(admin.at(vhost, name), policy_kind(resource)).await
         }
 
         ["nodes", name] => first(matching(monitoring::nodes(admin).await?, "name", name)),
@@ -258,7 +259,7 @@ async fn put(admin: Admin<'_>, path: &[&str], body: &Value) -> ApiResult<Respons
             permissions::put_topic(admin.at(vhost, user), body).await
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::put(admin.at(vhost, name), is_operator(resource), body).await
+            policies::put(admin.at(vhost, name), policy_kind(resource), body).await
         }
         [resource @ ("vhost-limits" | "user-limits"), name, limit] => {
             access::set_limit(admin, owner(resource), name, limit, body).await.map(Response::from)
@@ -327,7 +328,7 @@ async fn delete(admin: Admin<'_>, path: &[&str], query: Query<'_>) -> ApiResult<
             permissions::delete_topic(admin.at(vhost, user), path.get(3).copied()).await
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::delete(admin.at(vhost, name), is_operator(resource)).await
+            policies::delete(admin.at(vhost, name), policy_kind(resource)).await
         }
         [resource @ ("vhost-limits" | "user-limits"), name, limit] => {
             access::set_limit(admin, owner(resource), name, limit, &Value::Null).await

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use broker_api::{Authenticate, Call, Credentials, Now, Peer, RequestError};
 use bytes::Bytes;
 
-use crate::connection::{Broker, Charge, Connection, lock};
+use crate::connection::{BrokerConnection, Charge, Connection, lock};
 use crate::deliveries::Deliveries;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::MessageFilter;
@@ -116,7 +116,7 @@ pub(crate) struct Client {
     pub(crate) polls_events: OnceLock<()>,
 }
 
-impl Broker for Client {
+impl BrokerConnection for Client {
     fn call<T>(
         &self,
         call: impl Into<Call<T>> + Send,
@@ -143,7 +143,7 @@ impl Client {
         })
     }
 
-    /// Returns the connection as a [`Broker`].
+    /// Returns the connection as a [`BrokerConnection`].
     pub(crate) fn broker(&self) -> &Connection {
         &self.connection
     }
@@ -186,6 +186,7 @@ impl Client {
             }
         }
 
+        // A signature travels in the form of an NKey login, with the signed content as the nonce.
         let credentials = match signature.clone() {
             Some(Signature { key, content, mac }) => {
                 Credentials::Nkey { key, nonce: content, signature: mac }
@@ -206,7 +207,8 @@ impl Client {
         let mut login = lock(&self.login);
         login.key = Some(key);
         login.user = String::from_utf8_lossy(&user).into_owned();
-        // The signed content of the remoting protocol is a whole request, which is not repeated.
+        // Remember the signature, so that a repetition needs no call to the broker. Skip long
+        // content: it is a whole request of the remoting protocol, which is not repeated.
         if let Some(signature) = signature
             && signature.content.len() <= REMEMBERED_CONTENT_BYTES_MAX
         {

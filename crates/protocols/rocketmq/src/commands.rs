@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Argument, Error, ErrorKind, Result};
 use crate::topic::check_name;
 
@@ -285,7 +285,7 @@ pub(crate) enum Rejection {
 
 /// Sends a command for a group, which the broker authorizes.
 pub(crate) async fn for_group<T: DeserializeOwned>(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     command: &Command,
 ) -> Result<T> {
@@ -313,7 +313,7 @@ pub(crate) async fn for_group<T: DeserializeOwned>(
 /// Sends a command that needs no permission. It concerns only the connection, a token, or a transaction
 /// or topic that the broker protects.
 pub(crate) async fn for_connection<T: DeserializeOwned>(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     command: &Command,
 ) -> Result<T> {
     execute(broker, "", Operation::ReadSettings, command).await
@@ -321,7 +321,7 @@ pub(crate) async fn for_connection<T: DeserializeOwned>(
 
 /// Sends a command that the broker authorizes as `operation` on `group`, and decodes its answer.
 pub(crate) async fn execute<T: DeserializeOwned>(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     operation: Operation,
     command: &Command,

@@ -21,7 +21,7 @@ use crate::error::{Error, ErrorKind};
 use crate::shared::Shared;
 
 /// A connection to the broker.
-pub trait Broker: Sync {
+pub trait BrokerConnection: Sync {
     /// Executes a request.
     fn call<T>(
         &self,
@@ -213,7 +213,7 @@ impl Connection {
     }
 }
 
-impl Broker for Connection {
+impl BrokerConnection for Connection {
     /// The request is sent at once, so requests keep the order of the calls.
     fn call<T>(
         &self,

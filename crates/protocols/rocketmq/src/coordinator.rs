@@ -108,13 +108,13 @@ pub(crate) struct GroupCoordinator {
 
 impl GroupCoordinator {
     /// Checks that the memory budget has room for this many more entries.
-    fn admit(&self, entries: usize) -> Result<(), Rejection> {
+    fn check_memory_for(&self, entries: usize) -> Result<(), Rejection> {
         if entries * ENTRY_BYTES <= self.available_memory { Ok(()) } else { Err(Rejection::Limit) }
     }
 
     fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Rejection> {
         if self.rows.get(&key).is_none() {
-            self.admit(1)?;
+            self.check_memory_for(1)?;
         }
         self.rows.set(key, Some(value));
         Ok(())
@@ -243,7 +243,9 @@ impl GroupCoordinator {
     }
 
     fn reset(&mut self, group: &str, offsets: &[(Queue, u64)], out: &mut Effects) -> Answer {
-        self.admit(offsets.iter().filter(|(at, _)| self.offset(group, at).is_none()).count())?;
+        self.check_memory_for(
+            offsets.iter().filter(|(at, _)| self.offset(group, at).is_none()).count(),
+        )?;
         self.ensure_group(group)?;
         for (queue, offset) in offsets {
             self.keep_former_offset(group, queue);
@@ -295,7 +297,7 @@ impl GroupCoordinator {
         ok(&())
     }
 
-    fn expect(
+    fn expect_answer(
         &mut self,
         now: Now,
         conn: ConnId,
@@ -303,7 +305,7 @@ impl GroupCoordinator {
         wait_ms: u32,
     ) -> Result<(), Rejection> {
         self.replies.expire(conn, now.unix_ms);
-        self.admit(1)?;
+        self.check_memory_for(1)?;
         self.replies.expect(conn, token, now.unix_ms + i64::from(wait_ms))
     }
 
@@ -316,7 +318,7 @@ impl GroupCoordinator {
         out: &mut Effects,
     ) -> Answer {
         let bytes = frame.memory();
-        self.admit(1 + bytes / ENTRY_BYTES)?;
+        self.check_memory_for(1 + bytes / ENTRY_BYTES)?;
         self.clients.post_frame(conn, event(frame), bytes, out)?;
         ok(&true)
     }
@@ -333,9 +335,10 @@ impl GroupCoordinator {
         self.ensure_group(group)?;
 
         if !self.clients.is_member(conn, group, &client) {
-            self.admit(1)?;
+            self.check_memory_for(1)?;
             self.clients.join(conn, group, client.clone(), rebalances, out)?;
-            // The member was absent when a pending reset was announced.
+            // Tell the new member of a pending offset reset, because it has missed the
+            // announcement.
             if rebalances && self.has_prefix(stream_key(RESET, group, "")) {
                 self.clients.post(conn, Event::Reset(group.to_owned()), out);
             }
@@ -357,12 +360,12 @@ impl GroupCoordinator {
             return Err(Rejection::OpenTransactions);
         }
         self.put(transaction_key(id), json(transaction))?;
-        self.index(&transaction_key(id));
+        self.reindex_transaction(&transaction_key(id));
         ok(&())
     }
 
     /// Makes the index of the transactions agree with a row. Rows of other kinds are ignored.
-    fn index(&mut self, key: &[u8]) {
+    fn reindex_transaction(&mut self, key: &[u8]) {
         let id = key.strip_prefix(TRANSACTION).and_then(|id| id.try_into().ok());
         let Some(id) = id.map(u64::from_be_bytes) else { return };
 
@@ -390,7 +393,7 @@ impl GroupCoordinator {
         owner: String,
         details: Option<ClientDetails>,
     ) -> Answer {
-        self.admit(1)?;
+        self.check_memory_for(1)?;
         self.clients.add_producer(conn, &owner, details)?;
 
         // The transactions that have waited for a producer of this owner can be checked now.
@@ -436,6 +439,7 @@ impl GroupCoordinator {
             }
             Command::Offset(queue) => return ok(&self.offset(group, &queue)),
             Command::Reset(offsets) => return self.reset(group, &offsets, out),
+            // Answers whether the offset was reset, and clears that mark.
             Command::TakeReset(queue) => {
                 let was_reset = self.first_ignored_offset(group, &queue).is_some();
                 self.rows.set(queue_key(RESET, group, &queue), None);
@@ -454,7 +458,7 @@ impl GroupCoordinator {
 
             Command::Count { stream, messages } => {
                 self.settings(group).ok_or(Rejection::NotFound)?;
-                self.admit(RATE_ENTRIES)?;
+                self.check_memory_for(RATE_ENTRIES)?;
                 self.rates.add(now.unix_ms, group, stream, messages);
             }
             Command::Deliveries { stream } => {
@@ -469,11 +473,11 @@ impl GroupCoordinator {
             }
             Command::Topics { stream } => return self.topics(stream.as_deref()),
 
-            Command::Expect { token, wait_ms } => self.expect(now, conn, token, wait_ms)?,
+            Command::Expect { token, wait_ms } => self.expect_answer(now, conn, token, wait_ms)?,
             Command::Ask { client, token, wait_ms, frame } => {
                 let member = self.clients.classic(group).find(|(id, _)| *id == client);
                 let Some(&(_, member)) = member else { return ok(&false) };
-                self.expect(now, conn, token, wait_ms)?;
+                self.expect_answer(now, conn, token, wait_ms)?;
                 return self.forward(member, frame, |frame| Event::Question { token, frame }, out);
             }
             Command::Answer { token, frame } => {
@@ -484,7 +488,7 @@ impl GroupCoordinator {
             }
 
             Command::Lock { client, queues } => {
-                self.admit(self.locks.unlocked(group, &queues))?;
+                self.check_memory_for(self.locks.unlocked(group, &queues))?;
                 return ok(&self.locks.lock(now.unix_ms, group, &client, queues, out));
             }
             Command::Unlock { client, queues } => self.locks.unlock(group, &client, &queues, out),
@@ -503,7 +507,7 @@ impl GroupCoordinator {
             Command::Find(id) => return ok(&self.transactions.get(&id).map(|(open, _)| open)),
             Command::Forget(id) => {
                 self.rows.set(transaction_key(id), None);
-                self.index(&transaction_key(id));
+                self.reindex_transaction(&transaction_key(id));
             }
 
             // `on_command` handles this itself, because its answer can come later.
@@ -524,7 +528,7 @@ impl Coordinator for GroupCoordinator {
             return;
         }
         self.rows.apply(Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
-        self.index(key);
+        self.reindex_transaction(key);
     }
 
     fn on_command(
@@ -585,7 +589,7 @@ impl Coordinator for GroupCoordinator {
 
         for key in obsolete_keys {
             self.rows.apply(key.clone(), None);
-            self.index(&key);
+            self.reindex_transaction(&key);
             out.rows.push((key, None));
         }
     }
@@ -612,19 +616,24 @@ impl Coordinator for GroupCoordinator {
                 continue;
             };
             let Some((conn, has_room)) = self.clients.producer(&transaction.owner, *checks) else {
-                // `add_producer` makes the transaction due again.
+                // No producer is connected. Set the transaction aside until `add_producer` makes it
+                // due again.
                 self.parked.insert((transaction.owner.clone(), id));
                 continue;
             };
 
-            let interval_ms = if has_room { CHECK_INTERVAL_MS } else { BUSY_INTERVAL_MS };
-            transaction.due_ms = now.unix_ms + interval_ms;
-            self.due.insert((transaction.due_ms, id));
-            if has_room {
-                *checks += 1;
-                let check = Event::Check { id, transaction: transaction.clone(), number: *checks };
-                self.clients.post(conn, check, out);
+            if !has_room {
+                // The producer cannot take another check now, so try again later.
+                transaction.due_ms = now.unix_ms + BUSY_INTERVAL_MS;
+                self.due.insert((transaction.due_ms, id));
+                continue;
             }
+
+            transaction.due_ms = now.unix_ms + CHECK_INTERVAL_MS;
+            self.due.insert((transaction.due_ms, id));
+            *checks += 1;
+            let check = Event::Check { id, transaction: transaction.clone(), number: *checks };
+            self.clients.post(conn, check, out);
         }
     }
 
@@ -645,7 +654,7 @@ impl Coordinator for GroupCoordinator {
             return;
         }
         self.rows.apply(Bytes::copy_from_slice(key), stored.map(Bytes::copy_from_slice));
-        self.index(key);
+        self.reindex_transaction(key);
     }
 
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {

@@ -41,7 +41,8 @@ async fn forward_events(client: Arc<Client>, send: impl Fn(Callback) + Send + Sy
         let polled = commands::for_connection(client.broker(), &Command::Poll).await;
         let events: Vec<Event> = match polled {
             Ok(events) => events,
-            // The next leader repeats the checks, and announces the members as they join.
+            // Keep polling during a failover. The next leader repeats the transaction checks, and
+            // announces the members as they join.
             Err(error)
                 if error.kind == ErrorKind::Unavailable
                     && client.was_interrupted.get().is_some() =>
@@ -49,7 +50,8 @@ async fn forward_events(client: Arc<Client>, send: impl Fn(Callback) + Send + Sy
                 client.sleep(RETRY_DELAY).await;
                 continue;
             }
-            // The events are lost, and the client registers again after it has reconnected.
+            // Events may be lost, so close the connection. The client then reconnects and registers
+            // again.
             Err(error) => {
                 client.close(Close::Rejected(error.message));
                 return;

@@ -155,6 +155,7 @@ fn tokenize(expression: &str) -> Result<Vec<Token>> {
         tokens.into_iter().filter(|token| !matches!(token, Token::Whitespace(_))).peekable();
 
     while let Some(mut token) = tokens.next() {
+        // A text search is passed to the parser as `LIKE`, with its initial before the argument.
         // For example, `CONTAINS 'abc'` becomes `LIKE 'Cabc'`, which `Condition::search` reads.
         if let Token::Word(word) = &token
             && let Some(search) = SEARCHES.iter().find(|name| word.value.eq_ignore_ascii_case(name))

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use model::record::Record;
 
 use crate::commands::{self, ClientDetails, Command, GroupSettings, GroupState, Queue};
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Argument, Error, ErrorKind};
 use crate::filter::MessageFilter;
 use crate::message::StoredMessage;
@@ -37,7 +37,7 @@ pub(crate) fn consumer_request(consumer: ConsumerName, operation: ConsumerOperat
 /// # Errors
 ///
 /// Fails unless the caller can describe all groups.
-pub async fn list(broker: &impl Broker) -> Result<Vec<String>, Error> {
+pub async fn list(broker: &impl BrokerConnection) -> Result<Vec<String>, Error> {
     commands::execute(broker, "", Operation::Describe, &Command::List).await
 }
 
@@ -49,7 +49,7 @@ pub async fn list(broker: &impl Broker) -> Result<Vec<String>, Error> {
 ///
 /// Fails if a setting is out of range or the caller cannot delete the group.
 pub async fn configure(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     spec: RocketMqGroupSpec,
     stored: Option<String>,
@@ -73,7 +73,7 @@ pub async fn configure(
 /// # Errors
 ///
 /// Fails if the group does not exist or the caller cannot describe it.
-pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup, Error> {
+pub async fn describe(broker: &impl BrokerConnection, group: &str) -> Result<RocketMqGroup, Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Describe).await?;
 
     // Consumers that pull have committed offsets.
@@ -128,7 +128,7 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
 
 /// Returns the position of a committed offset, if its queue exists and the caller can describe it.
 async fn committed_position(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     at: &Queue,
     offset: u64,
 ) -> Option<RocketMqPosition> {
@@ -153,7 +153,7 @@ async fn committed_position(
 ///
 /// Fails if the group does not exist or the caller cannot use it.
 pub async fn offsets(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     only: Option<&str>,
 ) -> Result<Vec<GroupPosition>, Error> {
@@ -165,7 +165,7 @@ pub async fn offsets(
     let mut positions = Vec::new();
     for stream in streams {
         let topic = match topic_in(broker, stream.as_bytes()).await {
-            // A group keeps its rows for a deleted topic.
+            // Skip a deleted topic for which the group still has rows.
             Err(error) if error.kind == ErrorKind::TopicNotFound => continue,
             topic => topic?,
         };
@@ -188,7 +188,11 @@ pub async fn offsets(
 /// # Errors
 ///
 /// Fails unless the caller can use the group and read all messages of each topic. Nothing changes then.
-pub async fn reset(broker: &impl Broker, group: &str, to: &[GroupPosition]) -> Result<(), Error> {
+pub async fn reset(
+    broker: &impl BrokerConnection,
+    group: &str,
+    to: &[GroupPosition],
+) -> Result<(), Error> {
     let by_stream: Vec<_> = to.chunk_by(|one, other| one.stream == other.stream).collect();
     let mut topics = Vec::new();
     for queues in by_stream {
@@ -204,7 +208,7 @@ pub async fn reset(broker: &impl Broker, group: &str, to: &[GroupPosition]) -> R
     Ok(())
 }
 
-async fn topic_in(broker: &impl Broker, stream: &[u8]) -> Result<Topic, Error> {
+async fn topic_in(broker: &impl BrokerConnection, stream: &[u8]) -> Result<Topic, Error> {
     topic::inspect(broker, &topic::topic_of_stream(stream).unwrap_or_default()).await
 }
 
@@ -213,7 +217,7 @@ fn topic_name(stream: &str) -> String {
 }
 
 /// Returns the stream of a group's dead-letter topic, if it exists and the caller can describe it.
-async fn dead_letter_stream(broker: &impl Broker, group: &str) -> Option<String> {
+async fn dead_letter_stream(broker: &impl BrokerConnection, group: &str) -> Option<String> {
     let stream = crate::dead_letters::stream_of_group(group)?;
     topic::locate(broker, &stream, 0, Position::Latest).await.ok()?;
     Some(String::from_utf8_lossy(&stream).into_owned())
@@ -222,7 +226,7 @@ async fn dead_letter_stream(broker: &impl Broker, group: &str) -> Option<String>
 /// Returns `true` if the members of a group subscribe to a stream's topic with a tag or SQL filter that
 /// rejects a record. A group without members has no filter.
 pub async fn filters_out(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     stream: &[u8],
     record: &Record,
@@ -242,7 +246,7 @@ pub async fn filters_out(
 /// # Errors
 ///
 /// Fails if the group does not exist or has members, or the caller cannot delete it.
-pub async fn delete(broker: &impl Broker, group: &str) -> Result<(), Error> {
+pub async fn delete(broker: &impl BrokerConnection, group: &str) -> Result<(), Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Delete).await?;
     for stream in &state.streams {
         let delete = |consumer| Call::from(consumer_request(consumer, ConsumerOperation::Delete));
@@ -260,7 +264,7 @@ pub async fn delete(broker: &impl Broker, group: &str) -> Result<(), Error> {
 /// Applies an operation to a group's consumer in each queue. Returns the replies and the error that
 /// has ended the loop, which is `NotFound` after the last queue.
 async fn in_each_queue<T>(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     group: &str,
     stream: &str,
     operation: fn(ConsumerName) -> Call<T>,
@@ -273,11 +277,11 @@ async fn in_each_queue<T>(
     };
 
     let mut replies = Vec::new();
-    let mut first = 0_u32;
+    let mut first_queue = 0_u32;
     loop {
         // The number of queues is unknown, so the batches start small and double.
-        let end = first + first.clamp(2, CONCURRENT_QUEUES_MAX);
-        for result in join_all((first..end).map(call)).await {
+        let end_queue = first_queue + first_queue.clamp(2, CONCURRENT_QUEUES_MAX);
+        for result in join_all((first_queue..end_queue).map(call)).await {
             match result {
                 Ok(reply) => replies.push(reply),
                 // The queue exists, but the group has no consumer in it.
@@ -285,6 +289,6 @@ async fn in_each_queue<T>(
                 Err(error) => return (replies, error),
             }
         }
-        first = end;
+        first_queue = end_queue;
     }
 }

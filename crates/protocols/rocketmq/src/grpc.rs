@@ -129,7 +129,7 @@ struct Caller {
 /// Runs HTTP/2, and starts a task for each call.
 async fn serve(client: Arc<Client>) {
     let streams = Arc::<TelemetryStreams>::default();
-    let refused = Arc::new(Semaphore::new(REFUSED_CALLS_MAX));
+    let refused_call_permits = Arc::new(Semaphore::new(REFUSED_CALLS_MAX));
     let handshake = h2::server::Builder::new()
         .max_concurrent_streams(CALLS_MAX)
         .initial_window_size(WINDOW_BYTES)
@@ -149,7 +149,7 @@ async fn serve(client: Arc<Client>) {
                 timeout: None,
                 streams: streams.clone(),
             };
-            client.spawn(answer(caller, request, respond, refused.clone()));
+            client.spawn(answer(caller, request, respond, refused_call_permits.clone()));
         }
         Ok::<_, h2::Error>(())
     };
@@ -166,7 +166,7 @@ async fn answer(
     mut caller: Caller,
     request: http::Request<RecvStream>,
     respond: SendResponse<Bytes>,
-    refused: Arc<Semaphore>,
+    refused_call_permits: Arc<Semaphore>,
 ) {
     let (head, body) = request.into_parts();
     let mut call = Call::new(caller.client.clone(), body, respond);
@@ -185,7 +185,7 @@ async fn answer(
     // calls open. Each of its calls holds a permit until then.
     let _permit = if caller.client.is_trusted() {
         None
-    } else if let Ok(permit) = refused.try_acquire() {
+    } else if let Ok(permit) = refused_call_permits.try_acquire() {
         Some(permit)
     } else {
         let reason = format!("more than {REFUSED_CALLS_MAX} refused calls are unfinished");
@@ -246,8 +246,8 @@ fn timeout(text: &str) -> Option<Duration> {
     unit.checked_mul(number.parse().ok()?)
 }
 
-/// Parses `20260102T030405Z` or a time of RFC 3339, and ignores its time zone. Any other text could
-/// be the signed content of a remoting request.
+/// Parses `20260102T030405Z` or a time of RFC 3339, and ignores its time zone. Any other text is
+/// rejected, so that the signed content of a remoting request cannot be replayed as a time.
 fn unix_seconds(text: &str) -> Option<i64> {
     let is_allowed = |byte: u8| byte.is_ascii_digit() || b"TZ+-:.".contains(&byte);
     if text.len() > TIME_BYTES_MAX || !text.bytes().all(is_allowed) {

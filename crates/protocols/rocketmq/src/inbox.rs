@@ -12,7 +12,7 @@ use model::record::Exchange;
 use model::subject::Subject;
 use tokio::sync::{OnceCell, mpsc};
 
-use crate::connection::{Broker, Connection, lock};
+use crate::connection::{BrokerConnection, Connection, lock};
 use crate::error::{Error, Result};
 use crate::leases::settle_oneway;
 

@@ -46,7 +46,7 @@ mod topic;
 mod transaction;
 mod waits;
 
-pub use connection::Broker;
+pub use connection::BrokerConnection;
 pub use dead_letters::DeadLetter;
 pub use error::{Argument, Error, ErrorKind};
 pub use grpc::Grpc;

@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 
 use crate::client::Client;
 use crate::commands::{self, Command, GroupSettings};
-use crate::connection::{Broker, Charge, lock};
+use crate::connection::{BrokerConnection, Charge, lock};
 use crate::error::{Argument, Error, ErrorKind, Result};
 use crate::filter::MessageFilter;
 use crate::groups::{INVISIBLE_MS_MAX, consumer_request};
@@ -141,7 +141,8 @@ async fn open(client: &Client, pop: &Pop<'_>) -> Result<Arc<PopGroup>> {
 
     let topic = topic::open(client, pop.topic, None).await?;
     topic.check_readable()?;
-    // Only a client that can read the topic may add it to the group.
+    // This read only checks the permission, because a client must be able to read the topic to add
+    // it to the group.
     pull::tail(client, &topic, StartPosition::Next).await?;
 
     let stream = Some(topic.stream_name());
@@ -170,21 +171,10 @@ async fn put_consumer(
     let max_pending = is_fifo.then_some(FIFO_PENDING_MAX);
     let mut last_error = RequestError::Exists;
 
-    // Another client can create the consumer between the two requests.
+    // Try twice, because another client can create the consumer between the lookup and the
+    // creation.
     for _ in 0..2 {
-        let status = match client.call(Call::describe_consumer(name.clone())).await {
-            Ok(status) => Some(status),
-            Err(RequestError::Consumer(ConsumerError::NotFound)) => None,
-            Err(error) => return Err(failed(client, pop.group, topic, &error)),
-        };
-        if status.as_ref().is_some_and(|status| status.config.metadata != METADATA) {
-            let message = format!(
-                "topic {} has a consumer {} of another protocol; use another group name",
-                topic.name, pop.group
-            );
-            return Err(Error::new(ErrorKind::Conflict, message));
-        }
-
+        let status = find_consumer(client, pop, topic, &name).await?;
         let group_queue = GroupQueue { client, group: pop.group, topic, queue };
         let committed = group_queue.committed().await?;
         if let Some(status) = &status
@@ -230,30 +220,43 @@ async fn put_consumer(
     Err(failed(client, pop.group, topic, &last_error))
 }
 
+/// Returns the status of the group's consumer if it exists. Fails if another protocol owns it.
+async fn find_consumer(
+    client: &Client,
+    pop: &Pop<'_>,
+    topic: &Topic,
+    name: &ConsumerName,
+) -> Result<Option<broker_api::ConsumerStatus>> {
+    let status = match client.call(Call::describe_consumer(name.clone())).await {
+        Ok(status) => Some(status),
+        Err(RequestError::Consumer(ConsumerError::NotFound)) => None,
+        Err(error) => return Err(failed(client, pop.group, topic, &error)),
+    };
+    if status.as_ref().is_some_and(|status| status.config.metadata != METADATA) {
+        let message = format!(
+            "topic {} has a consumer {} of another protocol; use another group name",
+            topic.name, pop.group
+        );
+        return Err(Error::new(ErrorKind::Conflict, message));
+    }
+    Ok(status)
+}
+
 /// Returns the next messages of a group. The result is empty at the deadline.
 pub(crate) async fn pop(client: &Arc<Client>, pop: &Pop<'_>) -> Result<Vec<Popped>> {
     let group = Box::pin(open(client, pop)).await?;
     let queues = group.topic.queues.max(1);
     let remaining = || pop.deadline.saturating_duration_since(client.now().instant);
-    let mut first = pop.queue % queues;
+    let mut scan_start = pop.queue % queues;
 
     loop {
         let taken = if !pop.reads_other_queues || queues == 1 {
-            let queue = if pop.reads_other_queues { first } else { pop.queue };
+            let queue = if pop.reads_other_queues { scan_start } else { pop.queue };
             let queue = group.topic.queue(queue.into())?;
             take(client, pop, &group, queue, remaining()).await?
         } else {
-            // A waiting pull request cannot be withdrawn, so one in each queue would take messages
-            // that this request cannot return.
-            let taken = scan(client, pop, &group, first).await?;
-            if taken.messages.is_empty() && !taken.has_skipped && !remaining().is_zero() {
-                let name = |queue| consumer(&group.name, &group.topic, queue);
-                let wait = waits::any_available(client, (0..queues).map(name).collect());
-                if let Some(Some(ready_queue)) = client.until(pop.deadline, wait).await {
-                    first = ready_queue;
-                }
-            }
-            taken
+            // After a wait, the next scan starts at the queue that has messages.
+            scan_or_wait(client, pop, &group, &mut scan_start).await?
         };
 
         if !taken.messages.is_empty() {
@@ -261,12 +264,34 @@ pub(crate) async fn pop(client: &Arc<Client>, pop: &Pop<'_>) -> Result<Vec<Poppe
             return Ok(taken.messages);
         }
 
-        // Matching messages can follow the skipped ones.
+        // Continue a little past the deadline after skipped messages, because matching ones can
+        // follow.
         let grace = if taken.has_skipped { SKIP_GRACE } else { Duration::ZERO };
         if client.now().instant >= pop.deadline + grace {
             return Ok(Vec::new());
         }
     }
+}
+
+/// Reads each queue from `first` on without waiting. If all are empty, it waits until one has
+/// messages and sets `first` to it. A waiting pull cannot be withdrawn, so one in each queue would
+/// take messages that this request cannot return.
+#[inline]
+async fn scan_or_wait(
+    client: &Arc<Client>,
+    pop: &Pop<'_>,
+    group: &PopGroup,
+    first: &mut u32,
+) -> Result<Taken> {
+    let taken = scan(client, pop, group, *first).await?;
+    if taken.messages.is_empty() && !taken.has_skipped && client.now().instant < pop.deadline {
+        let name = |queue| consumer(&group.name, &group.topic, queue);
+        let wait = waits::any_available(client, (0..group.topic.queues).map(name).collect());
+        if let Some(Some(ready_queue)) = client.until(pop.deadline, wait).await {
+            *first = ready_queue;
+        }
+    }
+    Ok(taken)
 }
 
 /// Takes the available messages of the first queue that has any, starting at queue `first`.
@@ -294,6 +319,7 @@ async fn take(
     let name = consumer(&group.name, &group.topic, queue);
     let deliveries_max = group.settings.max_retries + 1;
 
+    // The reply only accepts the pull. The records arrive separately, in the connection's inbox.
     let mut output = client.inbox.open(client).await?;
     let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).ok().filter(|ms| *ms > 0);
     let request = PullRequest {
@@ -309,13 +335,16 @@ async fn take(
     accepted.map_err(|error| failed(client, &group.name, topic, &error))?;
     output.set_accepted();
 
-    let mut until = client.now().instant + wait + END_GRACE;
+    let mut receive_deadline = client.now().instant + wait + END_GRACE;
     let mut taken = Taken::default();
-    let mut exhausted = Vec::new();
+    let mut out_of_retries = Vec::new();
     let settle = |offset, outcome| settle_oneway(client, name.clone(), offset, outcome);
     let mut is_next_too_large = false;
     for _ in 0..pop.messages_max {
-        let Some(Some(message)) = client.until(until, output.messages.recv()).await else { break };
+        let Some(Some(message)) = client.until(receive_deadline, output.messages.recv()).await
+        else {
+            break;
+        };
         let event = message.envelope.as_ref().map(|envelope| &envelope.output);
         is_next_too_large =
             matches!(event, Some(ConsumerOutput::PullEnded { reason: PullEnd::TooLarge, .. }));
@@ -323,8 +352,8 @@ async fn take(
 
         let now = client.now();
         let offset = record.offset;
-        // The rest of the batch follows the first record without a wait.
-        until = until.min(now.instant + END_GRACE);
+        // Shorten the timeout, because the rest of the batch follows the first record at once.
+        receive_deadline = receive_deadline.min(now.instant + END_GRACE);
 
         let stored = StoredMessage::of(&topic.stream, queue, offset, &message.record);
         if !pop.filter.matches(&stored.message) {
@@ -332,25 +361,19 @@ async fn take(
             settle(offset, AckOutcome::Processed);
             taken.has_skipped = true;
         } else if record.deliveries > deliveries_max {
-            exhausted.push(stored);
+            out_of_retries.push(stored);
         } else {
-            // A delayed retry replaces the invisibility time that the consumer applies by itself.
-            let invisible_ms = pop.invisible_ms.unwrap_or(LEASE_MS);
-            if group.ack_wait_ms.get(queue as usize) != Some(&invisible_ms) {
-                settle(offset, AckOutcome::Retry(invisible_ms));
-            }
+            let expires_ms = start_invisibility(client, pop, group, &name, offset, now.unix_ms);
             if record.deliveries > 1 {
                 client.shared.count(Counter::Retried);
             }
-            let expires_ms =
-                pop.invisible_ms.map_or(0, |ms| now.unix_ms.saturating_add_unsigned(ms));
             let receipt = Receipt { queue, offset, expires_ms };
             let _charge = client.charge(message.memory());
             taken.messages.push(Popped { stored, attempt: record.deliveries, receipt, _charge });
         }
     }
     drop(output);
-    taken.has_skipped |= !exhausted.is_empty();
+    taken.has_skipped |= !out_of_retries.is_empty();
 
     // A message above the size limit would block the queue, so it is taken alone.
     if is_next_too_large && taken.messages.is_empty() && !taken.has_skipped {
@@ -358,21 +381,53 @@ async fn take(
         return Box::pin(take(client, &single, group, queue, Duration::ZERO)).await;
     }
 
+    move_to_dead_letters(client, group, &name, out_of_retries).await;
+
+    let lasts_while_connected = pop.invisible_ms.is_none();
+    if lasts_while_connected {
+        keep_invisible(client, &name, &taken.messages);
+    }
+    Ok(taken)
+}
+
+/// Applies the requested invisibility time to a delivered message. Returns the Unix time in
+/// milliseconds at which it ends, or 0 if it lasts while the connection is open.
+#[inline]
+fn start_invisibility(
+    client: &Arc<Client>,
+    pop: &Pop<'_>,
+    group: &PopGroup,
+    name: &ConsumerName,
+    offset: u64,
+    now_ms: i64,
+) -> i64 {
+    // The consumer hides a message for its acknowledgement wait. For any other time, schedule a
+    // retry after that time.
+    let invisible_ms = pop.invisible_ms.unwrap_or(LEASE_MS);
+    if group.ack_wait_ms.get(name.partition as usize) != Some(&invisible_ms) {
+        settle_oneway(client, name.clone(), offset, AckOutcome::Retry(invisible_ms));
+    }
+    pop.invisible_ms.map_or(0, |ms| now_ms.saturating_add_unsigned(ms))
+}
+
+/// Stores the messages that have used up their retries as dead letters, and acknowledges them.
+async fn move_to_dead_letters(
+    client: &Arc<Client>,
+    group: &PopGroup,
+    name: &ConsumerName,
+    exhausted: Vec<StoredMessage>,
+) {
+    let topic = &group.topic;
     for StoredMessage { message, offset, .. } in exhausted {
         // After a failure, the message returns at the end of its invisibility time.
         match Box::pin(produce::dead_letter(client, &group.name, &topic.name, message)).await {
-            Ok(()) => settle(offset, AckOutcome::Processed),
+            Ok(()) => settle_oneway(client, name.clone(), offset, AckOutcome::Processed),
             Err(error) => client.warn(format_args!(
                 "failed to store a dead letter of group {}: {error}",
                 group.name
             )),
         }
     }
-
-    if pop.invisible_ms.is_none() {
-        keep_invisible(client, &name, &taken.messages);
-    }
-    Ok(taken)
 }
 
 /// Renews the invisibility time of messages while the connection is open.

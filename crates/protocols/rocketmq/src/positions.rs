@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::client::Client;
 use crate::commands::{self, Command, Queue};
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Argument, Error, Result};
 use crate::groups::consumer_request;
 use crate::pull;
@@ -65,7 +65,7 @@ pub(crate) fn consumer(group: &str, topic: &Topic, queue: u32) -> ConsumerName {
     }
 }
 
-impl<B: Broker> GroupQueue<'_, B> {
+impl<B: BrokerConnection> GroupQueue<'_, B> {
     pub(crate) fn key(&self) -> Queue {
         Queue::new(&self.topic.stream, self.queue)
     }
@@ -151,6 +151,8 @@ impl GroupQueue<'_> {
             return Err(Error::invalid(Argument::Other, message));
         }
 
+        // The shared consumer follows a commit in both directions, except that a member's
+        // repetition of the stored offset does not move it back.
         let shared = self.shared().await?;
         let moves_shared = match &shared {
             Some(status) if offset < first_unsettled(status) => {
@@ -164,17 +166,20 @@ impl GroupQueue<'_> {
 
         let commit = Command::Commit(self.key(), offset);
         let is_stored: bool = commands::for_group(client.broker(), group, &commit).await?;
-        // The coordinator ignores commits until a consumer has learned of a reset.
+        // Leave the shared consumer alone if the coordinator has ignored the commit, which it does
+        // until a consumer has learned of a reset.
         if !is_stored || !moves_shared {
             return Ok(());
         }
+        // Also leave it alone if another request has stored a different offset in the meantime.
         let is_superseded = self.committed().await?.is_some_and(|stored| stored != offset);
         if is_superseded {
             return Ok(());
         }
 
         self.move_shared(offset).await?;
-        // A concurrent reset can have moved the shared consumer first.
+        // Read the offset again, because this move can have undone that of a concurrent reset. In
+        // that case, move back to the stored offset.
         match self.committed().await? {
             Some(stored) if stored < offset => self.move_shared(stored).await,
             Some(_) | None => Ok(()),
@@ -184,7 +189,7 @@ impl GroupQueue<'_> {
 
 /// Moves a group to an offset in each of the given queues, also while it has members.
 pub(crate) async fn reset(
-    client: &impl Broker,
+    client: &impl BrokerConnection,
     group: &str,
     topic: &Topic,
     offsets: &[(u32, u64)],
@@ -192,8 +197,9 @@ pub(crate) async fn reset(
     pull::authorize_all_messages(client, topic).await?;
     let group_queue = |queue| GroupQueue { client, group, topic, queue };
 
-    // Classic members ask for their position as soon as they learn of the reset. A shared consumer
-    // that is still ahead then would make them skip messages.
+    // Move the shared consumers back before the reset is announced. Classic members ask for their
+    // position as soon as they learn of it, and would skip messages if a shared consumer were still
+    // ahead.
     let members: Vec<String> = commands::for_group(client, group, &Command::Members).await?;
     if !members.is_empty() {
         for &(queue, offset) in offsets {

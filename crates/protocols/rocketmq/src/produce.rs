@@ -1,7 +1,7 @@
 //! Stores normal, FIFO and delayed messages, and dead letters.
 
 use broker_api::{
-    Call, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, RequestError,
+    Bookmark, Call, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, RequestError,
     StreamViolation, WriteRecords, WriteTarget, Written,
 };
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use rocketmq_codec::stored::PROPERTIES_BYTES_MAX;
 use rocketmq_codec::{DecodeError, compression};
 
 use crate::client::Client;
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Argument, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::shared::Counter;
@@ -152,7 +152,8 @@ async fn publish(
 ) -> Result<u64> {
     let delay_ms = delay_ms(client, &message);
     if delay_ms > 0 {
-        // The broker accepts a delayed message for any subject, and `topic` comes from a cache.
+        // Check that the topic still exists, because `topic` comes from a cache and the broker
+        // accepts a delayed message for any subject.
         find_queue(client, topic, &message).await?;
     }
 
@@ -169,19 +170,19 @@ async fn publish(
     }
 }
 
-/// Returns the request that stores messages in one queue and changes a checkpoint, atomically.
+/// Returns the request that stores messages in one queue and changes a bookmark, atomically.
 pub(crate) fn write_request(
     topic: &Topic,
     queue: u32,
     messages: Vec<Message>,
-    checkpoint: Option<Checkpoint>,
+    bookmark: Option<Bookmark>,
 ) -> Result<Call<Written>> {
     let to = address(topic)?;
     let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let records =
         messages.into_iter().map(|message| NewRecord::new(to.clone(), message.into_record()));
     let target = WriteTarget::Publish(Some(partition));
-    Ok(Call::write_records(WriteRecords { target, records: records.collect(), checkpoint }))
+    Ok(Call::write_records(WriteRecords { target, records: records.collect(), bookmark }))
 }
 
 /// Stores messages in one queue, atomically. Returns their offsets.

@@ -12,7 +12,7 @@ use model::filter::{Filter, WildcardScope};
 
 use crate::client::Client;
 use crate::commands::{self, Command, GroupSettings};
-use crate::connection::{Broker, Connection, lock};
+use crate::connection::{BrokerConnection, Connection, lock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::MessageFilter;
 use crate::message::StoredMessage;
@@ -59,7 +59,10 @@ pub(crate) async fn authorize(client: &Client, group: &str) -> Result<()> {
 
 /// Checks that the client can consume all messages of a topic. Only such a client can move a group,
 /// because a pull omits the denied messages, and the other members would lose them.
-pub(crate) async fn authorize_all_messages(client: &impl Broker, topic: &Topic) -> Result<()> {
+pub(crate) async fn authorize_all_messages(
+    client: &impl BrokerConnection,
+    topic: &Topic,
+) -> Result<()> {
     let read = Call::read(Read::permission_check([topic.stream_ref()]));
     let outcomes = client.call(read).await;
     let checked = outcomes.and_then(|all| all.into_iter().try_for_each(|it| it.authorization()));
@@ -97,6 +100,7 @@ pub(crate) async fn tail(
 
     let mut pending = CancelOnDrop { connection, subscription: Some(number) };
     let reply = connection.call(Call::tail(request)).await;
+    // The request has ended, so the guard has nothing to cancel.
     pending.subscription.take();
     reply.map_err(|error| failed(topic, &error))
 }

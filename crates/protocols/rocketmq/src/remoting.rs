@@ -114,7 +114,7 @@ impl FrontEnd for Frames {
     fn on_bytes(
         &mut self,
         input: &mut BytesMut,
-        mut tasks: usize,
+        mut running_tasks: usize,
     ) -> std::result::Result<bool, Close> {
         let client = &self.0.client;
         let limits = &client.peer.node.limits;
@@ -128,13 +128,13 @@ impl FrontEnd for Frames {
         let requests_max = if is_trusted { REQUESTS_MAX } else { 1 };
 
         while !input.is_empty() {
-            if tasks >= requests_max || client.memory() > limits.max_request_bytes {
+            if running_tasks >= requests_max || client.memory() > limits.max_request_bytes {
                 return Ok(false);
             }
             match Command::decode(input, body_max + HEADER_BYTES_MAX) {
                 Ok(Some(request)) if request.flag & RESPONSE == 0 => {
                     spawn_request(&self.0, request);
-                    tasks += 1;
+                    running_tasks += 1;
                 }
                 Ok(Some(response)) => relay::on_response(&self.0, response),
                 Ok(None) => break,

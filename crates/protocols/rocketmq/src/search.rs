@@ -11,7 +11,7 @@ use broker_api::{
 use model::filter::{Filter, WildcardScope};
 
 use crate::client::Client;
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Error, Result};
 use crate::message::{Message, StoredMessage};
 use crate::topic::{self, Topic};
@@ -79,17 +79,21 @@ impl Search<'_> {
             unsearched.push_back((queue, start..end));
         }
 
+        // A search by id reads from the oldest message and needs one match. The others read from
+        // the newest.
         let is_forward = self.criterion == Criterion::Id;
         let enough = if is_forward { 1 } else { self.messages_max.clamp(1, RESULTS_MAX) };
         while !unsearched.is_empty() && found.len() < enough {
             for (queue, offsets) in &mut unsearched {
+                // Cut the next step off the front or the back of the unsearched offsets.
                 let length = offsets.end.saturating_sub(offsets.start).min(STEP_OFFSETS.into());
-                let start = if is_forward { offsets.start } else { offsets.end - length };
-                if is_forward {
+                let start = if is_forward {
                     offsets.start += length;
+                    offsets.start - length
                 } else {
                     offsets.end -= length;
-                }
+                    offsets.end
+                };
                 self.step(client, *queue, start..start + length, found).await?;
             }
             unsearched.retain(|(_, offsets)| !offsets.is_empty());
@@ -117,7 +121,7 @@ impl Search<'_> {
                     &candidate.record,
                 );
                 if self.matches(&stored.message) && self.stored_ms.contains(&stored.stored_ms) {
-                    // The body would keep the memory of the whole read.
+                    // Copy the body, so that it does not keep the buffer of the whole read alive.
                     stored.message.body = stored.message.body.to_vec().into();
                     found.push(stored);
                 }

@@ -26,7 +26,7 @@ use model::subject::Subject;
 
 use crate::client::Client;
 use crate::commands::{self, Command, TopicSettings};
-use crate::connection::{Broker, lock};
+use crate::connection::{BrokerConnection, lock};
 use crate::error::{Argument, Error, ErrorKind, Result};
 
 pub(crate) const RETRY_PREFIX: &str = "%RETRY%";
@@ -230,7 +230,7 @@ pub(crate) fn forget(client: &Client, name: &str) {
 }
 
 /// Asks the broker for a topic.
-pub(crate) async fn inspect(client: &impl Broker, name: &str) -> Result<Topic> {
+pub(crate) async fn inspect(client: &impl BrokerConnection, name: &str) -> Result<Topic> {
     let (stream, subject) = stream_of(name)?;
     let selector = StreamSelector::One(StreamRef::Name(stream.clone()), 0);
     let request = Call::inspect_streams(InspectStreams { selector, detail: StreamDetail::Bounds });
@@ -261,7 +261,7 @@ pub(crate) async fn inspect(client: &impl Broker, name: &str) -> Result<Topic> {
 
 /// Returns the settings of one stream or of all, unless they are the default ones.
 pub(crate) async fn settings(
-    client: &impl Broker,
+    client: &impl BrokerConnection,
     stream: Option<String>,
 ) -> Result<BTreeMap<String, TopicSettings>> {
     commands::for_connection(client, &Command::Topics { stream }).await
@@ -300,31 +300,12 @@ pub(crate) async fn put(
     queues: u32,
     settings: TopicSettings,
 ) -> Result<()> {
-    let mut old = TopicSettings::default();
     let is_created = declare(client, name, queues).await?;
-    if !is_created {
-        let topic = inspect(client, name).await?;
-        old.clone_from(&topic.settings);
-        if queues < topic.queues {
-            let message =
-                format!("topic {name} has {} queues, and queues cannot be removed", topic.queues);
-            return Err(Error::new(ErrorKind::Conflict, message));
-        }
-
-        if queues > topic.queues || settings != old {
-            // A request that adds no queue only checks the permission to alter the stream.
-            let dry_run = queues == topic.queues;
-            let add = AddPartitions { stream: topic.stream_ref(), total: queues, dry_run };
-            match client.call(Request::Stream(StreamRequest::AddPartitions(add))).await {
-                Ok(_) => {}
-                // The broker rejects the unchanged number only after it has checked the permission.
-                Err(RequestError::InvalidNumber) if dry_run => {}
-                Err(error) => {
-                    return Err(Error::rejected(format_args!("change topic {name}"), &error));
-                }
-            }
-        }
-    }
+    let old = if is_created {
+        TopicSettings::default()
+    } else {
+        alter_stream(client, name, queues, &settings).await?
+    };
 
     if settings != old {
         let (stream, _) = stream_of(name)?;
@@ -334,6 +315,37 @@ pub(crate) async fn put(
     }
     forget(client, name);
     Ok(())
+}
+
+/// Raises the number of queues of an existing topic, and checks that the client may change its
+/// settings if they differ. Returns the settings that it has so far.
+async fn alter_stream(
+    client: &Client,
+    name: &str,
+    queues: u32,
+    settings: &TopicSettings,
+) -> Result<TopicSettings> {
+    let topic = inspect(client, name).await?;
+    if queues < topic.queues {
+        let message =
+            format!("topic {name} has {} queues, and queues cannot be removed", topic.queues);
+        return Err(Error::new(ErrorKind::Conflict, message));
+    }
+
+    if queues > topic.queues || *settings != topic.settings {
+        // A request that adds no queue only checks the permission to alter the stream.
+        let dry_run = queues == topic.queues;
+        let add = AddPartitions { stream: topic.stream_ref(), total: queues, dry_run };
+        match client.call(Request::Stream(StreamRequest::AddPartitions(add))).await {
+            Ok(_) => {}
+            // The broker rejects the unchanged number only after it has checked the permission.
+            Err(RequestError::InvalidNumber) if dry_run => {}
+            Err(error) => {
+                return Err(Error::rejected(format_args!("change topic {name}"), &error));
+            }
+        }
+    }
+    Ok(topic.settings)
 }
 
 /// Deletes a topic with its messages, if it exists.
@@ -379,7 +391,7 @@ pub(crate) async fn bounds(client: &Client, topic: &Topic, queue: u32) -> Result
 
 /// Returns the offset of a position in a queue. A time after the last message gives the end.
 pub(crate) async fn locate(
-    broker: &impl Broker,
+    broker: &impl BrokerConnection,
     stream: &Bytes,
     queue: u32,
     position: Position,

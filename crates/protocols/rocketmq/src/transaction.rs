@@ -1,19 +1,19 @@
 //! Transactional messages (ADR 84).
 //!
-//! A half message is a checkpoint on disk, so no consumer sees it. The commit appends the message
-//! and deletes the checkpoint in one write, so a repeated commit has no effect. The coordinator only
+//! A half message is a bookmark on disk, so no consumer sees it. The commit appends the message
+//! and deletes the bookmark in one write, so a repeated commit has no effect. The coordinator only
 //! keeps the index from which it asks producers for missing outcomes.
 
 use std::sync::Arc;
 
-use broker_api::{Call, Checkpoint, PartitionRef, ReadCheckpoint, RequestError, StreamViolation};
+use broker_api::{Bookmark, Call, PartitionRef, ReadBookmark, RequestError, StreamViolation};
 use bytes::Bytes;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use prost::Message as _;
 
 use crate::client::Client;
 use crate::commands::{self, Command, Queue, Transaction};
-use crate::connection::Broker;
+use crate::connection::BrokerConnection;
 use crate::error::{Argument, Error, Result};
 use crate::message::{Message, StoredMessage};
 use crate::produce;
@@ -42,7 +42,7 @@ pub(crate) fn owner(client: &Client, scope: &str) -> String {
     format!("{scope} {}", client.user())
 }
 
-fn checkpoint_key(id: u64) -> Bytes {
+fn bookmark_key(id: u64) -> Bytes {
     format!("rocketmq/transaction/{id:016x}").into()
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn begin(
         return Err(Error::invalid(Argument::Message, message));
     }
     if let Some(bytes) = topic.max_message_bytes.filter(|max| message.body.len() > *max) {
-        // The limit comes from a cache, and may have been raised.
+        // Drop the topic from the cache, so that the next attempt sees a raised limit.
         topic::forget(client, &topic.name);
         return Err(produce::oversized(client, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
     }
@@ -86,22 +86,23 @@ pub(crate) async fn begin(
     };
     let begin = Command::Begin(id, open);
 
-    // The index comes first, so that no half message is stored without being checked.
+    // Register the transaction with the coordinator first, so that every stored half message gets
+    // checked.
     commands::for_connection::<()>(client.broker(), &begin).await.inspect_err(|error| {
         client.shared.count(Counter::Refused);
         client.warn(format_args!("failed to begin a transaction: {error}"));
     })?;
 
     let value = Some(message.encode_to_vec().into());
-    let checkpoint = Checkpoint {
-        key: checkpoint_key(id),
+    let bookmark = Bookmark {
+        key: bookmark_key(id),
         value,
-        // The checkpoint must not exist yet.
+        // The bookmark must not exist yet.
         expected_version: Some(0),
         is_on_disk: true,
         entries: Vec::new(),
     };
-    let write = produce::write_request(topic, queue, Vec::new(), Some(checkpoint))?;
+    let write = produce::write_request(topic, queue, Vec::new(), Some(bookmark))?;
     if let Err(error) = client.call(write).await {
         forget(client, id).await;
         return Err(produce::failed(client, topic, &error));
@@ -121,9 +122,9 @@ async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<Hal
     let queue = open.queue.queue;
     let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let reply = client
-        .call(Call::read_checkpoint(ReadCheckpoint {
+        .call(Call::read_bookmark(ReadBookmark {
             partition,
-            key: checkpoint_key(id),
+            key: bookmark_key(id),
             entries_from: None,
         }))
         .await;
@@ -143,19 +144,19 @@ async fn resolve(
 ) -> Result<()> {
     let messages =
         if matches!(outcome, Counter::Committed) { vec![stored.message] } else { Vec::new() };
-    // The write deletes the checkpoint of `begin`, and fails if another request has done that.
-    let checkpoint = Checkpoint {
-        key: checkpoint_key(id),
+    // The write deletes the bookmark of `begin`, and fails if another request has done that.
+    let bookmark = Bookmark {
+        key: bookmark_key(id),
         value: None,
         expected_version: Some(1),
         is_on_disk: true,
         entries: Vec::new(),
     };
 
-    let write = produce::write_request(&topic, stored.queue, messages, Some(checkpoint))?;
+    let write = produce::write_request(&topic, stored.queue, messages, Some(bookmark))?;
     match client.call(write).await {
         Ok(_) => client.shared.count(outcome),
-        Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => {
+        Err(RequestError::Stream(StreamViolation::WrongBookmark)) => {
             return Err(Error::invalid(
                 Argument::Transaction,
                 "another request is ending the transaction",
@@ -189,28 +190,32 @@ pub(crate) async fn end(client: &Client, id: u64, commits: bool) -> Result<()> {
 
 /// Returns the half message to ask a producer about, unless the transaction has ended, has an outcome
 /// or has had its last check.
+/// In those cases, it forgets, commits or discards the transaction, respectively.
 pub(crate) async fn check(
     client: &Client,
     id: u64,
-    open: &Transaction,
-    number: u32,
+    transaction: &Transaction,
+    check_number: u32,
 ) -> Option<HalfMessage> {
-    let result = match read(client, id, open).await {
-        Ok(Some(half)) if open.is_committed => resolve(client, half, Counter::Committed).await,
-        Ok(Some(half)) if number <= CHECKS_MAX => {
+    let result = match read(client, id, transaction).await {
+        Ok(Some(half)) if transaction.is_committed => {
+            resolve(client, half, Counter::Committed).await
+        }
+        Ok(Some(half)) if check_number <= CHECKS_MAX => {
             client.shared.count(Counter::Checked);
             return Some(half);
         }
         Ok(Some(half)) => {
             let message = &half.stored.message.id;
-            let topic = &open.topic;
+            let topic = &transaction.topic;
             tracing::warn!(
                 "discarding transactional message {message:?} of topic {topic} after {CHECKS_MAX} checks without an outcome"
             );
             resolve(client, half, Counter::Abandoned).await
         }
-        // At the first check, the write of the half message can still be in flight.
-        Ok(None) if number == 1 => Ok(()),
+        // No half message is stored. Keep the transaction at the first check, because the write can
+        // still be in flight. Forget it at a later one.
+        Ok(None) if check_number == 1 => Ok(()),
         Ok(None) => commands::for_connection(client.broker(), &Command::Forget(id)).await,
         Err(error) => Err(error),
     };

@@ -11,7 +11,7 @@ use futures_util::future::select_all;
 use tokio::sync::watch;
 
 use crate::client::Client;
-use crate::connection::{Broker, lock};
+use crate::connection::{BrokerConnection, lock};
 use crate::groups::consumer_request;
 
 /// The time in milliseconds after which the broker ends a wait.
@@ -43,6 +43,7 @@ pub(crate) async fn any_available(
                 let _ = wait.changed().await;
                 queue
             })),
+            // This consumer has no wait, so the caller must look again after `POLL_INTERVAL`.
             None => must_poll = true,
         }
     }

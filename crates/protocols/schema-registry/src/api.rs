@@ -1,6 +1,7 @@
 //! The REST API of Confluent Schema Registry, version 1, as a function of a request and a state.
 
 mod messages;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,9 @@ use crate::context::{self, ALL_CONTEXTS, DEFAULT_CONTEXT, context_of};
 use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX};
 use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
 use crate::registry::write_request;
-use crate::state::{Definition, FIRST_CONTEXT_KEY, Reference, Row, State, Subject, Version};
+use crate::state::{
+    Definition, Deleted, FIRST_CONTEXT_KEY, Reference, Row, State, Subject, SubjectVersion, Version,
+};
 
 /// Maximum length of a subject's name in bytes.
 const NAME_BYTES_MAX: usize = 255;
@@ -59,27 +62,6 @@ fn respond(body: impl serde::Serialize) -> Result<Outcome> {
 
 fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-/// Selects whether a lookup sees soft-deleted versions.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Deleted {
-    Included,
-    Excluded,
-}
-
-impl From<bool> for Deleted {
-    fn from(is_included: bool) -> Self {
-        if is_included { Self::Included } else { Self::Excluded }
-    }
-}
-
-/// Returns the versions of a subject with their numbers, in ascending order.
-fn versions_of(
-    subject: &Subject,
-    deleted: Deleted,
-) -> impl DoubleEndedIterator<Item = (u32, Version)> {
-    subject.list(deleted == Deleted::Included)
 }
 
 /// The body of a request that has a schema.
@@ -168,12 +150,16 @@ pub fn execute(
             }
         }
         ("DELETE", ["subjects", name, "versions", version]) => api.delete(name, Some(version)),
-        ("POST", ["compatibility", "subjects", name, "versions"]) => api.test(name, None),
-        ("POST", ["compatibility", "subjects", name, "versions", version]) => {
-            api.test(name, Some(version))
+        ("POST", ["compatibility", "subjects", name, "versions"]) => {
+            api.test_compatibility(name, None)
         }
-        (_, [setting @ ("config" | "mode")]) => api.setting(*setting == "mode", &api.context),
-        (_, [setting @ ("config" | "mode"), name]) => api.setting(*setting == "mode", name),
+        ("POST", ["compatibility", "subjects", name, "versions", version]) => {
+            api.test_compatibility(name, Some(version))
+        }
+        (_, ["config"]) => api.serve_config(&api.context),
+        (_, ["config", name]) => api.serve_config(name),
+        (_, ["mode"]) => api.serve_mode(&api.context),
+        (_, ["mode", name]) => api.serve_mode(name),
         _ => error(404, "path not found"),
     }
 }
@@ -270,18 +256,17 @@ impl<'a> Api<'a> {
         let deleted = self.flag("deleted");
         let only_deleted = self.flag("deletedOnly");
         let all = self.subjects(if self.context.is_empty() { ALL_CONTEXTS } else { "" });
-        let listed =
-            all.filter(|(_, subject)| match versions_of(subject, Deleted::Excluded).next() {
-                Some(_) => !only_deleted,
-                None => (deleted || only_deleted) && !subject.versions.is_empty(),
-            });
+        let listed = all.filter(|(_, subject)| match subject.list(Deleted::Excluded).next() {
+            Some(_) => !only_deleted,
+            None => (deleted || only_deleted) && !subject.versions.is_empty(),
+        });
         self.respond_with_page(listed.map(|(name, _)| name))
     }
 
     fn list_versions(&self, name: &str) -> Result<Outcome> {
         let only_deleted = self.flag("deletedOnly");
         let deleted = Deleted::from(only_deleted || self.flag("deleted"));
-        let all = versions_of(self.subject(name, deleted)?, deleted);
+        let all = self.subject(name, deleted)?.list(deleted);
         let listed = all.filter(|(_, version)| version.is_deleted || !only_deleted);
         self.respond_with_page(listed.map(|(number, _)| number))
     }
@@ -300,14 +285,14 @@ impl<'a> Api<'a> {
     fn subject(&self, name: &str, deleted: Deleted) -> Result<&'a Subject> {
         self.require(Action::Describe, name)?;
         match self.state.subjects.get(name) {
-            Some(subject) if versions_of(subject, deleted).next().is_some() => Ok(subject),
+            Some(subject) if subject.list(deleted).next().is_some() => Ok(subject),
             Some(_) | None => error(40401, format!("Subject '{name}' not found.")),
         }
     }
 
     /// Returns a version with its number.
     fn version(&self, name: &str, version: &str, deleted: Deleted) -> Result<(u32, Version)> {
-        let mut versions = versions_of(self.subject(name, deleted)?, deleted);
+        let mut versions = self.subject(name, deleted)?.list(deleted);
         let found = match (version, version.parse::<u32>()) {
             ("latest" | "-1", _) => versions.next_back(),
             (_, Ok(number @ 1..)) => versions.find(|(version, _)| *version == number),
@@ -369,7 +354,7 @@ impl<'a> Api<'a> {
     }
 
     fn list_schemas(&self) -> Result<Outcome> {
-        let deleted = self.flag("deleted");
+        let deleted = Deleted::from(self.flag("deleted"));
         let count = if self.flag("latestOnly") { 1 } else { usize::MAX };
         let all = self.subjects("").flat_map(|(name, subject)| {
             let skipped = subject.list(deleted).count().saturating_sub(count);
@@ -392,14 +377,17 @@ impl<'a> Api<'a> {
     /// Finds an id in the context of the parameter `subject`. If that names no context, a subject of
     /// the same name in any context comes before the other subjects of the default context, provided
     /// that the caller can describe it and the version is not confined to its context.
+    /// A version is confined if its author could not alter that name in the default context.
     fn resolve_id(&self, id: u32) -> Option<Version> {
-        let hint = self.qualify(&self.context, &self.parameter("subject").unwrap_or_default());
-        let context = context_of(&hint);
+        let wanted_subject =
+            self.qualify(&self.context, &self.parameter("subject").unwrap_or_default());
+        let context = context_of(&wanted_subject);
 
-        // The lowest rank wins. Only the versions of the default context have no separate key.
+        // The lowest rank wins, and `None` excludes a version. The default context has the empty
+        // name, and its versions are those whose `key` is `None`.
         let rank = |name: &str, version: Version| match context {
-            _ if name == hint => Some(0),
-            "" if context::split(name).1 == hint
+            _ if name == wanted_subject => Some(0),
+            "" if context::split(name).1 == wanted_subject
                 && !version.is_confined
                 && (self.access)(Action::Describe, name) =>
             {
@@ -409,8 +397,10 @@ impl<'a> Api<'a> {
             _ => (context_of(name) == context).then_some(2),
         };
 
-        let uses = self.state.versions(true).filter(|(_, _, version)| version.id == id);
-        let ranked = uses.filter_map(|(name, _, version)| Some((rank(name, version)?, version)));
+        let uses = self.state.versions(Deleted::Included).filter(|entry| entry.version.id == id);
+        let ranked = uses.filter_map(|SubjectVersion { name, version, .. }| {
+            Some((rank(name, version)?, version))
+        });
         ranked.min_by_key(|(rank, _)| *rank).map(|(_, version)| version)
     }
 
@@ -420,13 +410,13 @@ impl<'a> Api<'a> {
         let id = id.parse().unwrap_or(0);
         let found = self.resolve_id(id);
         let visible_uses = |deleted: Deleted| {
-            self.state.versions(deleted == Deleted::Included).filter(|(name, _, version)| {
+            self.state.versions(deleted).filter(|SubjectVersion { name, version, .. }| {
                 found.is_some_and(|found| found.key() == version.key())
                     && (self.access)(Action::Describe, name)
             })
         };
         // A caller can read a schema only through a subject that uses it.
-        let Some((_, _, version)) = visible_uses(Deleted::Included).next() else {
+        let Some(SubjectVersion { version, .. }) = visible_uses(Deleted::Included).next() else {
             return error(40403, format!("Schema {id} not found"));
         };
 
@@ -435,10 +425,10 @@ impl<'a> Api<'a> {
             [] => respond(self.describe(version, None)?),
             ["schema"] => self.text(version),
             ["subjects"] => {
-                self.respond_with_page(BTreeSet::from_iter(uses.map(|(name, ..)| name)))
+                self.respond_with_page(BTreeSet::from_iter(uses.map(|entry| entry.name)))
             }
             ["versions"] => self.respond_with_page(
-                uses.map(|(name, number, _)| json!({ "subject": name, "version": number })),
+                uses.map(|entry| json!({ "subject": entry.name, "version": entry.number })),
             ),
             _ => error(404, "path not found"),
         }
@@ -455,13 +445,12 @@ impl<'a> Api<'a> {
         if keys.is_empty() {
             return keys;
         }
-        let versions =
-            self.state.versions(deleted == Deleted::Included).map(|(_, _, version)| version);
+        let versions = self.state.versions(deleted).map(|entry| entry.version);
         versions.filter(|version| keys.contains(&version.key())).map(|version| version.id).collect()
     }
 
     /// Parses the schema that the body has for a subject, and resolves its references.
-    fn given(&self, name: &str) -> Result<GivenSchema> {
+    fn parse_given_schema(&self, name: &str) -> Result<GivenSchema> {
         let too_large = || ApiError::invalid_schema("the limits are 256 KiB and 64 references");
         if self.request.body.len() > 2 * SCHEMA_BYTES_MAX {
             return Err(too_large());
@@ -477,12 +466,14 @@ impl<'a> Api<'a> {
         for reference in given {
             let mut subject = self.qualify(context_of(name), &reference.subject);
             self.require(Action::Describe, &subject)?;
-            // A soft-deleted version of another registry can refer to a soft-deleted one.
+            // Let an import refer to soft-deleted versions, because a soft-deleted version of the
+            // other registry can do so.
             let deleted = Deleted::from(self.flag("import"));
             let found = self.version(&subject, &reference.version.to_string(), deleted);
             let (number, version) = found
                 .or_else(|cause| error(42201, format!("Invalid reference: {}", cause.message)))?;
-            // A client resolves a name without a context in the context of the referring schema.
+            // Name the default context explicitly, because a client resolves a name without a
+            // context in the context of the referring schema.
             if context_of(&subject).is_empty() && !context_of(name).is_empty() {
                 subject.insert_str(0, DEFAULT_CONTEXT);
             }
@@ -521,7 +512,7 @@ impl<'a> Api<'a> {
         let Some(subject) = self.state.subjects.get(name) else { return Ok(None) };
         let normalize = self.normalizes(name);
         let mut equal = BTreeMap::new();
-        for (number, version) in versions_of(subject, deleted) {
+        for (number, version) in subject.list(deleted) {
             let stored = self.definition(version)?;
             if let Some(likeness) = stored.likeness(new, normalize) {
                 equal.insert(likeness, (number, version));
@@ -533,7 +524,7 @@ impl<'a> Api<'a> {
     fn look_up(&self, name: &str) -> Result<Outcome> {
         let deleted = Deleted::from(self.flag("deleted"));
         self.subject(name, deleted)?;
-        let mut definition = self.given(name)?.definition;
+        let mut definition = self.parse_given_schema(name)?.definition;
         // Only the same text is found without an analysis.
         if self.find(name, &definition, deleted)?.is_none() {
             self.analyze(name, &mut definition, &[])?;
@@ -560,14 +551,15 @@ impl<'a> Api<'a> {
         };
         let mut versions = match (only, self.state.subjects.get(name)) {
             (Some(version), _) => vec![version],
-            (None, Some(subject)) => versions_of(subject, Deleted::Excluded).rev().collect(),
+            (None, Some(subject)) => subject.list(Deleted::Excluded).rev().collect(),
             (None, None) => Vec::new(),
         };
         versions.truncate(count);
         versions
     }
 
-    /// Completes a new definition, and returns why it is incompatible with one of `compared`.
+    /// Analyzes `new`, and stores its canonical text, its forms and its memory estimate in it.
+    /// Returns the reason if it is incompatible with one of `compared`.
     fn analyze(
         &self,
         name: &str,
@@ -607,7 +599,7 @@ impl<'a> Api<'a> {
 
     /// Tests whether the schema of the body is compatible with a subject, or with one version of
     /// it.
-    fn test(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
+    fn test_compatibility(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
         self.require(Action::Describe, name)?;
         let only = match version.map(|version| self.version(name, version, Deleted::Excluded)) {
             // Any schema is compatible with a subject that has no version yet.
@@ -615,7 +607,7 @@ impl<'a> Api<'a> {
             found => found.transpose()?,
         };
 
-        let mut definition = self.given(name)?.definition;
+        let mut definition = self.parse_given_schema(name)?.definition;
         let incompatibility = self.analyze(name, &mut definition, &self.compared(name, only))?;
         let messages = Vec::from_iter(incompatibility);
 
@@ -669,9 +661,11 @@ impl<'a> Api<'a> {
         if context == name {
             return error(42208, "invalid subject: the name of a context must be followed by one");
         }
-        let GivenSchema { mut definition, wanted_id, wanted_version } = self.given(name)?;
+        let GivenSchema { mut definition, wanted_id, wanted_version } =
+            self.parse_given_schema(name)?;
 
-        // A schema that was deleted and registered again has two versions with one id.
+        // An import with an unused version number adds a version even if the subject has the
+        // schema. The other registry has two such versions after a deletion and a new registration.
         let is_new_version = self.flag("import")
             && wanted_version.is_some_and(|number| !subject.versions.contains_key(&number));
         let existing_id = |definition: &Definition| -> Result<Option<u32>> {
@@ -679,12 +673,13 @@ impl<'a> Api<'a> {
                 self.find(name, definition, Deleted::Excluded)?.map(|(_, version)| version.id);
             Ok(found.filter(|id| !is_new_version && wanted_id.is_none_or(|wanted| wanted == *id)))
         };
-        // Serializers register the same text at every start, which needs no job.
+        // Look for the same text before the costly analysis, because serializers register it at
+        // every start.
         if let Some(id) = existing_id(&definition)? {
             return respond(json!({ "id": id }));
         }
 
-        // Only an import has an id, and it need not be compatible.
+        // Skip the compatibility check if an id is given, which only an import may do.
         let compared = if wanted_id.is_some() { Vec::new() } else { self.compared(name, None) };
         let incompatibility = self.analyze(name, &mut definition, &compared)?;
         // After the analysis, other spellings of the schema are found too.
@@ -692,23 +687,8 @@ impl<'a> Api<'a> {
             return respond(json!({ "id": id }));
         }
 
-        self.check_writable(name)?;
-        let is_import = self.mode(name) == "IMPORT" || self.flag("import");
-        if is_import != wanted_id.is_some() {
-            return error(42205, "an id must be given in the mode IMPORT, and in no other");
-        } else if is_import {
-            // The ids are shared by all subjects of the context.
-            self.require_with_subjects(Action::Alter, context)?;
-        } else if let Some(reason) = incompatibility {
-            let level = self.state.level(name);
-            return error(
-                409,
-                format!(
-                    "Schema being registered is incompatible with an earlier schema for subject \"{name}\" ({level}): {reason}"
-                ),
-            );
-        }
-
+        self.check_registration(name, wanted_id, incompatibility)?;
+        let is_import = wanted_id.is_some();
         let (version, mut rows) = self.assign_id(name, &definition, wanted_id)?;
         let number = self.assign_number(&subject, if is_import { wanted_version } else { None })?;
 
@@ -719,6 +699,34 @@ impl<'a> Api<'a> {
         subject.versions.insert(number, Version { is_confined, ..version });
         rows.push(subject.row(name));
         self.write(name, Operation::AlterSchema, &rows, &json!({ "id": version.id }))
+    }
+
+    /// Checks that a subject may get a new version. An import must give an id. Any other
+    /// registration must give none, and its schema must be compatible.
+    fn check_registration(
+        &self,
+        name: &str,
+        wanted_id: Option<u32>,
+        incompatibility: Option<String>,
+    ) -> Result<()> {
+        self.check_writable(name)?;
+        let is_import = self.mode(name) == "IMPORT" || self.flag("import");
+        if is_import != wanted_id.is_some() {
+            return error(42205, "an id must be given in the mode IMPORT, and in no other");
+        }
+        if is_import {
+            // Choosing an id needs access to the whole context, because its subjects share the ids.
+            self.require_with_subjects(Action::Alter, context_of(name))?;
+        } else if let Some(reason) = incompatibility {
+            let level = self.state.level(name);
+            return error(
+                409,
+                format!(
+                    "Schema being registered is incompatible with an earlier schema for subject \"{name}\" ({level}): {reason}"
+                ),
+            );
+        }
+        Ok(())
     }
 
     /// Returns the number for a new version of a subject, which is the wanted or the next one.
@@ -743,7 +751,7 @@ impl<'a> Api<'a> {
             return schemas.map(|(id, _)| (*id, new_version(*id, *id))).collect();
         }
         let subjects = self.state.in_context(context);
-        let versions = subjects.flat_map(|(_, subject)| versions_of(subject, Deleted::Included));
+        let versions = subjects.flat_map(|(_, subject)| subject.list(Deleted::Included));
         versions.map(|(_, version)| (version.id, new_version(version.id, version.key()))).collect()
     }
 
@@ -779,30 +787,45 @@ impl<'a> Api<'a> {
             return Ok((known, Vec::new()));
         }
 
+        let highest_in_use = assigned.keys().next_back().copied().unwrap_or(0);
+        self.add_definition(name, new, wanted_id, highest_in_use)
+    }
+
+    /// Gives a new definition the wanted id, or else the next one of the subject's context. Returns
+    /// its version and the rows that store it. The default context has the empty name.
+    fn add_definition(
+        &self,
+        name: &str,
+        new: &Definition,
+        wanted_id: Option<u32>,
+        highest_in_use: u32,
+    ) -> Result<(Version, Vec<Row>)> {
+        let state = self.state;
+        let context = context_of(name);
         check_limit("schemas per tenant", state.schemas.len(), self.request.limits.max_schemas)?;
+
         // The counter of a named context is stored like a subject with the name of the context.
         let mut entry =
             state.subjects.get(context).map(|entry| Subject::clone(entry)).unwrap_or_default();
         let counter = if context.is_empty() { state.last_id } else { entry.last_id.unwrap_or(0) };
-        let highest_in_use = assigned.keys().next_back().copied().unwrap_or(0);
         let last_id = counter.max(highest_in_use);
         let id = wanted_id.unwrap_or(last_id + 1);
         if id.max(state.context_keys + 1) >= FIRST_CONTEXT_KEY {
             return error(42205, "the ids have reached 2,147,483,647");
         }
 
-        // Row `n` has the last id of the default context, row `k` counts the keys of all other
-        // contexts, and row `iKEY` has a definition.
+        // A definition is stored in row `iKEY`. In the default context, the key is the id, and row
+        // `n` has the last one. The other contexts share one range of keys, which row `k` counts.
         let (key, mut rows) = if context.is_empty() {
             (id, vec![("n".to_owned(), Some(id.max(last_id).to_string()))])
         } else {
             if !state.subjects.contains_key(context) {
-                let added = if state.subjects.contains_key(name) { 1 } else { 2 };
-                self.check_subject_limit(added)?;
+                let new_subjects = if state.subjects.contains_key(name) { 1 } else { 2 };
+                self.check_subject_limit(new_subjects)?;
             }
             entry.last_id = Some(id.max(last_id));
-            let count = ("k".to_owned(), Some((state.context_keys + 1).to_string()));
-            (FIRST_CONTEXT_KEY + state.context_keys, vec![count, entry.row(context)])
+            let key_count_row = ("k".to_owned(), Some((state.context_keys + 1).to_string()));
+            (FIRST_CONTEXT_KEY + state.context_keys, vec![key_count_row, entry.row(context)])
         };
         rows.push((format!("i{key}"), serde_json::to_string(new).ok()));
         Ok((new_version(id, key), rows))
@@ -832,59 +855,17 @@ impl<'a> Api<'a> {
     fn delete(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
         let mut subject = self.editable(Action::Delete, name)?;
         let is_permanent = self.flag("permanent");
-        let mut chosen: Vec<(u32, Version)> = match version {
-            Some(version) => {
-                // A soft deletion of `latest` means the latest version that is not deleted yet.
-                let deleted = Deleted::from(is_permanent || version != "latest");
-                vec![self.version(name, version, deleted)?]
-            }
-            None => {
-                versions_of(self.subject(name, Deleted::Included)?, Deleted::Included).collect()
-            }
+        let chosen = self.versions_to_delete(name, version)?;
+
+        let mut rows = if is_permanent {
+            self.remove_versions(name, &mut subject, &chosen)?
+        } else {
+            self.soft_delete_versions(name, &mut subject, &chosen)?;
+            Vec::new()
         };
-        self.check_writable(name)?;
 
-        let is_active = |(_, version): &(u32, Version)| !version.is_deleted;
-        let already_deleted_code = if version.is_some() { 40406 } else { 40404 };
-        let not_deleted_code = if version.is_some() { 40407 } else { 40405 };
-        if is_permanent && chosen.iter().any(is_active) {
-            return error(
-                not_deleted_code,
-                format!("Subject '{name}' must be soft-deleted before it is deleted permanently"),
-            );
-        } else if !is_permanent {
-            chosen.retain(is_active);
-        }
-        if chosen.is_empty() {
-            return error(
-                already_deleted_code,
-                format!(
-                    "Subject '{name}' was soft-deleted; set permanent=true to delete it permanently"
-                ),
-            );
-        }
-
-        let mut rows = Vec::new();
-        for (number, target) in &chosen {
-            // A soft-deleted schema prevents only the permanent deletion of its references.
-            if !self.referrers(name, *number, Deleted::from(is_permanent)).is_empty() {
-                return error(
-                    42206,
-                    format!("other schemas refer to version {number} of subject {name}"),
-                );
-            }
-            if is_permanent {
-                subject.versions.remove(number);
-                if !self.is_in_use(target.key(), name, &subject) {
-                    // This removes the row of the definition.
-                    rows.push((format!("i{}", target.key()), None));
-                }
-            } else {
-                subject.versions.insert(*number, Version { is_deleted: true, ..*target });
-            }
-        }
-
-        if versions_of(&subject, Deleted::Excluded).next().is_none() {
+        // A subject loses its settings with its last active version.
+        if subject.list(Deleted::Excluded).next().is_none() {
             subject.compatibility = None;
             subject.mode = None;
             subject.normalize = None;
@@ -896,58 +877,89 @@ impl<'a> Api<'a> {
         self.write(name, Operation::DeleteSchema, &rows, &body)
     }
 
+    /// Returns the versions that a deletion affects, with their numbers. Fails if there is none, or
+    /// if a permanent deletion includes a version that is still active.
+    fn versions_to_delete(&self, name: &str, version: Option<&str>) -> Result<Vec<(u32, Version)>> {
+        let is_permanent = self.flag("permanent");
+        let mut chosen: Vec<(u32, Version)> = match version {
+            Some(version) => {
+                // A soft deletion of `latest` means the latest version that is not deleted yet.
+                let deleted = Deleted::from(is_permanent || version != "latest");
+                vec![self.version(name, version, deleted)?]
+            }
+            None => self.subject(name, Deleted::Included)?.list(Deleted::Included).collect(),
+        };
+        self.check_writable(name)?;
+
+        let is_active = |(_, version): &(u32, Version)| !version.is_deleted;
+        if !is_permanent {
+            chosen.retain(is_active);
+        } else if chosen.iter().any(is_active) {
+            let not_deleted_code = if version.is_some() { 40407 } else { 40405 };
+            return error(
+                not_deleted_code,
+                format!("Subject '{name}' must be soft-deleted before it is deleted permanently"),
+            );
+        }
+        if chosen.is_empty() {
+            let already_deleted_code = if version.is_some() { 40406 } else { 40404 };
+            return error(
+                already_deleted_code,
+                format!(
+                    "Subject '{name}' was soft-deleted; set permanent=true to delete it permanently"
+                ),
+            );
+        }
+        Ok(chosen)
+    }
+
+    /// Marks versions as deleted. Fails if an active schema refers to one.
+    fn soft_delete_versions(
+        &self,
+        name: &str,
+        subject: &mut Subject,
+        versions: &[(u32, Version)],
+    ) -> Result<()> {
+        for &(number, version) in versions {
+            self.check_unreferenced(name, number, Deleted::Excluded)?;
+            subject.versions.insert(number, Version { is_deleted: true, ..version });
+        }
+        Ok(())
+    }
+
+    /// Removes versions, and returns the rows that delete the definitions that become unused.
+    /// Fails if any schema refers to one, even a soft-deleted schema.
+    fn remove_versions(
+        &self,
+        name: &str,
+        subject: &mut Subject,
+        versions: &[(u32, Version)],
+    ) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for (number, version) in versions {
+            self.check_unreferenced(name, *number, Deleted::Included)?;
+            subject.versions.remove(number);
+            if !self.is_in_use(version.key(), name, subject) {
+                rows.push((format!("i{}", version.key()), None));
+            }
+        }
+        Ok(rows)
+    }
+
+    fn check_unreferenced(&self, name: &str, number: u32, deleted: Deleted) -> Result<()> {
+        if self.referrers(name, number, deleted).is_empty() {
+            return Ok(());
+        }
+        error(42206, format!("other schemas refer to version {number} of subject {name}"))
+    }
+
     /// Returns `true` if any version, even a soft-deleted one, has the definition with this key
     /// once `edited` has replaced the subject `name`.
     fn is_in_use(&self, key: u32, name: &str, edited: &Subject) -> bool {
-        self.state.versions(true).any(|(other, _, version)| version.key() == key && other != name)
-            || versions_of(edited, Deleted::Included).any(|(_, version)| version.key() == key)
-    }
-
-    /// Reads, sets or removes the mode or the config of a subject or a context, or the global one.
-    fn setting(&self, is_mode: bool, name: &str) -> Result<Outcome> {
-        let method = self.request.method;
-        if method != "GET" {
-            self.require_with_subjects(Action::Alter, name)?;
-        } else if !name.is_empty() {
-            self.require(Action::Describe, name)?;
-        }
-
-        let mut current = match is_mode {
-            true => json!({ "mode": self.mode(name) }),
-            false => json!({ "compatibilityLevel": self.state.level(name) }),
-        };
-        if !is_mode && let Some(normalize) = self.state.inherited(name, |subject| subject.normalize)
-        {
-            current["normalize"] = normalize.into();
-        }
-
-        let has_own = self.state.subjects.get(name).is_some_and(|subject| match is_mode {
-            true => subject.mode.is_some(),
-            false => subject.compatibility.is_some() || subject.normalize.is_some(),
-        });
-        // Only a subject can lack a setting. A context reports the inherited or the default one.
-        let is_known = has_own || context_of(name) == name;
-        let mut subject = match method {
-            "GET" if is_known || self.flag("defaultToGlobal") => return respond(current),
-            "DELETE" if is_known => self.editable(Action::Alter, name)?,
-            "PUT" => self.editable(Action::Alter, name)?,
-            "GET" | "DELETE" => {
-                let kind = if is_mode { "mode" } else { "config" };
-                let missing_code = if is_mode { 40409 } else { 40408 };
-                return error(missing_code, format!("Subject '{name}' has no {kind} of its own"));
-            }
-            _ => return error(405, "method not allowed"),
-        };
-
-        if method == "PUT" {
-            current = change_setting(&mut subject, is_mode, self.request.body)?;
-        } else if is_mode {
-            subject.mode = None;
-        } else {
-            subject.compatibility = None;
-            subject.normalize = None;
-        }
-        self.write(name, Operation::AlterSchema, &[subject.row(name)], &current)
+        self.state
+            .versions(Deleted::Included)
+            .any(|other| other.version.key() == key && other.name != name)
+            || edited.list(Deleted::Included).any(|(_, version)| version.key() == key)
     }
 }
 
@@ -955,33 +967,4 @@ impl<'a> Api<'a> {
 fn new_version(id: u32, key: u32) -> Version {
     let key = (key != id).then_some(key);
     Version { id, key, is_deleted: false, is_confined: false }
-}
-
-/// Applies the fields of a body to the mode or the config, and returns them.
-fn change_setting(subject: &mut Subject, is_mode: bool, body: &[u8]) -> Result<Value> {
-    let (field, allowed, target) = match is_mode {
-        true => ("mode", &MODES[..], &mut subject.mode),
-        false => ("compatibility", &LEVELS[..], &mut subject.compatibility),
-    };
-    let invalid = || {
-        let (code, other) = if is_mode { (42204, "") } else { (42203, "normalize or ") };
-        let allowed = allowed.join(", ");
-        error(code, format!("the body must have only {other}{field}, with one of {allowed}"))
-    };
-
-    // A malformed body counts as an empty one, which is rejected at the end.
-    let mut given: BTreeMap<String, Value> = serde_json::from_slice(body).unwrap_or_default();
-    given.retain(|_, value| !value.is_null());
-    for (name, value) in &mut given {
-        let word = value.as_str().unwrap_or_default().to_ascii_uppercase();
-        if name == field && allowed.contains(&word.as_str()) {
-            *value = word.as_str().into();
-            *target = Some(word);
-        } else if name == "normalize" && !is_mode && value.is_boolean() {
-            subject.normalize = value.as_bool();
-        } else {
-            return invalid();
-        }
-    }
-    if given.is_empty() { invalid() } else { Ok(json!(given)) }
 }

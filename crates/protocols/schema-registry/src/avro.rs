@@ -370,7 +370,8 @@ impl Resolution<'_> {
             }
 
             (Type::Decimal(to, _), Type::Decimal(from, _)) if to != from => {
-                // The Java library accepts this, and then reads each number as a different one.
+                // Reject this although the Java library accepts it, because every number would
+                // change its value.
                 Err("the scale of a decimal was changed".to_owned())
             }
             (Type::Decimal(_, to), _) => self.check(to, writer, depth),
@@ -408,14 +409,16 @@ impl Resolution<'_> {
     /// Checks the reader's named type with the index `to` against the writer's with the index
     /// `from`.
     fn check_named(&mut self, to: usize, from: usize, depth: usize) -> Result<(), String> {
-        let (names, reader) = &self.reader.named[to];
+        let (reader_names, reader) = &self.reader.named[to];
         let (writer_names, writer) = &self.writer.named[from];
-        self.steps.take(names.len(), depth)?;
+        self.steps.take(reader_names.len(), depth)?;
 
         // The names must be equal without their namespaces, or the reader needs an alias.
         let writer_name = &writer_names[0];
-        if split_name(&names[0]).1 != split_name(writer_name).1 && !names.contains(writer_name) {
-            return Err(format!("the type {writer_name} was renamed to {}", names[0]));
+        if split_name(&reader_names[0]).1 != split_name(writer_name).1
+            && !reader_names.contains(writer_name)
+        {
+            return Err(format!("the type {writer_name} was renamed to {}", reader_names[0]));
         }
 
         match (reader, writer) {
@@ -432,7 +435,7 @@ impl Resolution<'_> {
                 }
             }
             (Body::Fixed(size), Body::Fixed(written)) if size == written => Ok(()),
-            _ => Err(format!("the kind or size of {} differs", names[0])),
+            _ => Err(format!("the kind or size of {} differs", reader_names[0])),
         }
     }
 
@@ -483,18 +486,18 @@ impl<'a> Reader<'a> {
     fn emit<T: std::fmt::Display>(&mut self, text: impl FnOnce() -> T) -> Result<(), String> {
         let Some(json) = &mut self.json else { return Ok(()) };
         let is_short = write!(json, "{}", text()).is_ok() && json.len() <= DECODED_BYTES_MAX;
-        is_short.then_some(()).ok_or_else(|| "the value is too large to show".to_owned())
+        if is_short { Ok(()) } else { Err("the value is too large to show".to_owned()) }
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], String> {
         self.input.split_off(..count).ok_or_else(|| "the payload ends inside a value".to_owned())
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+    fn take_bytes<const N: usize>(&mut self) -> Result<[u8; N], String> {
         self.take(N).map(|bytes| bytes.try_into().unwrap_or([0; N]))
     }
 
-    fn index(&mut self) -> Result<usize, String> {
+    fn read_usize(&mut self) -> Result<usize, String> {
         usize::try_from(read_zigzag(&mut self.input)?)
             .or(Err("a length or index is negative".to_owned()))
     }
@@ -505,10 +508,11 @@ impl<'a> Reader<'a> {
         self.emit(|| json!(bytes.iter().copied().map(char::from).collect::<String>()))
     }
 
+    /// Reads a value of the primitive type `name`, and emits it as JSON.
     fn primitive(&mut self, name: &str) -> Result<(), String> {
         match name {
             "null" => self.emit(|| "null"),
-            "boolean" => match self.array()? {
+            "boolean" => match self.take_bytes()? {
                 [byte @ (0 | 1)] => self.emit(|| byte == 1),
                 _ => Err("a boolean is neither 0 nor 1".to_owned()),
             },
@@ -517,15 +521,15 @@ impl<'a> Reader<'a> {
                 _ => Err("an int is out of range".to_owned()),
             },
             "float" => {
-                self.array().and_then(|bytes| self.emit(|| json!(f32::from_le_bytes(bytes))))
+                self.take_bytes().and_then(|bytes| self.emit(|| json!(f32::from_le_bytes(bytes))))
             }
             "double" => {
-                self.array().and_then(|bytes| self.emit(|| json!(f64::from_le_bytes(bytes))))
+                self.take_bytes().and_then(|bytes| self.emit(|| json!(f64::from_le_bytes(bytes))))
             }
-            "bytes" => self.index().and_then(|count| self.bytes(count)),
+            "bytes" => self.read_usize().and_then(|count| self.bytes(count)),
             // The only other primitive type is `string`.
             _ => {
-                let count = self.index()?;
+                let count = self.read_usize()?;
                 let text =
                     std::str::from_utf8(self.take(count)?).or(Err("a string is not UTF-8"))?;
                 self.emit(|| json!(text))
@@ -545,7 +549,7 @@ impl<'a> Reader<'a> {
                 return self.emit(|| if is_map { '}' } else { ']' });
             } else if count < 0 {
                 // The size of the block in bytes follows a negative count.
-                self.index()?;
+                self.read_usize()?;
             }
 
             for _ in 0..count.unsigned_abs() {
@@ -560,6 +564,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a value of any type, and emits it as JSON.
     fn value(&mut self, kind: &Type, depth: usize) -> Result<(), String> {
         self.steps.take(1, depth)?;
         let schema = self.schema;
@@ -569,14 +574,15 @@ impl<'a> Reader<'a> {
             Type::Array(item) => self.blocks(item, Collection::Array, depth),
             Type::Map(item) => self.blocks(item, Collection::Map, depth),
             Type::Union(branches) => {
-                let branch = branches.get(self.index()?).ok_or("a union index is out of range")?;
+                let branch =
+                    branches.get(self.read_usize()?).ok_or("a union index is out of range")?;
                 self.value(branch, depth + 1)
             }
             Type::Named(index) => match &schema.named[*index].1 {
                 Body::Fixed(size) => self.bytes(*size),
                 Body::Enum { symbols, .. } => {
                     let symbol =
-                        symbols.get(self.index()?).ok_or("an enum index is out of range")?;
+                        symbols.get(self.read_usize()?).ok_or("an enum index is out of range")?;
                     self.emit(|| json!(symbol))
                 }
                 Body::Record(fields) => {

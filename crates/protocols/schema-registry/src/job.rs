@@ -68,6 +68,8 @@ impl AnalysisJob {
         })
     }
 
+    /// Returns the digests by which equal schemas are recognized, and the text that readers get if
+    /// it is not the given one. Only Protobuf has a printed form besides the normalized one.
     fn forms(&self, new: &Parsed, canonical: &str) -> Result<Forms, String> {
         let digest = |text: &str| STANDARD.encode(Sha256::digest(text));
         let (normalized, printed) = match new {

@@ -91,7 +91,7 @@ struct Rewriter<'a> {
 
 impl Rewriter<'_> {
     /// Adds the automata of a pattern to the total, or records why payloads cannot be checked.
-    fn measure(&mut self, text: &str, source: PatternSource) {
+    fn charge_pattern(&mut self, text: &str, source: PatternSource) {
         let Ok(used) = self.automata_bytes else { return };
         // A name cannot be rewritten, so its word boundaries would be those of Unicode.
         let is_unsupported =
@@ -110,10 +110,12 @@ impl Rewriter<'_> {
         });
     }
 
-    /// Rewrites a subschema, or a list of them, whose JSON pointer has `pointer_bytes`.
+    /// Rewrites a subschema, or a list of them, and adds its cost to `weight` and `automata_bytes`.
+    /// `pointer_bytes` is the length of its JSON pointer.
     fn rewrite(&mut self, schema: &mut Value, pointer_bytes: usize) -> Result<(), String> {
         if schema.is_object() || schema.is_boolean() {
-            // The metaschema requires distinct values in an enumeration.
+            // Charge for the subschema, and for the metaschema's check that the values of its
+            // `enum` are distinct.
             self.weight += SUBSCHEMA_BYTES + 4 * pointer_bytes + uniqueness_steps(&schema["enum"]);
         }
         if let Some(items) = schema.as_array_mut() {
@@ -123,21 +125,31 @@ impl Rewriter<'_> {
         let Some(object) = schema.as_object_mut() else { return Ok(()) };
         object.retain(|key, value| match key.as_str() {
             "$id" | "id" => !value.is_string(),
-            // A metaschema could switch `properties` off, which gives `unevaluatedProperties` more work.
+            // Remove this keyword, because a metaschema could use it to switch `properties` off,
+            // which gives `unevaluatedProperties` more work.
             "$vocabulary" => !value.is_object(),
             _ => true,
         });
 
         if let Some(Value::Object(patterns)) = object.get("patternProperties") {
             for name in patterns.keys() {
-                self.measure(name, PatternSource::PropertyName);
+                self.charge_pattern(name, PatternSource::PropertyName);
             }
         }
         if let Some(Value::String(text)) = object.get_mut("pattern") {
-            self.measure(text, PatternSource::Keyword);
+            self.charge_pattern(text, PatternSource::Keyword);
             *text = pattern::with_ascii_escapes(text);
         }
 
+        self.rewrite_keywords(object, pointer_bytes)
+    }
+
+    /// Makes the reference of a schema object absolute, and rewrites its subschemas.
+    fn rewrite_keywords(
+        &mut self,
+        object: &mut serde_json::Map<String, Value>,
+        pointer_bytes: usize,
+    ) -> Result<(), String> {
         for (key, value) in object.iter_mut().filter(|(key, _)| !DATA.contains(&key.as_str())) {
             if matches!(key.as_str(), "$dynamicRef" | "$recursiveRef") {
                 return Err(format!("{key} is not supported"));
@@ -208,6 +220,7 @@ impl JsonSchema {
         compiler.use_loader(Box::new(NoLoader));
         compiler.set_default_draft(boon::Draft::V7);
 
+        // The rewriter also sums up the cost of all documents in `automata_bytes` and `weight`.
         let mut rewriter = Rewriter {
             imports,
             document_index: 0,
@@ -239,7 +252,8 @@ impl JsonSchema {
         }
 
         let root = format!("{BASE}{}", imports.len());
-        // Below a double negation, the library gives the same verdict without building errors.
+        // Also compile the schema below a double negation, for large payloads. The library then
+        // gives the same verdict without building errors.
         let silent = format!("{BASE}silent");
         let negated = serde_json::json!({ "not": { "not": { "$ref": root } } });
         compiler.add_resource(&silent, negated).map_err(|error| error.to_string())?;
@@ -279,8 +293,8 @@ impl JsonSchema {
         let value =
             serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
         // The library cannot be interrupted, so an expensive payload is rejected before it runs.
-        let is_tracked = false;
-        self.count_work(self.root(), &value, steps, 0, is_tracked)?;
+        let tracks_unevaluated = false;
+        self.count_work(self.root(), &value, steps, 0, tracks_unevaluated)?;
 
         let is_explained = steps.taken() <= EXPLAINED_STEPS_MAX;
         let check = || match schemas.validate(&value, if is_explained { *root } else { *silent }) {
@@ -295,29 +309,31 @@ impl JsonSchema {
         Ok(value)
     }
 
-    /// Takes an upper bound on the steps of validating `value` against a schema or a list of them.
-    /// `is_tracked` is `true` if an enclosing schema needs to know the unevaluated parts of `value`.
+    /// Charges `steps` with the most work that validating `value` against a schema, or a list of
+    /// them, can take.
+    /// `tracks_unevaluated` is `true` if an enclosing schema has `unevaluatedItems` or
+    /// `unevaluatedProperties` for `value`.
     fn count_work(
         &self,
         schema: &Value,
         value: &Value,
         steps: &mut Steps,
         depth: usize,
-        is_tracked: bool,
+        tracks_unevaluated: bool,
     ) -> Result<(), String> {
         if let Some(subschemas) = schema.as_array() {
             steps.take(1, depth)?;
             for subschema in subschemas {
                 let depth = if subschema.is_array() { depth + 1 } else { depth };
-                self.count_work(subschema, value, steps, depth, is_tracked)?;
+                self.count_work(subschema, value, steps, depth, tracks_unevaluated)?;
             }
             return Ok(());
         }
 
-        let is_tracked = is_tracked
+        let tracks_unevaluated = tracks_unevaluated
             || (value.is_array() && schema.get("unevaluatedItems").is_some())
             || (value.is_object() && schema.get("unevaluatedProperties").is_some());
-        let scanning = if is_tracked {
+        let scanning = if tracks_unevaluated {
             UNEVALUATED_WEIGHT * scan_steps(value)
         } else if schema.is_object() {
             scan_steps(value)
@@ -327,74 +343,87 @@ impl JsonSchema {
         steps.take(VISIT_STEPS + scanning, depth)?;
 
         let Some(keywords) = schema.as_object() else { return Ok(()) };
-        let items = || value.as_array().into_iter().flatten();
-        let members = || value.as_object().into_iter().flatten();
         for (keyword, child) in keywords {
             // Counting is work too, so a keyword is charged before its subschemas are followed.
             steps.take(keyword_steps(keyword, child, value).saturating_add(1), depth)?;
-            let mut visit = |schema: &Value, part: &Value| {
-                // The tracking applies to the value itself, and not to its items or members.
-                let is_tracked = is_tracked && std::ptr::eq(part, value);
-                self.count_work(schema, part, steps, depth + 1, is_tracked)
-            };
-            let children = || child.as_object().into_iter().flat_map(|map| map.values());
+            let entry = (keyword.as_str(), child);
+            self.count_subschemas(schema, entry, value, steps, depth, tracks_unevaluated)?;
+        }
+        Ok(())
+    }
 
-            match keyword.as_str() {
-                "$ref" => {
-                    if let Some(target) = self.target(schema)? {
-                        visit(target, value)?;
-                    }
-                }
-                "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => {
-                    visit(child, value)?
-                }
-                "dependentSchemas" | "dependencies" if value.is_object() => {
-                    children().try_for_each(|child| visit(child, value))?;
-                }
+    /// Calls [`Self::count_work`] for each subschema under one keyword of `schema`, with the part
+    /// of `value` to which it applies.
+    #[inline]
+    fn count_subschemas(
+        &self,
+        schema: &Value,
+        (keyword, child): (&str, &Value),
+        value: &Value,
+        steps: &mut Steps,
+        depth: usize,
+        tracks_unevaluated: bool,
+    ) -> Result<(), String> {
+        let items = || value.as_array().into_iter().flatten();
+        let members = || value.as_object().into_iter().flatten();
+        let mut visit = |schema: &Value, part: &Value| {
+            // The tracking applies to the value itself, and not to its items or members.
+            let tracks_unevaluated = tracks_unevaluated && std::ptr::eq(part, value);
+            self.count_work(schema, part, steps, depth + 1, tracks_unevaluated)
+        };
+        let children = || child.as_object().into_iter().flat_map(|map| map.values());
 
-                "items" | "prefixItems" if child.is_array() => {
-                    for (subschema, item) in child.as_array().into_iter().flatten().zip(items()) {
-                        visit(subschema, item)?;
-                    }
+        match keyword {
+            "$ref" => {
+                if let Some(target) = self.target(schema)? {
+                    visit(target, value)?;
                 }
-                "items" | "additionalItems" | "unevaluatedItems" | "contains" => {
-                    items().try_for_each(|item| visit(child, item))?;
-                }
-
-                "properties" => {
-                    members().try_for_each(|(name, member)| visit(&child[name], member))?
-                }
-                "patternProperties" => {
-                    for (_, member) in members() {
-                        children().try_for_each(|child| visit(child, member))?;
-                    }
-                }
-                "additionalProperties" | "unevaluatedProperties" => {
-                    let named = &schema["properties"];
-                    members()
-                        .filter(|(name, _)| named.get(name).is_none())
-                        .try_for_each(|(_, member)| visit(child, member))?;
-                }
-                "propertyNames" => {
-                    let before = steps.taken();
-                    let is_tracked = false;
-                    for (name, _) in members() {
-                        self.count_work(
-                            child,
-                            &name.as_str().into(),
-                            steps,
-                            depth + 1,
-                            is_tracked,
-                        )?;
-                    }
-                    steps.take(ERROR_WEIGHT * (steps.taken() - before), depth)?;
-                }
-
-                "$dynamicRef" | "$recursiveRef" => {
-                    return Err(format!("{keyword} is not supported"));
-                }
-                _ => {}
             }
+            "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => visit(child, value)?,
+            "dependentSchemas" | "dependencies" if value.is_object() => {
+                children().try_for_each(|child| visit(child, value))?;
+            }
+
+            "items" | "prefixItems" if child.is_array() => {
+                for (subschema, item) in child.as_array().into_iter().flatten().zip(items()) {
+                    visit(subschema, item)?;
+                }
+            }
+            "items" | "additionalItems" | "unevaluatedItems" | "contains" => {
+                items().try_for_each(|item| visit(child, item))?;
+            }
+
+            "properties" => members().try_for_each(|(name, member)| visit(&child[name], member))?,
+            "patternProperties" => {
+                for (_, member) in members() {
+                    children().try_for_each(|child| visit(child, member))?;
+                }
+            }
+            "additionalProperties" | "unevaluatedProperties" => {
+                let named = &schema["properties"];
+                members()
+                    .filter(|(name, _)| named.get(name).is_none())
+                    .try_for_each(|(_, member)| visit(child, member))?;
+            }
+            "propertyNames" => {
+                let before = steps.taken();
+                let tracks_unevaluated = false;
+                for (name, _) in members() {
+                    self.count_work(
+                        child,
+                        &name.as_str().into(),
+                        steps,
+                        depth + 1,
+                        tracks_unevaluated,
+                    )?;
+                }
+                steps.take(ERROR_WEIGHT * (steps.taken() - before), depth)?;
+            }
+
+            "$dynamicRef" | "$recursiveRef" => {
+                return Err(format!("{keyword} is not supported"));
+            }
+            _ => {}
         }
         Ok(())
     }

@@ -117,6 +117,30 @@ impl<'a> Subschema<'a> {
             parts.push(Part::Unsplit(self.with(target)));
         }
 
+        self.push_types(&mut parts);
+        if let Some(values) = value.get("enum") {
+            parts.push(Part::Values(list(values)));
+        }
+        if let Some(constant) = value.get("const") {
+            parts.push(Part::Values(std::slice::from_ref(constant)));
+        }
+        if let Some(negated) = value.get("not") {
+            parts.push(Part::Not(self.with(negated)));
+        }
+        if value.get("if").is_some() {
+            parts.push(Part::Conditional);
+        }
+        self.push_combinations(&mut parts);
+
+        Ok(match parts.len() {
+            0 | 1 => parts.pop().unwrap_or(Part::Everything),
+            _ => Part::Combined(Combinator::All, parts),
+        })
+    }
+
+    /// Adds the constraint of `type`. Without it, adds each type whose keywords are used.
+    fn push_types(self, parts: &mut Vec<Part<'a>>) {
+        let value = self.value;
         let typed = |name: &'a Value| Some(Part::Typed(name.as_str()?, self));
         match value.get("type") {
             Some(Value::Array(names)) => {
@@ -132,34 +156,19 @@ impl<'a> Subschema<'a> {
                 }
             }
         }
+    }
 
-        if let Some(values) = value.get("enum") {
-            parts.push(Part::Values(list(values)));
-        }
-        if let Some(constant) = value.get("const") {
-            parts.push(Part::Values(std::slice::from_ref(constant)));
-        }
-        if let Some(negated) = value.get("not") {
-            parts.push(Part::Not(self.with(negated)));
-        }
-        if value.get("if").is_some() {
-            parts.push(Part::Conditional);
-        }
-
+    /// Adds the constraints of `allOf`, `anyOf` and `oneOf`, without repeated subschemas.
+    fn push_combinations(self, parts: &mut Vec<Part<'a>>) {
         for (keyword, combinator) in
             [("allOf", Combinator::All), ("anyOf", Combinator::Any), ("oneOf", Combinator::One)]
         {
-            let Some(subschemas) = value.get(keyword) else { continue };
+            let Some(subschemas) = self.value.get(keyword) else { continue };
             let mut seen = HashSet::new();
             let distinct = list(subschemas).iter().filter(|subschema| seen.insert(*subschema));
             let distinct = distinct.map(|subschema| Part::Unsplit(self.with(subschema)));
             parts.push(Part::Combined(combinator, distinct.collect()));
         }
-
-        Ok(match parts.len() {
-            0 | 1 => parts.pop().unwrap_or(Part::Everything),
-            _ => Part::Combined(Combinator::All, parts),
-        })
     }
 }
 
@@ -257,34 +266,40 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Compares the reader's combination (`to`, `new`) with the writer's (`from`, `old`).
+    /// Compares the reader's `allOf`, `anyOf` or `oneOf` with the writer's.
     fn combinations(
         &mut self,
-        (to, new): (Combinator, &[Part<'a>]),
-        (from, old): (Combinator, &[Part<'a>]),
+        (reader_combinator, reader_parts): (Combinator, &[Part<'a>]),
+        (writer_combinator, writer_parts): (Combinator, &[Part<'a>]),
         depth: usize,
     ) -> Verdict {
-        let is_convertible = to == from
-            || to == Combinator::Any
-            || old.len() == 1
-            || (new.len() == 1 && from == Combinator::All);
+        let is_convertible = reader_combinator == writer_combinator
+            || reader_combinator == Combinator::Any
+            || writer_parts.len() == 1
+            || (reader_parts.len() == 1 && writer_combinator == Combinator::All);
         require(is_convertible, || "the way of combining subschemas was changed".to_owned())?;
 
-        let adds_constraint = to == Combinator::All && new.len() > old.len();
+        let adds_constraint =
+            reader_combinator == Combinator::All && reader_parts.len() > writer_parts.len();
         require(!adds_constraint, || "a constraint was added".to_owned())?;
-        let removes_alternative = from != Combinator::All && new.len() < old.len();
+        let removes_alternative =
+            writer_combinator != Combinator::All && reader_parts.len() < writer_parts.len();
         require(!removes_alternative, || "an alternative was removed".to_owned())?;
 
         // Each part of the shorter list needs its own counterpart in the other list.
-        let mut matching = Matching { new, old, partners: vec![None; new.len()] };
+        let mut matching = Matching {
+            new: reader_parts,
+            old: writer_parts,
+            partners: vec![None; reader_parts.len()],
+        };
         let mut matched = 0;
-        for index in 0..old.len() {
+        for index in 0..writer_parts.len() {
             let has_partner = matching.assign(self, index, &mut HashSet::new(), depth);
             if has_partner {
                 matched += 1;
             }
         }
-        require(matched == new.len().min(old.len()), || {
+        require(matched == reader_parts.len().min(writer_parts.len()), || {
             "one of the combined subschemas has no compatible counterpart".to_owned()
         })
     }
@@ -375,14 +390,15 @@ impl<'a> Comparison<'a> {
 
         let declared = members(&new["properties"]).chain(members(&old["properties"]));
         for name in declared.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>() {
-            let to = self.property(reader, name)?;
-            let from = self.property(writer, name)?;
-            self.schemas(to, from, depth).map_err(|reason| format!("property {name}: {reason}"))?;
+            let new_property = self.property(reader, name)?;
+            let old_property = self.property(writer, name)?;
+            self.schemas(new_property, old_property, depth)
+                .map_err(|reason| format!("property {name}: {reason}"))?;
 
             let became_required = required.contains(name)
                 && !was_required.contains(name)
                 && new["properties"].get(name).is_some();
-            require(!became_required || to.value.get("default").is_some(), || {
+            require(!became_required || new_property.value.get("default").is_some(), || {
                 format!("property {name} became required without a default")
             })?;
         }

@@ -71,11 +71,12 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
     }
 
     // The validator spells out one escape at a time, and then parses the longer pattern again.
+    // This work counts against the limit as if it were memory.
     let escapes = pattern.matches('\\').count();
-    let translating = escapes * (pattern.len() + 24 * escapes);
+    let escape_cost = escapes * (pattern.len() + 24 * escapes);
     let pattern = with_ascii_escapes(pattern);
-    let parsing = parsing_cost(&pattern) + translating;
-    let limit = limit.checked_sub(parsing)?;
+    let preparation_cost = parsing_cost(&pattern) + escape_cost;
+    let limit = limit.checked_sub(preparation_cost)?;
 
     let compile = |is_reverse| {
         let config = Config::new().which_captures(WhichCaptures::None).reverse(is_reverse);
@@ -88,7 +89,7 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
         // The matcher can also search backward, from the end or from a literal.
         bytes += dfa_bytes(compile(true)?, limit.checked_sub(bytes)?)?;
     }
-    (bytes <= limit).then_some(bytes + parsing)
+    (bytes <= limit).then_some(bytes + preparation_cost)
 }
 
 /// Builds every state that a search can reach before its first match.

@@ -391,6 +391,7 @@ impl Printer<'_> {
             Label::Optional => "optional ",
         };
 
+        // A group or a map also declares a message: the body of the group, or the map entry.
         match implied {
             None => self.line(&format!("{label}{} {name} {rest};", type_name(proto, kind)?)),
             Some(group) if proto.r#type() == Type::Group => {

@@ -18,7 +18,7 @@ use security::{Action, Decision, Permissions, ResourceKind};
 use crate::context;
 use crate::format::DECODED_BYTES_MAX;
 use crate::job::{DecodeJob, Payload, SOURCES_BYTES_MAX};
-use crate::state::{Row, State};
+use crate::state::{Deleted, Row, State, SubjectVersion};
 
 const MODULE: &str = "schemas";
 const NO_SCHEMA: &str = "the subject has no schema";
@@ -70,30 +70,31 @@ impl Registry {
     }
 
     /// Returns the job that converts to JSON the small payloads whose schema belongs to a subject for
-    /// which `can_read` is `true`. A payload without a schema id is read with that of `required`.
+    /// which `can_read` is `true`. A payload without a schema id is read with the schema of
+    /// `required_subject`.
     pub fn decode_job(
         &self,
         stream: &str,
-        required: Option<&str>,
+        required_subject: Option<&str>,
         payloads: &[Option<Bytes>],
         can_read: impl Fn(&str) -> bool,
     ) -> Option<DecodeJob> {
         let state = self.snapshot();
-        let required = required.filter(|subject| can_read(subject));
+        let required_subject = required_subject.filter(|subject| can_read(subject));
         let ids =
             payloads.iter().flatten().filter_map(|payload| split_frame(payload).map(|(id, _)| id));
-        let subjects = subjects_by_id(&state, &ids.collect(), stream, required, &can_read);
+        let subjects = subjects_by_id(&state, &ids.collect(), stream, required_subject, &can_read);
 
         let mut by_schema = BTreeMap::<_, Vec<_>>::new();
-        let mut room = JOB_PAYLOAD_BYTES_MAX;
+        let mut remaining_bytes = JOB_PAYLOAD_BYTES_MAX;
         for (index, payload) in payloads.iter().enumerate() {
-            let fits = |payload: &&[u8]| payload.len() <= DECODED_BYTES_MAX.min(room);
+            let fits = |payload: &&[u8]| payload.len() <= DECODED_BYTES_MAX.min(remaining_bytes);
             let Some(payload) = payload.as_deref().filter(fits) else { continue };
             let subject_of_id = split_frame(payload).and_then(|(id, _)| subjects.get(&id).copied());
-            if let Some(subject) = subject_of_id.or(required)
+            if let Some(subject) = subject_of_id.or(required_subject)
                 && let Some((key, data)) = select(&state, subject, payload)
             {
-                room -= data.len();
+                remaining_bytes -= data.len();
                 let is_framed = data.len() < payload.len();
                 by_schema.entry(key).or_default().push(Payload::new(index, data, is_framed));
             }
@@ -148,10 +149,10 @@ fn subjects_by_id<'a>(
         return BTreeMap::new();
     }
 
-    // For each id and key: the best rank among its subjects, and one that the caller can read.
+    // An id can name one definition in each context, and their keys tell them apart. For each id
+    // and key, keep the best rank of its subjects, and one subject that the caller can read.
     let mut candidates = BTreeMap::<u32, BTreeMap<u32, (Rank, Option<&str>)>>::new();
-    let with_deleted = true;
-    for (name, _, version) in state.versions(with_deleted) {
+    for SubjectVersion { name, version, .. } in state.versions(Deleted::Included) {
         if !ids.contains(&version.id) {
             continue;
         }

@@ -140,6 +140,27 @@ impl Version {
     }
 }
 
+/// Selects whether a lookup sees soft-deleted versions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deleted {
+    Included,
+    Excluded,
+}
+
+impl From<bool> for Deleted {
+    fn from(is_included: bool) -> Self {
+        if is_included { Self::Included } else { Self::Excluded }
+    }
+}
+
+/// A version, with the name of its subject and its number there.
+#[derive(Clone, Copy)]
+pub(crate) struct SubjectVersion<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) number: u32,
+    pub(crate) version: Version,
+}
+
 /// The versions and settings of a subject.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Subject {
@@ -155,23 +176,22 @@ pub(crate) struct Subject {
 
 impl Subject {
     /// Returns the versions with their numbers, optionally with the deleted ones.
-    pub(crate) fn list(
-        &self,
-        with_deleted: bool,
-    ) -> impl DoubleEndedIterator<Item = (u32, Version)> {
-        let versions =
-            self.versions.iter().filter(move |(_, version)| with_deleted || !version.is_deleted);
+    pub(crate) fn list(&self, deleted: Deleted) -> impl DoubleEndedIterator<Item = (u32, Version)> {
+        let versions = self
+            .versions
+            .iter()
+            .filter(move |(_, version)| deleted == Deleted::Included || !version.is_deleted);
         versions.map(|(number, version)| (*number, *version))
     }
 
     /// Returns the versions that are not deleted, with their numbers.
     pub(crate) fn active_versions(&self) -> impl DoubleEndedIterator<Item = (u32, Version)> {
-        self.list(false)
+        self.list(Deleted::Excluded)
     }
 
     /// Returns the versions with their numbers, including the deleted ones.
     pub(crate) fn all_versions(&self) -> impl DoubleEndedIterator<Item = (u32, Version)> {
-        self.list(true)
+        self.list(Deleted::Included)
     }
 
     /// Returns the row that stores the subject under `name`.
@@ -252,14 +272,13 @@ impl State {
     }
 
     /// Returns all versions, each with its subject and number.
-    pub(crate) fn versions(
-        &self,
-        with_deleted: bool,
-    ) -> impl Iterator<Item = (&str, u32, Version)> {
+    pub(crate) fn versions(&self, deleted: Deleted) -> impl Iterator<Item = SubjectVersion<'_>> {
         self.subjects.iter().flat_map(move |(name, subject)| {
-            subject
-                .list(with_deleted)
-                .map(move |(number, version)| (name.as_str(), number, version))
+            subject.list(deleted).map(move |(number, version)| SubjectVersion {
+                name,
+                number,
+                version,
+            })
         })
     }
 
@@ -327,7 +346,8 @@ impl State {
             return validator.as_ref()?.check(payload, is_framed);
         }
 
-        // This failure is not kept, because a data shard can receive an import later.
+        // Collect the imports outside `get_or_init`, so that a missing one is not cached as a
+        // failure. A data shard can receive it later.
         let mut imports = Vec::new();
         self.collect_imports(definition, &mut imports, 0)?;
         let imports =

@@ -206,7 +206,8 @@ impl Call<'_> {
             task: metadata.get("task").and_then(RawJson::parse).unwrap_or_default(),
             timeout: Some(params::duration(&metadata, "timeout_ms")?.unwrap_or(TIMEOUT)),
             input_timeout: params::duration(&metadata, "input_timeout_ms")?,
-            // A repeated message must get the same context.
+            // The default is the message's fingerprint, so that a repeated message gets the same
+            // context.
             context_id: Some(message.context_id.clone().unwrap_or_else(|| key.clone())),
             idempotency_key: Some(key),
             message_id: Some(message.message_id.clone()),
@@ -250,7 +251,8 @@ impl Call<'_> {
             if params.include_artifacts != Some(true) {
                 task.output = None;
             }
-            // One user's large or malformed value must not make the page unreadable for the others.
+            // Replace references to large values by a note, so that one user's large or malformed
+            // value cannot make the page unreadable for the others.
             let turns = task.history.iter_mut().map(|turn| &mut turn.content);
             for content in turns.chain(&mut task.input).chain(&mut task.output) {
                 if has_references(content) {

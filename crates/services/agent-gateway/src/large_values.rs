@@ -93,7 +93,8 @@ impl RequestBody {
         }
     }
 
-    /// Adds a part. The references do not depend on the sizes of the parts, so a retry gets the same.
+    /// Appends the next part of the request body, and moves its large values to storage in chunks.
+    /// The references do not depend on the sizes of the parts, so a retry gets the same ones.
     ///
     /// # Errors
     ///
@@ -103,7 +104,7 @@ impl RequestBody {
             self.position.advance(byte);
             let Some(OpenValue { depth, start, stored }) = &mut self.open else {
                 self.json.push(byte);
-                self.open = self.value_at(byte);
+                self.open = self.value_opened_by(byte);
                 continue;
             };
 
@@ -137,7 +138,7 @@ impl RequestBody {
     }
 
     /// Returns the value that the last byte has opened, if it can be replaced.
-    fn value_at(&self, byte: u8) -> Option<OpenValue> {
+    fn value_opened_by(&self, byte: u8) -> Option<OpenValue> {
         let depth = self.position.depth;
         let content = match byte {
             _ if depth < self.endpoint as usize => return None,
@@ -228,7 +229,8 @@ impl ValueReader {
         })
     }
 
-    /// Streams the chunks of a value. Fails if they close it, or leave a nested value open.
+    /// Streams the stored content of a string, array or object. Fails if that content has the
+    /// closing quote or bracket of the value, or leaves a nested value open.
     fn read(self, Reference { content, chunks }: Reference, is_quoted: bool) -> Parts {
         let start = Position { depth: 1, in_string: content == Content::Text, is_escaped: false };
         let state = (self, chunks.into_iter(), start);

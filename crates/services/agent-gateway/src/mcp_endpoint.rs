@@ -69,6 +69,8 @@ impl Handler {
         Self { session, tools, memory, stats, version, call, result }
     }
 
+    /// Serves one HTTP request through the MCP library. The arguments and the result of a tool call
+    /// bypass the library in `self.call` and `self.result`, so that they keep their exact text.
     pub(crate) async fn serve(mut self, head: Parts, mut body: Bytes) -> Response {
         if let Some((call, without_arguments)) = Call::extract(&body) {
             self.call = call;
@@ -157,11 +159,12 @@ impl ServerHandler for Handler {
         }
 
         let (kind, result) = self.run_tool(&context).await;
-        let result = result.inspect_err(|_| self.stats.count(kind, false))?;
+        let result = result.inspect_err(|_| self.stats.count_failed(kind))?;
 
         let mut json = RawJson::of(&result);
         let mut is_ok = !result.is_error();
-        // Outside a task, a reference to a large value is text that any user may have written.
+        // Escape the references to large values in a built-in tool's result, unless it consists of
+        // tasks. Elsewhere any user may have written them, so they must not be expanded.
         let has_tasks = is_ok && builtin::returns_tasks(&request.name);
         if kind == Counted::BuiltinTool && !has_tasks {
             json = escape_references(&json);

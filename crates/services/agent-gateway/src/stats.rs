@@ -48,6 +48,11 @@ impl Stats {
         self.operations[kind as usize][usize::from(is_ok)].fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn count_failed(&self, kind: Counted) {
+        let is_ok = false;
+        self.count(kind, is_ok);
+    }
+
     pub(crate) fn count_rejected(&self) {
         self.rejected.fetch_add(1, Ordering::Relaxed);
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use service::task::{
-    CheckpointSlot, Creator, Input, StreamReader, TaskError, TaskMonitor, default_partition,
+    BookmarkSlot, Creator, Input, StreamReader, TaskError, TaskMonitor, default_partition,
 };
 use service::{LocalClient, ServiceContext};
 
@@ -72,11 +72,11 @@ impl Connector {
     ///
     /// # Errors
     ///
-    /// Fails if a checkpoint cannot be deleted.
+    /// Fails if a bookmark cannot be deleted.
     pub async fn forget(&self) -> Result<(), TaskError> {
         let client = self.monitor.connect_system()?;
         let key = position_key(&self.definition, &self.monitor);
-        let removed = CheckpointSlot::remove(&client, &default_partition(), key.as_bytes()).await;
+        let removed = BookmarkSlot::remove(&client, &default_partition(), key.as_bytes()).await;
         removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
     }
 
@@ -190,7 +190,7 @@ async fn open_reader(
     let by_time = false;
     let mut reader = StreamReader::open(client, monitor, input.clone(), position, by_time).await?;
     let commits = sink::stored_commits(local)?;
-    local.save(&sink::Checkpoint { position: &reader.position(), commits }).await?;
+    local.save(&sink::Bookmark { position: &reader.position(), commits }).await?;
     reader.count_gaps();
     Ok(reader)
 }

@@ -1,4 +1,4 @@
-//! The local side of a running connector: its broker client, checkpoint and counters.
+//! The local side of a running connector: its broker client, bookmark and counters.
 
 use std::sync::Arc;
 
@@ -8,21 +8,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use service::LocalClient;
 use service::task::{
-    CheckpointSlot, Commit, DeadLetters, TaskError, TaskMonitor, default_partition,
-    encode_position, origin_id,
+    BookmarkSlot, Commit, DeadLetters, TaskError, TaskMonitor, default_partition, encode_position,
+    origin_id,
 };
 
 use crate::Definition;
 use crate::hops::Hops;
 
-/// The local side of a connector, between reading its checkpoint and its next failure.
+/// The local side of a connector, between reading its bookmark and its next failure.
 #[derive(Debug)]
 pub(crate) struct ConnectorClient {
     pub(crate) definition: Arc<Definition>,
     pub(crate) monitor: Arc<TaskMonitor>,
     /// The client that reads and writes records, with the permissions of the connector.
     pub(crate) client: Arc<LocalClient>,
-    /// The privileged client for checkpoints and for the settings of streams.
+    /// The privileged client for bookmarks and for the settings of streams.
     pub(crate) system: Arc<LocalClient>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) hops: Hops,
@@ -30,12 +30,12 @@ pub(crate) struct ConnectorClient {
     pub(crate) client_id: String,
     /// Identifies the tenant on this server or cluster.
     pub(crate) server_id: String,
-    slot: CheckpointSlot,
+    slot: BookmarkSlot,
     stored: Option<Bytes>,
 }
 
 impl ConnectorClient {
-    /// Reads the checkpoint, which is stored with the default stream.
+    /// Reads the bookmark, which is stored with the default stream.
     pub(crate) async fn open(
         definition: Arc<Definition>,
         monitor: Arc<TaskMonitor>,
@@ -45,7 +45,7 @@ impl ConnectorClient {
         let system = monitor.connect_system()?;
         let origin = u128::from_be_bytes(origin_id(&system).await?);
         let server_id = format!("{:016x}", origin as u64);
-        let (slot, stored) = read_checkpoint(&system, position_key(&definition, &monitor)).await?;
+        let (slot, stored) = read_bookmark(&system, position_key(&definition, &monitor)).await?;
 
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
@@ -104,21 +104,21 @@ impl ConnectorClient {
     }
 }
 
-/// Returns the key of the checkpoint with the position.
+/// Returns the key of the bookmark with the position.
 pub(crate) fn position_key(definition: &Definition, monitor: &TaskMonitor) -> String {
     format!("connector/{}/{}", definition.state_name, monitor.status().kind)
 }
 
-/// Reads a checkpoint of the default stream.
-pub(crate) async fn read_checkpoint(
+/// Reads a bookmark of the default stream.
+pub(crate) async fn read_bookmark(
     client: &LocalClient,
     key: String,
-) -> Result<(CheckpointSlot, Option<Bytes>), TaskError> {
-    let read = CheckpointSlot::read(client, default_partition(), key.into()).await;
+) -> Result<(BookmarkSlot, Option<Bytes>), TaskError> {
+    let read = BookmarkSlot::read(client, default_partition(), key.into()).await;
     read.map_err(|error| TaskError::failed("read the checkpoint", error))
 }
 
-/// Returns the error for a checkpoint that the broker has not stored.
+/// Returns the error for a bookmark that the broker has not stored.
 pub(crate) fn commit_failed(error: RequestError) -> TaskError {
     TaskError::failed("store the checkpoint", error)
 }

@@ -17,7 +17,7 @@ use crate::{Table, TlsSettings};
 pub struct Definition {
     /// The name.
     pub name: String,
-    /// The name of the checkpoints and of the state in the remote system. It is `name`, with a random
+    /// The name of the bookmarks and of the state in the remote system. It is `name`, with a random
     /// suffix if the connector was created at run time, so that a later one of that name starts afresh.
     pub state_name: String,
     /// The tenant; empty for the default tenant.

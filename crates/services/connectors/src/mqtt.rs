@@ -130,6 +130,17 @@ impl<'a> MqttSink<'a> {
         Ok(())
     }
 
+    /// Tests the QoS of an MQTT 3.1.1 broker, unless it is known. Returns `true` if this test
+    /// shows that the broker supports only QoS 0.
+    async fn probe_finds_only_qos_0(&mut self, topic: &str) -> bool {
+        if self.qos.is_some() || self.client.version.is_v5() {
+            return false;
+        }
+        let remote = self.client.remote;
+        self.qos = remote.within_timeout(self.granted_qos(topic)).await.ok();
+        self.qos == Some(Qos::AtMostOnce)
+    }
+
     /// Finds the broker's QoS from its answer to a subscription, which an outage cannot imitate.
     async fn granted_qos(&mut self, topic: &str) -> Result<Qos, TaskError> {
         let remote = self.client.remote;
@@ -184,7 +195,8 @@ impl Sink for MqttSink<'_> {
     }
 
     /// Sends the whole batch at once. A broker can refuse a message by closing the connection, so
-    /// the rest is then sent singly. A message is blamed if it was the only one on its connection.
+    /// the rest is then sent singly. A message is rejected if a connection fails that has carried
+    /// no other message.
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let remote = self.client.remote;
         let mut range = 0..batch.len();
@@ -193,8 +205,9 @@ impl Sink for MqttSink<'_> {
         while range.start < batch.len() {
             // The outer result is that of the timeout, and the inner one that of the publish.
             let attempt = self.publish(batch, range.clone(), &mut rejections).map(Ok);
-            let (error, mut is_outage) = match remote.within_timeout(attempt).await {
+            let (error, is_outage) = match remote.within_timeout(attempt).await {
                 Ok(Ok(())) => {
+                    // Continue with the next single message. After a whole batch, none is left.
                     range = range.end..range.end + 1;
                     is_only_message = false;
                     continue;
@@ -205,22 +218,16 @@ impl Sink for MqttSink<'_> {
 
             let unacknowledged = std::mem::take(&mut self.in_flight).into_values().min();
             let mut next = unacknowledged.unwrap_or(range.start);
-            // With MQTT 3.1.1, the cause can be a broker without QoS 1. That is neither an outage
-            // nor the fault of the message.
-            if self.qos.is_none() && !self.client.version.is_v5() {
-                self.qos = remote.within_timeout(self.granted_qos(&batch[next].topic)).await.ok();
-                if self.qos == Some(Qos::AtMostOnce) {
-                    is_outage = false;
-                    is_only_message = false;
-                }
-            }
-            if is_outage {
+            if self.probe_finds_only_qos_0(&batch[next].topic).await {
+                // The broker lacks QoS 1, which is neither an outage nor the fault of the message.
+                is_only_message = false;
+            } else if is_outage {
                 return Err(error);
             }
 
             tokio::time::sleep(RECONNECT_DELAY).await;
             self.client = Client::connect(remote, &self.client_id, Session::Clean).await?;
-            // The messages from `next` on get a new result.
+            // Forget the rejections from `next` on, because those messages get a new result.
             rejections.retain(|(index, _)| *index < next);
             if is_only_message {
                 rejections.push((next, Rejection::Failed(error.0)));
@@ -328,6 +335,7 @@ impl Source for MqttSource<'_> {
             match self.client.next().now_or_never() {
                 Some(Ok(next)) => packet = next,
                 Some(Err(error)) => {
+                    // `acknowledge` returns this error, after the batch has been stored.
                     self.failure = Some(error);
                     return Ok(batch);
                 }

@@ -1,7 +1,7 @@
 //! The steps of every sink in the copy loop: read a batch, deliver it, and then store the position.
 //!
 //! A sink that is [`ExactlyOnce`] stores the position in the remote system too, atomically with the
-//! records. The local checkpoint then only follows that position (ADR 144).
+//! records. The local bookmark then only follows that position (ADR 144).
 
 use admin_api::StreamTaskState;
 use broker_api::RequestError;
@@ -112,9 +112,9 @@ pub(crate) trait ExactlyOnce: Sink {
     ) -> impl Future<Output = Result<(), TaskError>> + Send;
 }
 
-/// The local checkpoint of a sink.
+/// The local bookmark of a sink.
 #[derive(Serialize)]
-pub(crate) struct Checkpoint<'a> {
+pub(crate) struct Bookmark<'a> {
     #[serde(flatten)]
     pub(crate) position: &'a ReadPosition,
     /// The value of [`Sink::commits`]. While it is current, this position is at or after the remote
@@ -123,7 +123,7 @@ pub(crate) struct Checkpoint<'a> {
     pub(crate) commits: Option<u64>,
 }
 
-/// Returns the stored [`Checkpoint::commits`].
+/// Returns the stored [`Bookmark::commits`].
 pub(crate) fn stored_commits(local: &ConnectorClient) -> Result<Option<u64>, TaskError> {
     #[derive(Deserialize)]
     struct Stored {
@@ -133,35 +133,39 @@ pub(crate) fn stored_commits(local: &ConnectorClient) -> Result<Option<u64>, Tas
 }
 
 /// Takes over from the previous writer, and runs a sink until it fails. `reader` is at the local
-/// position, and `stored` is the remote one.
+/// position, and `remote_position` is the one that the sink has stored.
 pub(crate) async fn resume(
     local: &mut ConnectorClient,
     mut reader: StreamReader,
     input: &Input,
-    stored: Option<ReadPosition>,
+    remote_position: Option<ReadPosition>,
     mut sink: impl ExactlyOnce,
     memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    // Only the leader can write, so this write shows that the local log has all records before the remote
-    // position. A former leader would take a position after its end for a restore, and move it back.
+    // Write the bookmark again to prove that this server is the leader, whose log has all records
+    // before the remote position. A former leader would take a position after its end for a
+    // restore, and move it back.
     local.rewrite().await?;
 
-    // The local position is valid only if it belongs to the last remote commit.
-    if stored.is_some() && sink.commits() != stored_commits(local)? {
+    // Continue at the remote position, unless the local one belongs to the last remote commit.
+    if remote_position.is_some() && sink.commits() != stored_commits(local)? {
         let client = local.client.clone();
         let monitor = local.monitor.clone();
         let by_time = false;
-        reader = StreamReader::open(client, monitor, input.clone(), stored, by_time).await?;
-        // After a restore of the remote system, the next commit can get the number of the local checkpoint.
-        local.save(&Checkpoint { position: &reader.position(), commits: sink.commits() }).await?;
-    } else if stored.is_none() && stored_commits(local)?.is_some_and(|commits| commits > 0) {
+        reader =
+            StreamReader::open(client, monitor, input.clone(), remote_position, by_time).await?;
+        // Replace the outdated bookmark now. After a restore of the remote system, the next commit
+        // can get its number, which would make it look current.
+        local.save(&Bookmark { position: &reader.position(), commits: sink.commits() }).await?;
+    } else if remote_position.is_none() && stored_commits(local)?.is_some_and(|commits| commits > 0)
+    {
         local.monitor.log_missing_remote_position();
     }
 
     // This commit makes the next one of the previous writer fail.
     let position = &reader.position();
     sink.store(position).await?;
-    local.save(&Checkpoint { position, commits: sink.commits() }).await?;
+    local.save(&Bookmark { position, commits: sink.commits() }).await?;
     run(local, reader, sink, memory).await
 }
 
@@ -230,7 +234,8 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
         batch.bytes + self.refusals.bytes()
     }
 
-    /// Delivers a batch, and returns the commit of the position after it, if one is due.
+    /// Delivers a batch, and counts the outcomes of its records in `batch`. Returns the commit of
+    /// the position after it, unless the sink is still collecting records.
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Self { local, reader, sink, refusals, position, collected } = self;
         // The places of the refused records that wait for a retry, and then those of the new ones.
@@ -247,6 +252,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
                 batch.expired += 1;
                 continue;
             }
+            // A replayed dead letter has no place in the input stream.
             let is_replayed = place.is_none();
             let has_failed_before = is_replayed || local.dead_letters.is_own(&input.record);
             match route(local, sink, &mut input, is_replayed) {
@@ -275,6 +281,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
             *position = reader.position();
         }
 
+        // A sink that collects records commits only when they are due, or after a replay.
         *collected += delivery.sent;
         batch.is_collected =
             batch.replay.is_none() && sink.due_at().is_some_and(|at| at > Instant::now());
@@ -284,7 +291,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
 
         batch.sent = std::mem::take(collected);
         sink.commit(position).await?;
-        Ok(local.commit(encode_position(&Checkpoint { position, commits: sink.commits() })?))
+        Ok(local.commit(encode_position(&Bookmark { position, commits: sink.commits() })?))
     }
 
     async fn on_rejection(
@@ -323,15 +330,15 @@ fn replayed_batch(local: &ConnectorClient) -> Option<SinkBatch> {
     Some(SinkBatch { replay: Some(replay), ..batch })
 }
 
-/// Returns the next records. There can be none, at the latest at `due_at`.
+/// Waits for the next records. Returns an empty batch if none has arrived by `due_at`.
 async fn next_batch(
     local: &ConnectorClient,
     reader: &mut StreamReader,
     due_at: Option<Instant>,
 ) -> Result<SinkBatch, TaskError> {
     let mut batch = SinkBatch::default();
-    let mut deadline = None;
-    while reader.fill(deadline.or(due_at)).await? {
+    let mut batch_deadline = None;
+    while reader.fill(batch_deadline.or(due_at)).await? {
         while let Some(size) = reader.peek().map(|next| next.record.size()) {
             if !batch.inputs.is_empty() && batch.bytes + size > BATCH_BYTES_MAX {
                 return Ok(batch);
@@ -347,7 +354,7 @@ async fn next_batch(
         }
 
         // The wait for a full batch starts after the first read.
-        let until = *deadline.get_or_insert(Instant::now() + local.definition.batch_timeout);
+        let until = *batch_deadline.get_or_insert(Instant::now() + local.definition.batch_timeout);
         if until <= Instant::now() {
             break;
         }

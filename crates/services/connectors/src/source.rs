@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Deliverable, Refusals, Rejected, Rejection, Rejections,
+    BookmarkSlot, Commit, CopyTask, Deliverable, Refusals, Rejected, Rejection, Rejections,
     ReplayBatch, SubjectTemplate, Target, TaskError, copy, is_record_error,
 };
 use service::{LocalClient, MemoryCharge, PendingReply, calls};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
 
-/// The number of marked streams that a source remembers. It then reads their checkpoints again.
+/// The number of marked streams that a source remembers. It then reads their bookmarks again.
 const MARKED_MAX: usize = 1_024;
 
 /// A record from the remote system.
@@ -161,8 +161,9 @@ impl<S: Source> SourceTask<'_, S> {
         Ok((is_first_passage || is_replayed).then_some(to))
     }
 
-    /// Stores a checkpoint in each partition of the streams that get some records, because the position is
-    /// elsewhere. The catalog of the object tier then has their newest records (ADR 113).
+    /// Stores a bookmark in each partition of the streams that get some records, because the
+    /// position is elsewhere. The catalog of the object tier then has their newest records (ADR
+    /// 113).
     async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
         let ConnectorClient { system: client, definition, .. } = &*self.local;
         let remote_subjects: HashSet<_> =
@@ -180,7 +181,7 @@ impl<S: Source> SourceTask<'_, S> {
             self.marked.clear();
         }
         for target in join_all(lookups).await {
-            let marked = match target {
+            let result = match target {
                 Ok(target) => {
                     let is_new = self.marked.insert((target.id, target.partitions));
                     if !is_new {
@@ -191,9 +192,10 @@ impl<S: Source> SourceTask<'_, S> {
                 }
                 Err(error) => Err(error),
             };
-            // The publish decides about a record that its stream does not accept.
-            if !matches!(marked, Err(RequestError::NotFound | RequestError::Stream(_))) {
-                marked?;
+            // Ignore a missing or refusing stream here, because the publish of the record handles
+            // that.
+            if !matches!(result, Err(RequestError::NotFound | RequestError::Stream(_))) {
+                result?;
             }
         }
         Ok(())
@@ -207,7 +209,7 @@ async fn mark_stream(
 ) -> Result<(), RequestError> {
     for partition in 0..target.partitions {
         let partition = PartitionRef { partition, ..target.reference() };
-        let (mut slot, _) = CheckpointSlot::read(client, partition, key.clone()).await?;
+        let (mut slot, _) = BookmarkSlot::read(client, partition, key.clone()).await?;
         if !slot.exists() {
             slot.write(client, None, Vec::new(), Some("{}".into())).await?;
         }
@@ -253,6 +255,8 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
         let mut routed = Vec::new();
         let mut rejected = Vec::new();
         for mut incoming in std::mem::take(&mut batch.records) {
+            // Number the records that the remote system can send again, so that the acknowledgement
+            // can stop before the first one that waits for a retry.
             let number = self.repeatable;
             if incoming.can_repeat {
                 self.repeatable += 1;

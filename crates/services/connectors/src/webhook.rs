@@ -37,7 +37,7 @@ pub(crate) struct WebhookSink<'a> {
     /// The number of failed requests for single records since the last success.
     failures: u32,
     /// `true` once the receiver has been available, so that a new attempt could repeat records.
-    has_progress: bool,
+    has_receiver_answered: bool,
 }
 
 impl<'a> WebhookSink<'a> {
@@ -48,16 +48,18 @@ impl<'a> WebhookSink<'a> {
             agent: http_agent(remote),
             monitor,
             failures: 0,
-            has_progress: false,
+            has_receiver_answered: false,
         }
     }
 
-    /// Repeats a request until the receiver is available, and returns its rejection.
+    /// Sends a batch, with retries. Returns `None` if the receiver accepts it, or else its
+    /// rejection. Fails if the receiver is unavailable and has never answered, or a record expires
+    /// meanwhile.
     async fn deliver(&mut self, batch: &[Outgoing]) -> Result<Option<Rejection>, TaskError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
             let answer = self.post(batch).await;
-            self.has_progress |= answer.is_ok();
+            self.has_receiver_answered |= answer.is_ok();
             match answer {
                 Ok(None) => {
                     self.failures = 0;
@@ -70,12 +72,14 @@ impl<'a> WebhookSink<'a> {
                     self.failures += 1;
                     backoff.wait().await;
                 }
-                // Ending the attempt could repeat the records that the receiver has accepted.
-                Err(error) if self.has_progress => {
+                // Once the receiver has answered a request, retry here. Returning the error could
+                // repeat the records that it has accepted.
+                Err(error) if self.has_receiver_answered => {
                     let delay = backoff.next_delay();
                     self.monitor.report_failure(error.clone(), delay);
                     tokio::time::sleep(delay).await;
-                    // The next attempt skips the expired records.
+                    // Give up if a record has expired, because the connector's next attempt skips
+                    // it.
                     if batch.iter().any(|outgoing| outgoing.input.record.is_expired(now_ms())) {
                         return Err(error);
                     }
@@ -119,7 +123,16 @@ impl<'a> WebhookSink<'a> {
         });
         let status = exchange.await.map_err(|error| self.error(error))?;
         let status = status.map_err(|error| self.error(error))?;
+        self.interpret_status(status)
+    }
 
+    /// Returns the rejection that a status stands for. Fails if the receiver is not available.
+    #[inline]
+    fn interpret_status(
+        &self,
+        status: ureq::http::StatusCode,
+    ) -> Result<Option<Rejection>, TaskError> {
+        let remote = self.remote;
         let reason = || format!("{remote} rejected the record with HTTP status {status}");
         if status.is_success() {
             Ok(None)

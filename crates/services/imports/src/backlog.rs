@@ -81,7 +81,8 @@ impl DeliveryQueue for Backlog {
         if !is_charged {
             drop(state);
             self.entry.count_drops(DropCause::Overload, 1, "its backlog or the memory is full");
-            // A tenant without memory must not slow down the publishers of another one.
+            // Slow the publisher down only if messages are waiting. Otherwise this tenant has no
+            // memory, which must not affect the publishers of another one.
             return waiting_bytes > 0;
         }
 

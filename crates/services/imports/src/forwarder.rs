@@ -16,6 +16,7 @@ use futures_util::{FutureExt, StreamExt};
 use jetstream::{ErrorCode, PublishAck};
 use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange, Record};
+use model::subject::Subject;
 use nats::imports::Converter;
 use security::Identity;
 use service::{LocalClient, LocalEvent, MemoryCharge, PendingReply, ServiceContext};
@@ -198,7 +199,7 @@ impl Forwarder {
             return;
         };
         let properties = message.record.properties.as_deref();
-        let mut requester = self.converter.response_address(message).map(|reply_to| Requester {
+        let requester = self.converter.response_address(message).map(|reply_to| Requester {
             asked: message.address.clone(),
             reply_to,
             wants_no_responders: properties
@@ -207,33 +208,46 @@ impl Forwarder {
             invalid: None,
         });
 
-        let publish = if self.entry.import.kind == Kind::Stream {
-            // A stream returns no responses, so a requester can get only "no responders".
-            requester = requester.filter(|requester| requester.wants_no_responders);
-            self.converter.stream_message(message, subject, self.now)
+        if self.entry.import.kind == Kind::Stream {
+            // A stream returns no responses, so keep a requester only to report "no responders".
+            let requester = requester.filter(|requester| requester.wants_no_responders);
+            let publish = self.converter.stream_message(message, subject, self.now);
+            self.publish_in_destination(publish, requester);
         } else {
-            let (mut publish, invalid) = self.converter.request(message, subject, self.now);
-            if let Some(requester) = &mut requester {
-                let added = self.requests.insert(requester.reply_to.clone(), self.now.instant);
-                let Some((number, inbox)) = added else {
-                    self.entry.count_drops(DropCause::Overload, 1, "the memory is full");
-                    return;
-                };
-                requester.number = Some(number);
-                requester.invalid = invalid;
+            self.forward_request(message, subject, requester);
+        }
+    }
 
-                // Responses go to this import's inbox, and `on_response` passes them on.
-                let properties = publish.record.properties_mut();
-                properties.reply_to = Some(Address::Subject(Exchange::SHARED, inbox));
-                properties.wants_no_responders = requester.wants_no_responders;
-                // A stream that captures the request responds with its acknowledgement.
-                if self.converter.node().stream_api {
-                    publish.ack_level = AckLevel::Captured;
-                }
+    /// Publishes the copy of a request to a service, and notes where its responses must go.
+    fn forward_request(
+        &mut self,
+        message: &Message,
+        subject: Subject,
+        mut requester: Option<Requester>,
+    ) {
+        let (mut publish, invalid) = self.converter.request(message, subject, self.now);
+        if let Some(requester) = &mut requester {
+            let added = self.requests.insert(requester.reply_to.clone(), self.now.instant);
+            let Some((number, inbox)) = added else {
+                self.entry.count_drops(DropCause::Overload, 1, "the memory is full");
+                return;
+            };
+            requester.number = Some(number);
+            requester.invalid = invalid;
+
+            // Responses go to this import's inbox, and `on_response` passes them on.
+            let properties = publish.record.properties_mut();
+            properties.reply_to = Some(Address::Subject(Exchange::SHARED, inbox));
+            properties.wants_no_responders = requester.wants_no_responders;
+            // A stream that captures the request responds with its acknowledgement.
+            if self.converter.node().stream_api {
+                publish.ack_level = AckLevel::Captured;
             }
-            publish
-        };
+        }
+        self.publish_in_destination(publish, requester);
+    }
 
+    fn publish_in_destination(&mut self, publish: Publish, requester: Option<Requester>) {
         let step = match requester {
             Some(requester) => Step::Request(Box::new(requester), publish.to.clone()),
             None => Step::Message,
@@ -286,6 +300,8 @@ impl Forwarder {
         self.on_reply(step, outcome);
     }
 
+    /// Continues after the broker has replied to `step`. A "no responders" status takes two checks:
+    /// the destination tenant has no receiver, and the source tenant has only this import.
     fn on_reply(&mut self, step: Step, outcome: Outcome) {
         let reply = outcome.unwrap_or_else(Reply::Error);
         // The number of receivers, unless the request has failed.
@@ -302,8 +318,11 @@ impl Forwarder {
                     self.requests.remove(number);
                 }
             }
-            Step::DestinationCount(requester) if matched == Some(0) => self.count_others(requester),
-            // Any other receiver in the requester's own tenant can still respond.
+            Step::DestinationCount(requester) if matched == Some(0) => {
+                self.request_source_count(requester)
+            }
+            // Report "no responders" only if this import is the sole receiver in the requester's
+            // tenant, because any other one can still respond.
             Step::SourceCount(requester) if matched == Some(1) => {
                 let status = self.converter.no_responders(&requester.asked, self.now);
                 self.publish_in_source(Step::Message, requester.reply_to, status);
@@ -314,6 +333,7 @@ impl Forwarder {
 
     /// Continues after the copy of a request was published to `matched` receivers. It passes on the
     /// acknowledgement of a stream, or starts to check whether the request has no responders.
+    /// `matched` is `None` if the reply has no count, as after a failure.
     fn on_request_routed(
         &mut self,
         requester: Box<Requester>,
@@ -339,7 +359,7 @@ impl Forwarder {
                 self.count_error(reply);
                 self.requests.remove(number);
                 if matched.is_some() && requester.wants_no_responders {
-                    self.count_others(requester);
+                    self.request_source_count(requester);
                 }
             }
             PublishAck::NotCaptured | PublishAck::Silent => {}
@@ -347,7 +367,7 @@ impl Forwarder {
     }
 
     /// Counts the receivers of a request in the requester's own tenant.
-    fn count_others(&mut self, requester: Box<Requester>) {
+    fn request_source_count(&mut self, requester: Box<Requester>) {
         let reply = self.source.send(ReadRequest::CountReceivers(requester.asked.clone()));
         self.track(Step::SourceCount(requester), 0, reply);
     }

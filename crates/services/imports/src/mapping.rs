@@ -36,6 +36,8 @@ impl Mapping {
         }
 
         let to = local_subject(import)?;
+        // `local` is the subject in the importing tenant, with `*` for each reference to a wildcard
+        // of the exported subject. `order` has the numbers of those wildcards.
         let (local, order) = wildcards_of(&to);
         let (source, destination) = match import.kind {
             Kind::Stream => (remote.clone(), filter(&local)?),

@@ -136,7 +136,8 @@ impl Registry {
                 .collect::<Vec<_>>();
             ended.iter().for_each(JoinHandle::abort);
             for task in ended {
-                // A message would cross twice if the successor started before this subscription ends.
+                // Wait for the task to end, because a message would be forwarded twice if the
+                // successor subscribed before that.
                 let _ = task.await;
             }
 

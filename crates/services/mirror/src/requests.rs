@@ -12,7 +12,7 @@ use model::filter::{Filter, FilterToken};
 use model::record::{Exchange, Header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use service::task::{CheckpointSlot, encode_position};
+use service::task::{BookmarkSlot, encode_position};
 use service::{LocalClient, calls};
 
 use crate::error::CopyError;
@@ -120,23 +120,23 @@ pub(crate) async fn subscribe(
     reply.map(drop).map_err(CopyError::of("subscribe to the deliveries"))
 }
 
-/// A position that is stored as JSON in a checkpoint of a partition. A write fails if another
-/// writer has changed the checkpoint since it was read.
+/// A position that is stored as JSON in a bookmark of a partition. A write fails if another
+/// writer has changed the bookmark since it was read.
 #[derive(Debug)]
 pub(crate) struct Stored<T> {
-    pub(crate) slot: CheckpointSlot,
-    /// The value of the checkpoint, or the default if it does not exist.
+    pub(crate) slot: BookmarkSlot,
+    /// The value of the bookmark, or the default if it does not exist.
     pub(crate) value: T,
 }
 
 impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
-    /// Reads a checkpoint.
+    /// Reads a bookmark.
     pub(crate) async fn read(
         client: &LocalClient,
         partition: PartitionRef,
         key: Bytes,
     ) -> Result<Self, CopyError> {
-        let (slot, found) = match CheckpointSlot::read(client, partition, key).await {
+        let (slot, found) = match BookmarkSlot::read(client, partition, key).await {
             Err(RequestError::NotFound) => return Err(CopyError::TargetDeleted),
             read => read.map_err(CopyError::of("read the position"))?,
         };
@@ -147,7 +147,7 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         Ok(Self { slot, value })
     }
 
-    /// Returns `true` if the checkpoint exists.
+    /// Returns `true` if the bookmark exists.
     pub(crate) fn exists(&self) -> bool {
         self.slot.exists()
     }
@@ -170,7 +170,7 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         self.save_as(client, None, value).await
     }
 
-    /// Deletes the checkpoint.
+    /// Deletes the bookmark.
     pub(crate) async fn delete(mut self, client: &LocalClient) -> Result<(), CopyError> {
         self.slot.write(client, None, Vec::new(), None).await.map_err(CopyError::of_commit)
     }
@@ -201,7 +201,7 @@ pub(crate) async fn former_filters(
     target: &PartitionRef,
     filters: &[Filter],
 ) -> Result<Vec<Vec<Filter>>, CopyError> {
-    const CONFLICT: RequestError = RequestError::Stream(StreamViolation::WrongCheckpoint);
+    const CONFLICT: RequestError = RequestError::Stream(StreamViolation::WrongBookmark);
     let encoded = ListedFilters(filters.iter().map(|filter| filter.to_bytes().to_vec()).collect());
     let overlaps = |other: &Vec<Filter>| {
         other.iter().any(|other| filters.iter().any(|filter| filter.overlaps(other)))

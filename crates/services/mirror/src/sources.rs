@@ -200,7 +200,9 @@ impl SourceService {
     /// Makes the tasks of a stream match its plans. A running task whose plan is unchanged stays.
     fn apply(self: &Arc<Self>, key: &StreamKey, plans: Vec<Plan>) {
         let (tenant, name) = key;
-        // Subjects that have changed their priority must not be copied into both buffers of a site.
+        // A site has one buffer stream for each priority. Stop the other buffer's tasks that
+        // overlap these plans, so that subjects whose priority has changed are not copied into
+        // both.
         if let Some(other) = Priority::opposite_of(name)
             && let Some(running) =
                 lock(&self.streams).get_mut(&(tenant.clone(), Bytes::from(other.stream())))

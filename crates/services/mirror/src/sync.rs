@@ -8,7 +8,7 @@
 //! download  receives the subjects that come down
 //! uplink    the requests of a site, and their responses
 //! hub       stores the uploads and lists the sites
-//! location  finds and moves the checkpoint of a site
+//! location  finds and moves the bookmark of a site
 //! received  the records of a buffer and its clones that the hub has
 //! parts     stores the parts of an upload that other streams capture
 //! fitting   leaves out the records of a frame that exceed a limit

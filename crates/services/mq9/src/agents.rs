@@ -182,7 +182,8 @@ impl Agents {
         }
         for key in outputs {
             let Some(run) = runs.get(&run_state::run_key_of(&key)) else {
-                // A crash during the start of a retry leaves outputs without a run.
+                // Expire an output without a run at once, with the time 0. A crash during the start
+                // of a retry leaves such outputs.
                 self.env.retain_result(&key, "", 0);
                 continue;
             };

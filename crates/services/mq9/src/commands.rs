@@ -220,7 +220,7 @@ impl<'a> MessageItem<'a> {
             msg_id: message.id,
             payload,
             encoding,
-            // Clients of version 2 fail on a priority that they do not know.
+            // Report a low priority as normal, because clients of version 2 fail on an unknown one.
             priority: message.priority.min(Priority::Normal).as_str(),
             header: (!lines.is_empty()).then(|| format!("NATS/1.0\r\n{lines}\r\n").into_bytes()),
             headers: headers.collect(),

@@ -69,23 +69,11 @@ impl GroupClock {
         is_late: bool,
     ) -> Option<StepRemedy> {
         let timestamp_ms = input.record.timestamp_ms;
-        if let Some(site) = site_of(input) {
-            let sites = &mut clock.get_or_insert_default().sites;
-            let is_behind = is_late
-                && sites.get(site).is_some_and(|(last_ms, was_behind)| {
-                    *was_behind || last_ms.saturating_sub(timestamp_ms) > JITTER_MS
-                });
-
-            let is_shared = sites.len() > 1;
-            // After a restart of the windows, the site is no longer behind them.
-            sites.insert(site.to_owned(), (timestamp_ms, is_behind && is_shared));
-            if is_behind {
-                return Some(if is_shared {
-                    StepRemedy::UseCurrentWindow
-                } else {
-                    StepRemedy::Restart
-                });
-            }
+        if let Some(site) = site_of(input)
+            && let Some(remedy) =
+                clock.get_or_insert_default().observe_site(site, timestamp_ms, is_late)
+        {
+            return Some(remedy);
         }
 
         // A step of the server's clock restarts the windows of a group only once.
@@ -95,6 +83,25 @@ impl GroupClock {
         }
         let previous = clock.get_or_insert_default().restarted_for.replace(step_from_ms);
         if previous == Some(step_from_ms) { None } else { Some(StepRemedy::Restart) }
+    }
+
+    /// Notes the timestamp of a site's record. Returns a remedy if that site's clock is behind.
+    fn observe_site(&mut self, site: &str, timestamp_ms: i64, is_late: bool) -> Option<StepRemedy> {
+        let sites = &mut self.sites;
+        let is_behind = is_late
+            && sites.get(site).is_some_and(|(last_ms, was_behind)| {
+                *was_behind || last_ms.saturating_sub(timestamp_ms) > JITTER_MS
+            });
+
+        let is_shared = sites.len() > 1;
+        // After a restart of the windows, the site is no longer behind them.
+        sites.insert(site.to_owned(), (timestamp_ms, is_behind && is_shared));
+        if !is_behind {
+            return None;
+        }
+
+        // Do not restart windows that other sites share, because their clocks can be right.
+        Some(if is_shared { StepRemedy::UseCurrentWindow } else { StepRemedy::Restart })
     }
 
     /// Returns the estimated memory in bytes.

@@ -144,6 +144,8 @@ pub(crate) fn instrument(root: &mut IdedExpr) -> Result<usize, String> {
 }
 
 /// Instruments the operands of a node, and wraps the node in `counter`. Returns the size of the node.
+/// `counter` names the function that counts the cost of its value at run time. The size is the
+/// fixed part of the cost, in steps.
 fn visit(node: &mut IdedExpr, counter: Option<&str>) -> Result<usize, String> {
     let mut size = 1;
     match &mut node.expr {

@@ -199,30 +199,15 @@ fn link(
     let mut operands: Vec<&mut IdedExpr> = Vec::new();
     match &mut node.expr {
         Expr::Ident(name) if bound.contains(&name.as_str()) => {}
-        Expr::Ident(name) => {
-            if let Some(variable) = VARIABLES.iter().find(|variable| **variable == name.as_str()) {
-                used.insert(*variable);
-            } else if !TYPE_NAMES.contains(&name.as_str()) {
-                return Err(format!("unknown variable {name}; use {}", VARIABLES.join(", ")));
-            }
-        }
-        // The macros without this variable only give a name to a value.
+        Expr::Ident(name) => record_variable(name, used)?,
+        // Reject a macro inside a looping one, which binds `@result`. The other macros only give a
+        // name to a value, so they can contain macros.
         Expr::Comprehension(_) if bound.contains(&"@result") => {
             return Err("macros such as all, exists and map cannot be nested".to_owned());
         }
         Expr::Comprehension(inner) => {
             let inner = &mut **inner;
-            let mut bound_inside = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
-            if let Some(second) = inner.iter_var2.as_deref() {
-                bound_inside.push(second);
-            }
-            bound_inside.extend_from_slice(bound);
-            if let Some(name) = bound_inside.iter().find(|name| NAMESPACES.contains(name)) {
-                return Err(format!("the variable of a macro cannot be named {name}"));
-            }
-
-            link(&mut inner.loop_step, &bound_inside, used, depth + 1)?;
-            link(&mut inner.result, &bound_inside, used, depth + 1)?;
+            link_macro_body(inner, bound, used, depth)?;
             operands.extend([&mut inner.iter_range, &mut inner.accu_init]);
         }
         Expr::Call(call) => {
@@ -245,6 +230,36 @@ fn link(
     }
 
     operands.into_iter().try_for_each(|operand| link(operand, bound, used, depth + 1))
+}
+
+/// Adds a variable to `used`. Fails if `name` is neither a variable nor a type.
+fn record_variable(name: &str, used: &mut Variables) -> Result<(), String> {
+    if let Some(variable) = VARIABLES.iter().find(|variable| **variable == name) {
+        used.insert(*variable);
+    } else if !TYPE_NAMES.contains(&name) {
+        return Err(format!("unknown variable {name}; use {}", VARIABLES.join(", ")));
+    }
+    Ok(())
+}
+
+/// Links the parts of a macro in which its own variables are visible.
+fn link_macro_body(
+    inner: &mut cel::common::ast::ComprehensionExpr,
+    bound: &[&str],
+    used: &mut Variables,
+    depth: usize,
+) -> Result<(), String> {
+    let mut bound_inside = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
+    if let Some(second) = inner.iter_var2.as_deref() {
+        bound_inside.push(second);
+    }
+    bound_inside.extend_from_slice(bound);
+    if let Some(name) = bound_inside.iter().find(|name| NAMESPACES.contains(name)) {
+        return Err(format!("the variable of a macro cannot be named {name}"));
+    }
+
+    link(&mut inner.loop_step, &bound_inside, used, depth + 1)?;
+    link(&mut inner.result, &bound_inside, used, depth + 1)
 }
 
 /// The variables of one record.

@@ -145,16 +145,7 @@ fn check(call: &CallExpr) -> Result<(), String> {
     let call_kind = if call.target.is_some() { CallKind::Method } else { CallKind::Function };
     let context = Context::with_env(ENVIRONMENT.clone());
     let operands: Vec<&IdedExpr> = call.target.as_deref().into_iter().chain(&call.args).collect();
-    let samples: [Box<dyn Val>; 7] = [
-        // This text is valid as a pattern and as a time zone.
-        Box::new(CelString::from("UTC")),
-        Box::new(CelInt::from(1_i64)),
-        Box::new(CelBytes::from(Vec::<u8>::new())),
-        Box::new(CelDouble::from(1.0_f64)),
-        Box::new(CelList::from(Vec::<Box<dyn Val>>::new())),
-        Box::new(CelUInt::from(1_u64)),
-        Box::new(CelOptional::none()),
-    ];
+    let samples = sample_values();
 
     // With too many operands, one attempt suffices to find out whether the function exists.
     let attempts =
@@ -186,6 +177,20 @@ fn check(call: &CallExpr) -> Result<(), String> {
     }
 
     Err(format!("the arguments of {name} have the wrong number or the wrong types"))
+}
+
+/// Returns a value of each type that [`check`] tries as an operand.
+fn sample_values() -> [Box<dyn Val>; 7] {
+    [
+        // This text is valid as a pattern and as a time zone.
+        Box::new(CelString::from("UTC")),
+        Box::new(CelInt::from(1_i64)),
+        Box::new(CelBytes::from(Vec::<u8>::new())),
+        Box::new(CelDouble::from(1.0_f64)),
+        Box::new(CelList::from(Vec::<Box<dyn Val>>::new())),
+        Box::new(CelUInt::from(1_u64)),
+        Box::new(CelOptional::none()),
+    ]
 }
 
 /// Evaluates an expression to a value of the interpreter, whose code this function keeps in one place.
@@ -220,6 +225,7 @@ fn invoke<'v>(
 
 /// Calls one of the [`COSTLY_METHODS`] if the record has enough steps left for it.
 fn call_costly<'b, 'v>(mut arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
+    // `redirect` has appended the name of the method to the arguments.
     let name = text(&arguments, arguments.len() - 1).to_owned();
     arguments.pop();
 

@@ -9,7 +9,7 @@
 //! condition   one such expression on its own, for searches
 //! plan        a validated and compiled definition
 //! window      the event-time windows of one group
-//! state       the groups, batches and births, and their entries in the checkpoint
+//! state       the groups, batches and births, and their entries in the bookmark
 //! processor   turns input records into output records, without I/O or clocks
 //! sample      runs a processor on sample records
 //! task        reads the input, and commits position, state and output together

@@ -4,12 +4,12 @@ use broker_api::{NewRecord, RequestError, StreamViolation};
 use model::record::{Address, Record};
 use model::subject::Subject;
 use service::LocalClient;
-use service::task::{CheckpointSlot, Rejection, Rejections, Target, TaskError, is_record_error};
+use service::task::{BookmarkSlot, Rejection, Rejections, Target, TaskError, is_record_error};
 
 /// The output stream of a pipeline.
 pub(crate) struct OutputCheck<'a> {
     pub(crate) client: &'a LocalClient,
-    pub(crate) slot: &'a CheckpointSlot,
+    pub(crate) slot: &'a BookmarkSlot,
 }
 
 impl Target<(Subject, Record)> for OutputCheck<'_> {

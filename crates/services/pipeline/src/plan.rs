@@ -63,12 +63,12 @@ fn require(key: &'static str, condition: bool, message: &str) -> Result<(), Defi
     if condition { Ok(()) } else { Err(DefinitionError { key, message: message.to_owned() }) }
 }
 
-fn duration(key: &'static str, ms: u64, least: u64) -> Result<i64, DefinitionError> {
+fn check_duration(key: &'static str, ms: u64, least: u64) -> Result<i64, DefinitionError> {
     let is_valid = (least..=DURATION_MS_MAX).contains(&ms);
     require(key, is_valid, &format!("expected {least}ms to 366d")).map(|()| ms as i64)
 }
 
-fn optional(
+fn compile_if_set(
     key: &'static str,
     source: Option<&str>,
     variables: &mut Variables,
@@ -88,9 +88,9 @@ impl Plan {
         // `for_each` and `filter` come first, so that `used` shows whether they use `item`.
         let mut variables = Variables::new();
         let used = &mut variables;
-        let for_each = optional("for_each", definition.for_each.as_deref(), used)?;
+        let for_each = compile_if_set("for_each", definition.for_each.as_deref(), used)?;
         require("for_each", !used.contains("item"), "it defines `item`, and cannot use it")?;
-        let filter = optional("filter", definition.filter.as_deref(), used)?;
+        let filter = compile_if_set("filter", definition.filter.as_deref(), used)?;
         let filters_items = used.contains("item");
 
         let mut select = Vec::new();
@@ -101,9 +101,9 @@ impl Plan {
         // `ALL_FIELDS` comes first, so that the other fields replace its values.
         select.sort_by_key(|(name, _)| name != ALL_FIELDS);
 
-        let text = optional("text", definition.text.as_deref(), used)?;
-        let group_by = optional("group_by", definition.group_by.as_deref(), used)?;
-        let on_change = optional("on_change", definition.on_change.as_deref(), used)?;
+        let text = compile_if_set("text", definition.text.as_deref(), used)?;
+        let group_by = compile_if_set("group_by", definition.group_by.as_deref(), used)?;
+        let on_change = compile_if_set("on_change", definition.on_change.as_deref(), used)?;
         let window =
             definition.window.as_ref().map(|window| compile_window(window, used)).transpose()?;
         require(
@@ -162,7 +162,7 @@ impl Plan {
             || self.definition.batch.is_some()
     }
 
-    /// Returns the settings that give the stored groups their meaning. It is part of the checkpoint.
+    /// Returns the settings that give the stored groups their meaning. It is part of the bookmark.
     pub(crate) fn state_layout(&self) -> String {
         let Definition { for_each, group_by, on_change, window, to, .. } = &self.definition;
         let window = window.as_ref().map(|window| {
@@ -212,14 +212,14 @@ fn check(definition: &Definition) -> Result<(), DefinitionError> {
 
     if let Some(ms) = definition.repeat_after_ms {
         require("repeat_after", on_change.is_some(), "it has no effect without `on_change`")?;
-        duration("repeat_after", ms, 1)?;
+        check_duration("repeat_after", ms, 1)?;
     }
     if let Some(batch) = definition.batch {
         require("batch_size", (1..=BATCH_SIZE_MAX).contains(&batch.size), "expected 1 to 100000")?;
-        duration("batch_timeout", batch.timeout_ms, 1)?;
+        check_duration("batch_timeout", batch.timeout_ms, 1)?;
     }
 
-    duration("key_expiry", definition.key_expiry_ms, 1)?;
+    check_duration("key_expiry", definition.key_expiry_ms, 1)?;
     require("max_keys", definition.max_keys > 0, "expected at least 1")?;
     require("max_state_bytes", definition.max_state_bytes >= 64 << 10, "expected at least 64KiB")
 }
@@ -229,9 +229,9 @@ fn compile_window(
     variables: &mut Variables,
 ) -> Result<WindowPlan, DefinitionError> {
     let geometry = Geometry {
-        size: duration("window", window.size_ms, 1)?,
-        slide: duration("slide", window.slide_ms, 1)?,
-        lateness: duration("allowed_lateness", window.lateness_ms, 0)?,
+        size: check_duration("window", window.size_ms, 1)?,
+        slide: check_duration("slide", window.slide_ms, 1)?,
+        lateness: check_duration("allowed_lateness", window.lateness_ms, 0)?,
     };
     let is_multiple = window.size_ms.is_multiple_of(window.slide_ms);
     require("slide", is_multiple, "`window` must be a multiple of `slide`")?;
@@ -252,16 +252,16 @@ fn compile_window(
                  {source:?}"
             ))
         })?;
-        fields.push((name.clone(), optional("aggregate", argument, variables)?));
+        fields.push((name.clone(), compile_if_set("aggregate", argument, variables)?));
         functions.push(function);
     }
 
     Ok(WindowPlan {
         geometry,
-        idle_ms: duration("idle_timeout", window.idle_ms, 1)?,
+        idle_ms: check_duration("idle_timeout", window.idle_ms, 1)?,
         drop_late: window.drop_late,
         time_unit_ns: window.time_unit_ns,
-        time: optional("time", window.time.as_deref(), variables)?,
+        time: compile_if_set("time", window.time.as_deref(), variables)?,
         fields,
         functions,
     })

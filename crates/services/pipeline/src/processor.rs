@@ -40,7 +40,7 @@ const GROUP_STATE_BYTES_MAX: usize = 2 << 20;
 /// The size of the state in bytes up to which the memory budget is not checked.
 const GUARANTEED_STATE_BYTES: usize = 1 << 20;
 /// The share of the memory budget for long-lived state at which the state of a pipeline is full, in
-/// percent. The broker refuses larger checkpoints from 50 on.
+/// percent. The broker refuses larger bookmarks from 50 on.
 const BUDGET_PERCENT_MAX: u64 = 48;
 
 /// The reasons for which the state can grow, with the part of its limits that each can use, in eighths.
@@ -226,10 +226,11 @@ impl Processor {
     }
 
     /// Processes a record. An error is the reason for its dead letter.
+    /// In a replay of a dead letter, `replayed_items` selects the items that have failed before.
     fn process(
         &mut self,
         input: &InputRecord,
-        only: Option<&FailedItems>,
+        replayed_items: Option<&FailedItems>,
         now_ms: i64,
         output: &mut Output,
     ) -> Result<Outcome, String> {
@@ -247,7 +248,8 @@ impl Processor {
             let decoded = self.state.births.decode(&input.subject, &input.record.payload());
             match decoded.and_then(sparkplug::require_names) {
                 Ok(message) => scope.bind("sparkplug", message),
-                // A message that the filter skips because of its topic is no dead letter.
+                // Try the filter with the topic alone, so that an undecodable message that it skips
+                // does not become a dead letter.
                 Err(reason) => {
                     scope.bind("sparkplug", sparkplug::topic_fields(&input.subject)?);
                     if is_skipped(&scope) == Ok(true) {
@@ -265,10 +267,24 @@ impl Processor {
             return self.apply(&scope, input, now_ms, output);
         };
 
+        let items = for_each.items(&scope)?;
+        self.apply_to_items(items, &mut scope, input, replayed_items, now_ms, output)
+    }
+
+    /// Processes the items of a record. In a replay, `only` selects those that have failed before.
+    fn apply_to_items(
+        &mut self,
+        items: Vec<Json>,
+        scope: &mut Scope,
+        input: &InputRecord,
+        only: Option<&FailedItems>,
+        now_ms: i64,
+        output: &mut Output,
+    ) -> Result<Outcome, String> {
         // The record is dropped if any item is, and filtered only if all items are.
         let mut outcome = Outcome::Filtered;
         let mut failures = FailedItems::default();
-        for (index, item) in for_each.items(&scope)?.into_iter().enumerate() {
+        for (index, item) in items.into_iter().enumerate() {
             if only.is_some_and(|only| !only.contains(index)) {
                 continue;
             }
@@ -278,7 +294,7 @@ impl Processor {
             }
 
             scope.bind("item", item);
-            match self.apply(&scope, input, now_ms, output) {
+            match self.apply(scope, input, now_ms, output) {
                 Ok(Outcome::Dropped) => outcome = Outcome::Dropped,
                 Ok(item_outcome) if outcome == Outcome::Filtered => outcome = item_outcome,
                 Ok(_) => {}
@@ -388,7 +404,8 @@ impl Processor {
         let parsed = Birth::parse(&record.payload())
             .and_then(|birth| self.check_room(growth, birth.bytes(&subject)).map(|()| birth));
 
-        // A rejected birth stays without metrics, so that not every message parses its certificate.
+        // Store a rejected birth without metrics, so that the server's copy of it is not parsed
+        // again for every message.
         let (mut birth, result) = match parsed {
             Ok(birth) => (birth, Ok(())),
             Err(reason) => (Birth::default(), Err(reason)),
@@ -438,6 +455,7 @@ impl Processor {
     }
 
     /// Checks that the state is below its limits, also with `added` further bytes.
+    /// The value of `growth` is the share of each limit that it may use, in eighths.
     fn check_room(&self, growth: Growth, added: usize) -> Result<(), String> {
         let bytes = self.state_bytes + added;
         let eighths = growth as usize;
@@ -501,7 +519,7 @@ impl Processor {
         let values = aggregate_values(plan, scope, time)?;
 
         // A lack of room is an error only if the windows grow.
-        let room = self.check_room(Growth::ExistingKey, 0);
+        let state_limit_check = self.check_room(Growth::ExistingKey, 0);
         if !self.state.groups.contains_key(name) {
             // An invalid subject must fail now, because a closing window has no record to reject.
             self.output_subject("", name)?;
@@ -510,12 +528,13 @@ impl Processor {
         let group = self.group(name)?;
         if group.windows.as_ref().is_some_and(|windows| windows.grows(plan.geometry, time, &values))
         {
-            room?;
+            state_limit_check?;
         }
 
         let windows = group.windows.get_or_insert_default();
         let is_late = windows.is_late(plan.geometry, time);
         let mut closed = Vec::new();
+        // A record can seem late because a clock was set back. A remedy then keeps it.
         let time = match GroupClock::observe(&mut group.clock, steps, input, is_late) {
             Some(StepRemedy::UseCurrentWindow) => windows.current_time(),
             Some(StepRemedy::Restart) => {

@@ -24,14 +24,15 @@ pub fn run_samples(
     const TOO_LARGE: &str = "the output exceeds 2000 records or 1 MiB; use fewer samples";
     let mut processor = Processor::new(plan.clone(), InputClock::default(), None);
     let mut output = Output::default();
-    let mut result = PipelineTestResult::default();
-    result.samples = samples.len() as u64;
+    let mut result = PipelineTestResult { samples: samples.len() as u64, ..Default::default() };
 
     for sample in samples {
         if !plan.definition.input.filter.matches(&sample.subject) {
             result.filtered += 1;
             continue;
         }
+        // `advance` closes the windows and batches up to a time, or returns `false` if the output
+        // is full.
         if !processor.advance(sample.record.timestamp_ms.min(now_ms), &mut output) {
             return Err(TOO_LARGE);
         }

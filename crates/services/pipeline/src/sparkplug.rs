@@ -158,6 +158,7 @@ impl Births {
         let payload = if topic.kind == "STATE" { Payload::default() } else { parse(payload)? };
         let birth = self.0.get(&topic.birth());
         let mut converter = Converter::default();
+        // `count` fails once the message expands to too many JSON values.
         converter.count(payload.metrics.len() * VALUES_PER_METRIC)?;
 
         let mut metrics = Vec::new();

@@ -1,4 +1,4 @@
-//! The state of a pipeline. Each group, batch and birth is one entry of the checkpoint (ADR 62).
+//! The state of a pipeline. Each group, batch and birth is one entry of the bookmark (ADR 62).
 //!
 //! ```text
 //! name   [kind: `g`, `b` or `s`][the group, or the subject of the batch or the birth]
@@ -80,7 +80,7 @@ pub(crate) struct InputClock {
     pub(crate) steps: ClockSteps,
 }
 
-/// The part of a processor that is stored in the checkpoint.
+/// The part of a processor that is stored in the bookmark.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) clock: InputClock,

@@ -1,6 +1,6 @@
 //! Reads the input of a pipeline, and commits its position, state and output together.
 //!
-//! The checkpoint is stored with the partition of the output. Work that was not committed is repeated
+//! The bookmark is stored with the partition of the output. Work that was not committed is repeated
 //! after a failure, so each result is published exactly once.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Creator, DeadLetters, Destination, ReadPosition, Refusals,
+    BookmarkSlot, Commit, CopyTask, Creator, DeadLetters, Destination, ReadPosition, Refusals,
     Rejected, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
     default_partition, encode_position, set_retained,
 };
@@ -31,7 +31,7 @@ use crate::state::{BIRTH, Entries, GROUP, InputClock};
 /// A commit rewrites each batch or group that has changed. Results wait until the entries of the previous
 /// commit that exceed this size are within this rate.
 const LARGE_ENTRY_BYTES: usize = 2 << 10;
-const CHECKPOINT_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
+const BOOKMARK_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
 /// Maximum time until progress is committed.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for which a pipeline runs before it lets other tasks run.
@@ -46,12 +46,13 @@ pub struct Pipeline {
     pub plan: Arc<Plan>,
     /// The status.
     pub monitor: Arc<TaskMonitor>,
-    /// The key of the checkpoint.
+    /// The key of the bookmark.
     key: Arc<str>,
 }
 
 impl Pipeline {
-    /// Starts a pipeline. It runs until [`TaskMonitor::stop`]. `state_name` identifies its checkpoints.
+    /// Starts a pipeline. It runs until [`TaskMonitor::stop`]. `state_name` identifies its
+    /// bookmarks.
     pub fn start(
         context: &ServiceContext,
         plan: Arc<Plan>,
@@ -93,12 +94,12 @@ impl Pipeline {
         pipeline
     }
 
-    /// Deletes the checkpoint of a stopped pipeline. A `successor` with the same `state_name` gets it
+    /// Deletes the bookmark of a stopped pipeline. A `successor` with the same `state_name` gets it
     /// instead, even if it has another output stream.
     ///
     /// # Errors
     ///
-    /// Fails if a checkpoint cannot be read or written. The caller must then repeat the call, because
+    /// Fails if a bookmark cannot be read or written. The caller must then repeat the call, because
     /// the last commit of the pipeline can have been in flight.
     pub async fn forget(&self, successor: Option<&Plan>) -> Result<(), TaskError> {
         let client = self.monitor.connect_system()?;
@@ -106,7 +107,7 @@ impl Pipeline {
         if let Some(successor) = successor {
             let next = find_partition(&client, &successor.example_output).await?;
             if next.id != current.id {
-                let (mut slot, _) = read_checkpoint(&client, next.reference(), &self.key).await?;
+                let (mut slot, _) = read_bookmark(&client, next.reference(), &self.key).await?;
                 let moved = Box::pin(slot.take_from(&client, current.reference())).await;
                 moved.map_err(|error| TaskError::failed("move the checkpoint", error))?;
             }
@@ -114,14 +115,14 @@ impl Pipeline {
         }
 
         for partition in [current.reference(), default_partition()] {
-            let removed = CheckpointSlot::remove(&client, &partition, self.key.as_bytes()).await;
+            let removed = BookmarkSlot::remove(&client, &partition, self.key.as_bytes()).await;
             removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
         }
         Ok(())
     }
 }
 
-/// The value of the checkpoint, as JSON.
+/// The value of the bookmark, as JSON.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     position: ReadPosition,
@@ -130,18 +131,18 @@ struct Saved {
     clock: InputClock,
 }
 
-/// A pipeline between reading its checkpoint and its next failure.
+/// A pipeline between reading its bookmark and its next failure.
 struct Attempt {
     plan: Arc<Plan>,
     monitor: Arc<TaskMonitor>,
     /// The client that publishes, with the permissions of the pipeline.
     client: Arc<LocalClient>,
-    /// The privileged client that finds streams and stores the checkpoints without records.
+    /// The privileged client that finds streams and stores the bookmarks without records.
     system: Arc<LocalClient>,
     reader: StreamReader,
     processor: Processor,
     output: Output,
-    slot: CheckpointSlot,
+    slot: BookmarkSlot,
     /// The id of the output stream.
     target: [u8; 16],
     dead_letters: DeadLetters,
@@ -169,7 +170,7 @@ struct Attempt {
 struct PipelineBatch {
     output: Output,
     position: ReadPosition,
-    checkpoint: Bytes,
+    bookmark: Bytes,
     entries: Entries,
     /// `true` if the dead letters are published before the commit.
     has_separate_letters: bool,
@@ -192,9 +193,9 @@ impl Attempt {
             )));
         }
 
-        let (mut slot, mut stored) = read_checkpoint(&system, target.reference(), &key).await?;
+        let (mut slot, mut stored) = read_bookmark(&system, target.reference(), &key).await?;
         if stored.is_none() {
-            stored = Box::pin(take_former_checkpoint(&system, &mut slot, &target)).await?;
+            stored = Box::pin(take_former_bookmark(&system, &mut slot, &target)).await?;
         }
         let layout = plan.state_layout();
         let (processor, position) =
@@ -241,10 +242,12 @@ impl Attempt {
     }
 
     /// Processes the input until a commit is due.
+    /// Each step that returns `false` has filled the output, which makes the commit due.
+    /// The results accumulate in `self.output`.
     async fn process(&mut self) -> Result<(), TaskError> {
         // The previous commit can have interrupted the closing of windows.
         if let Some(clock_ms) = self.advancing_to_ms
-            && !self.advance(clock_ms)
+            && !self.try_advance_clock(clock_ms)
         {
             return Ok(());
         }
@@ -267,7 +270,7 @@ impl Attempt {
             let is_caught_up = self.plan.has_state() && self.reader.is_caught_up().await?;
             if is_caught_up {
                 self.processor.rewind(checked_ms);
-                if !self.advance(checked_ms) {
+                if !self.try_advance_clock(checked_ms) {
                     return Ok(());
                 }
             }
@@ -279,10 +282,11 @@ impl Attempt {
             let deadline = [self.commit_deadline(), timer].into_iter().flatten().min();
             self.has_buffered = self.reader.fill(deadline).await?;
             if self.has_buffered && is_caught_up {
-                // The records have just arrived, even if their timestamps are old. They may have
-                // arrived before the next deadline, so that one must not pass here.
+                // Advance to the wall clock, because the records have just arrived, even if their
+                // timestamps are old. Stop before the next deadline, because they may have preceded
+                // it.
                 let latest_ms = self.processor.next_deadline_ms().map_or(i64::MAX, |ms| ms - 1);
-                if !self.advance(now_ms().min(latest_ms)) {
+                if !self.try_advance_clock(now_ms().min(latest_ms)) {
                     return Ok(());
                 }
             }
@@ -349,7 +353,7 @@ impl Attempt {
     }
 
     /// Advances the windows to a time. Returns `false` if the output must be committed first.
-    fn advance(&mut self, clock_ms: i64) -> bool {
+    fn try_advance_clock(&mut self, clock_ms: i64) -> bool {
         let is_done = self.processor.advance(clock_ms, &mut self.output);
         self.advancing_to_ms = (!is_done).then_some(clock_ms);
         is_done
@@ -364,8 +368,8 @@ impl Attempt {
         let mut late = 0;
 
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
-            // The position of a commit at this point must not include the next record.
-            if !self.advance(timestamp_ms.min(now_ms)) {
+            // Advance before taking the record, so that a commit at this point does not include it.
+            if !self.try_advance_clock(timestamp_ms.min(now_ms)) {
                 break;
             }
             let Some(input) = self.reader.pop() else { break };
@@ -394,6 +398,7 @@ impl Attempt {
         });
 
         self.processor.charge_memory(&self.output);
+        // `advancing_to_ms` is set only if a full output has ended the loop before the last record.
         self.has_buffered = self.advancing_to_ms.is_some();
         !self.has_buffered
     }
@@ -468,14 +473,16 @@ impl Attempt {
             self.check_target().await?;
             let has_tried_all = tried == self.output.records.len();
             if has_tried_all && self.processor.is_commit_full(&self.output, 1) {
-                // The refused results make room for later ones.
+                // Discard the refused results to make room for later ones.
                 self.output = Output::default();
                 tried = 0;
-                // The attempt ends without a further commit.
+                // Discard the state changes too. After a skip, the task restarts from its last
+                // commit.
                 drop(self.processor.take_changes());
                 self.refusals.skip();
             }
 
+            // Process more input for a while, to get further results to offer to the stream.
             self.look_ahead_until = Some(Instant::now() + LOOK_AHEAD_INTERVAL);
             self.process().await?;
             results = self.output.records[tried..].to_vec();
@@ -509,10 +516,10 @@ impl CopyTask for Attempt {
         let (clock, entries) =
             changes.map_err(|error| TaskError::failed("encode the state", error))?;
         let saved = Saved { position, layout, clock };
-        let checkpoint = encode_position(&saved)?;
+        let bookmark = encode_position(&saved)?;
         let position = saved.position;
         let has_separate_letters = !self.commits_dead_letters;
-        Ok(PipelineBatch { output, position, checkpoint, entries, has_separate_letters, began })
+        Ok(PipelineBatch { output, position, bookmark, entries, has_separate_letters, began })
     }
 
     fn batch_bytes(&self, batch: &PipelineBatch) -> usize {
@@ -530,7 +537,8 @@ impl CopyTask for Attempt {
             retained.map_err(|error| TaskError::failed("retain the output", error))?;
         }
 
-        // A write is authorized by its records, and one without records by its whole stream.
+        // Commit as the system if there are no records. Such a write needs a permission for the
+        // whole stream, which the pipeline's user can lack.
         let is_empty = records.is_empty() && rejected.is_empty();
         let client = if is_empty { &*self.system } else { &*self.client };
         let letters = rejected
@@ -545,7 +553,7 @@ impl CopyTask for Attempt {
 
         self.slot.stage(batch.entries.clone());
         let slot = &mut self.slot;
-        let position = batch.checkpoint.clone();
+        let position = batch.bookmark.clone();
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
 
@@ -564,7 +572,8 @@ impl CopyTask for Attempt {
             return Err(TaskError::failed("store the output", &error));
         }
 
-        // If all results are refused, the fault can lie with the stream and not with them.
+        // If all results are refused, wait until the stream accepts one before making dead letters,
+        // because the fault can lie with the stream.
         let is_all_refused = !refused.is_empty() && refused.len() == records.len();
         if is_all_refused && self.replay.is_none() {
             Box::pin(self.wait_for_output(records.clone())).await?;
@@ -595,7 +604,7 @@ impl CopyTask for Attempt {
         let rewritten = batch.entries.iter().filter(|(name, _)| name[0] != BIRTH);
         let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
         let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
-        let pause = Duration::from_secs_f64(bytes as f64 / CHECKPOINT_BYTES_PER_SECOND);
+        let pause = Duration::from_secs_f64(bytes as f64 / BOOKMARK_BYTES_PER_SECOND);
         self.pause = pause.min(COMMIT_INTERVAL_MAX);
         self.committed_at = batch.began;
 
@@ -609,13 +618,13 @@ impl CopyTask for Attempt {
     }
 }
 
-/// Returns the processor and the position for the value of a checkpoint. If a write changes the entries
-/// meanwhile, the first commit fails.
+/// Returns the processor and the position for the value of a bookmark. If a write changes the
+/// entries meanwhile, the first commit fails.
 async fn restore(
     plan: &Arc<Plan>,
     monitor: &TaskMonitor,
     client: &LocalClient,
-    slot: &mut CheckpointSlot,
+    slot: &mut BookmarkSlot,
     stored: Option<Bytes>,
     memory: Option<MemoryCharge>,
 ) -> Result<(Processor, Option<ReadPosition>), TaskError> {
@@ -650,11 +659,11 @@ async fn restore(
     }
 }
 
-/// Moves the checkpoint out of the default stream or a buffer of a site, which give up their subjects to
-/// other streams. Returns its value.
-async fn take_former_checkpoint(
+/// Moves the bookmark out of the default stream or a buffer of a site, which give up their subjects
+/// to other streams. Returns its value.
+async fn take_former_bookmark(
     client: &LocalClient,
-    slot: &mut CheckpointSlot,
+    slot: &mut BookmarkSlot,
     target: &TargetPartition,
 ) -> Result<Option<Bytes>, TaskError> {
     let mut former = Vec::new();
@@ -676,12 +685,12 @@ async fn take_former_checkpoint(
     Ok(None)
 }
 
-async fn read_checkpoint(
+async fn read_bookmark(
     client: &LocalClient,
     partition: PartitionRef,
     key: &str,
-) -> Result<(CheckpointSlot, Option<Bytes>), TaskError> {
-    let read = CheckpointSlot::read(client, partition, key.to_owned().into()).await;
+) -> Result<(BookmarkSlot, Option<Bytes>), TaskError> {
+    let read = BookmarkSlot::read(client, partition, key.to_owned().into()).await;
     read.map_err(|error| TaskError::failed("read the checkpoint", error))
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct Geometry {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Accumulator {
-    /// The bits of a double, which survive the checkpoint exactly.
+    /// The bits of a double, which survive the bookmark exactly.
     Number(u64),
     /// An event time and a value as JSON text.
     Last(i64, String),

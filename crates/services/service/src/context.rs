@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{Broker, Tenants};
+use broker::{TenantBroker, Tenants};
 use broker_api::PeerInfo;
 use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
@@ -102,7 +102,7 @@ impl ServiceContext {
     }
 
     /// See [`storage::Engine::rows_lost_at_ms`].
-    pub fn checkpoints_lost_at_ms(&self) -> Option<i64> {
+    pub fn bookmarks_lost_at_ms(&self) -> Option<i64> {
         self.tenants.rows_lost_at_ms()
     }
 
@@ -152,7 +152,7 @@ impl ServiceContext {
     }
 
     /// Returns the broker of a tenant, or `None` if the tenant does not exist.
-    pub fn broker(&self, tenant: &str) -> Option<Arc<Broker>> {
+    pub fn broker(&self, tenant: &str) -> Option<Arc<TenantBroker>> {
         self.tenants.broker(tenant)
     }
 
@@ -211,7 +211,7 @@ impl ServiceContext {
     }
 
     /// Returns a stored caller whose denies apply to work that was accepted earlier, or `None` if the
-    /// tenant does not exist. See [`broker::Broker::restore_denies`].
+    /// tenant does not exist. See [`broker::TenantBroker::restore_denies`].
     pub fn restore_denies(&self, tenant: &str, stored: Bytes) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.restore_denies(stored).into())
     }
@@ -230,12 +230,12 @@ impl ServiceContext {
         }
     }
 
-    /// See [`broker::Broker::take_sync_gap`].
+    /// See [`broker::TenantBroker::take_sync_gap`].
     pub fn take_sync_gap(&self) -> bool {
         self.tenants.broker("").is_some_and(|broker| broker.take_sync_gap())
     }
 
-    /// See [`broker::Broker::take_sync_rejections`]. A site belongs to the default tenant.
+    /// See [`broker::TenantBroker::take_sync_rejections`]. A site belongs to the default tenant.
     pub fn take_sync_rejections(&self) -> u64 {
         self.tenants.broker("").map_or(0, |broker| broker.take_sync_rejections())
     }

@@ -1,5 +1,5 @@
 //! The copy loop and its parts (ADRs 62, 111 and 122). Mirrors, sources, edge sync, pipelines and
-//! connectors are tasks: they move records and keep their position in a checkpoint.
+//! connectors are tasks: they move records and keep their position in a bookmark.
 //!
 //! ```text
 //! copy_loop    reads a batch, writes it, commits the position, and acknowledges it
@@ -10,7 +10,7 @@
 //! input        the subjects that a task reads, and the streams that store them
 //! reader       reads the records of all those streams
 //! stream_input reads one of them
-//! checkpoint   stores a position, optionally together with records
+//! bookmark   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
 //! refusals     decides whether a refused record becomes a dead letter
 //! replay       gives its dead letters to a task again
@@ -22,7 +22,7 @@
 //! template     builds output subjects
 //! ```
 
-mod checkpoint;
+mod bookmark;
 mod copy_loop;
 mod creator;
 mod dead_letter;
@@ -43,7 +43,7 @@ mod retained;
 mod stream_input;
 mod template;
 
-pub use checkpoint::{CheckpointSlot, Commit, default_partition, encode_position};
+pub use bookmark::{BookmarkSlot, Commit, default_partition, encode_position};
 pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use creator::{Creator, Destination, authorize_input};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error};

@@ -27,13 +27,16 @@ impl RunQueue {
     /// Runs a task. Tasks start in the order in which they are first polled.
     pub(crate) async fn run<T>(self: Arc<Self>, mut task: BoxFuture<'static, T>) -> T {
         loop {
+            // The task that holds this lock has the turn. It first yields to the other tenants,
+            // once for each time slice that its tenant has used.
             let mut used = self.used.lock().await;
             while *used >= TIME_SLICE {
                 tokio::task::yield_now().await;
                 *used -= TIME_SLICE;
             }
 
-            // The task is polled once. When it is woken, it queues for the turn again.
+            // Poll the task once, and release the turn. The next wakeup finds `turn` empty and
+            // yields `None`, so that the loop queues for the turn again.
             let mut turn = Some(used);
             let poll_once = poll_fn(|cx| {
                 let Some(mut used) = turn.take() else { return Poll::Ready(None) };

@@ -351,7 +351,7 @@ pub fn subject_glob(pattern: &str) -> String {
         converted.push(match level {
             "+" => "*",
             "#" if is_last => "**",
-            // Unlike `#` and `**`, this wildcard does not match its parent.
+            // Require one more level, because `>` does not match its parent, unlike `#` and `**`.
             ">" if is_last && is_dotted => "*/**",
             other => other,
         });

@@ -13,8 +13,8 @@ use crate::{
     ConsumerRequest, ConsumerState, ConsumerStatus, CoordinatorCommand, Declared, ExchangeStatus,
     FindPartition, FoundRecords, GetRecords, InspectStreams, Located, MoveStatus, Position,
     ProducerDetails, Publish, Published, Pull, Pulled, PurgeStream, PutMode, QueueRequest,
-    QueueStatus, Read, ReadCheckpoint, ReadOutcome, ReadRequest, Reply, Request, RequestError,
-    ServiceCall, ServiceRequest, SessionRequest, Stored, StoredCheckpoint, StreamDeclaration,
+    QueueStatus, Read, ReadBookmark, ReadOutcome, ReadRequest, Reply, Request, RequestError,
+    ServiceCall, ServiceRequest, SessionRequest, Stored, StoredBookmark, StreamDeclaration,
     StreamDetail, StreamPage, StreamPurged, StreamRef, StreamRequest, StreamSelector, StreamStatus,
     Tail, TailBatch, TargetPartition, WriteRecords, WriteRequest, Written,
 };
@@ -125,7 +125,7 @@ impl Call<Published> {
 }
 
 impl Call<Written> {
-    /// Stores several records and a checkpoint atomically.
+    /// Stores several records and a bookmark atomically.
     pub fn write_records(write: WriteRecords) -> Self {
         Self::new(
             WriteRequest::Records(Box::new(write)),
@@ -148,10 +148,10 @@ impl Call<TargetPartition> {
     }
 }
 
-impl Call<Option<StoredCheckpoint>> {
-    /// Reads a checkpoint of a partition, if it exists.
-    pub fn read_checkpoint(read: ReadCheckpoint) -> Self {
-        Self::new(WriteRequest::ReadCheckpoint(read), reader!(Reply::Checkpoint(found) => found))
+impl Call<Option<StoredBookmark>> {
+    /// Reads a bookmark of a partition, if it exists.
+    pub fn read_bookmark(read: ReadBookmark) -> Self {
+        Self::new(WriteRequest::ReadBookmark(read), reader!(Reply::Bookmark(found) => found))
     }
 }
 
@@ -287,10 +287,24 @@ impl Call<ConsumerStatus> {
     }
 }
 
+/// Selects the accuracy of the counts in a list of consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConsumerCounts {
+    /// The counts are exact, which can require reading the log.
+    Exact,
+    /// The broker answers at once, without reading the log.
+    Estimated,
+}
+
 impl Call<ConsumerPage> {
     /// Lists the consumers of a partition. [`ConsumerOperation::List`] explains the arguments.
-    pub fn list_consumers(partition: ConsumerName, skip: usize, limit: usize, exact: bool) -> Self {
-        let list = ConsumerOperation::List { skip, limit, exact };
+    pub fn list_consumers(
+        partition: ConsumerName,
+        skip: usize,
+        limit: usize,
+        counts: ConsumerCounts,
+    ) -> Self {
+        let list = ConsumerOperation::List { skip, limit, exact: counts == ConsumerCounts::Exact };
         Self::new(consumer_request(partition, list), reader!(Reply::Consumers(page) => page))
     }
 }

@@ -80,7 +80,8 @@ pub enum Spread<'a> {
 }
 
 impl Request {
-    /// Returns the destination. `publishes_directly` is that of [`crate::ShardRouting`].
+    /// Returns where the request is executed. `publishes_directly` means that a publish needs no
+    /// state of the tenant's home shard, so it can go straight to the partition that stores it.
     #[inline]
     pub fn destination(&self, publishes_directly: bool) -> Destination<'_> {
         match self {
@@ -130,7 +131,7 @@ impl WriteRequest {
                     None => Destination::Home,
                 },
             },
-            Self::ReadCheckpoint(read) => (&read.partition).into(),
+            Self::ReadBookmark(read) => (&read.partition).into(),
             Self::Purge(purge) => Destination::Partition((&purge.stream).into(), purge.partition),
 
             Self::PublishSystem(_) if publishes_directly => {

@@ -67,7 +67,7 @@ pub use authentication::{
     Secret, UserJwt, VerifiedLogin,
 };
 pub use blocked::BlockedReason;
-pub use call::{Call, ReplyReader};
+pub use call::{Call, ConsumerCounts, ReplyReader};
 pub use channel_stats::{ChannelDetails, ChannelStats, ChannelTotals, ConsumerStats};
 pub use client_event::{
     ClientChange, ClientDescription, ClientEvent, ClientEventKind, ClientReport, ConnectionReport,
@@ -121,7 +121,9 @@ pub use request_group::{
     AccessRequest, QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest,
     StreamRequest, WriteRequest,
 };
-pub use resource_policy::{AppliedPolicies, PolicyDefinition, PolicyValue, ResourcePolicy};
+pub use resource_policy::{
+    AppliedPolicies, PolicyDefinition, PolicyKind, PolicyValue, ResourcePolicy,
+};
 pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
     Retention,
@@ -165,7 +167,7 @@ pub use transaction::{
     AppendTransaction, Isolation, ProducerDetails, TransactionEnd, TransactionPart,
 };
 pub use write::{
-    CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, CopyOrigin, FindPartition,
-    NewRecord, PartitionRef, ReadCheckpoint, StoredCheckpoint, TargetPartition, WRITE_BYTES_MAX,
+    BOOKMARK_BYTES_MAX, BOOKMARK_KEY_BYTES_MAX, Bookmark, CopyOrigin, FindPartition, NewRecord,
+    PartitionRef, ReadBookmark, StoredBookmark, TargetPartition, WRITE_BYTES_MAX,
     WRITE_RECORDS_MAX, WriteRecords, WriteTarget, Written, WrittenRecord,
 };

@@ -30,8 +30,8 @@ pub enum Reply {
     Appended(Appended),
     /// Reply to `WriteRecords`.
     Written(crate::Written),
-    /// Reply to `ReadCheckpoint`. `None` means that the checkpoint does not exist.
-    Checkpoint(Option<crate::StoredCheckpoint>),
+    /// Reply to `ReadBookmark`. `None` means that the bookmark does not exist.
+    Bookmark(Option<crate::StoredBookmark>),
     /// Reply to `FindPartition`.
     Partition(crate::TargetPartition),
     /// Reply to `Read`: one outcome per item, in request order.

@@ -90,6 +90,7 @@ impl Publish {
         self.depends_only_on_address() && other.depends_only_on_address() && self.to == other.to
     }
 
+    /// Returns `true` if `to` alone determines the route and the permissions of this publish.
     #[inline(always)]
     fn depends_only_on_address(&self) -> bool {
         // The pattern names every option, so that a new one cannot be ignored by mistake.
@@ -106,7 +107,8 @@ impl Publish {
             extras,
         } = self;
 
-        // A deny also applies to the reply address, unless that is an inbox.
+        // Accept only an inbox as the reply address, because any other one is checked against the
+        // client's deny grants.
         let reply_to =
             record.properties.as_ref().and_then(|properties| properties.reply_to.as_ref());
         let is_inbox = |to: &Address| match to {

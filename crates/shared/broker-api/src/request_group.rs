@@ -8,7 +8,7 @@ use crate::{
     AddPartitions, Alter, ApiCall, Append, AtomicPublish, AttachSession, Authenticate, Binding,
     Consume, ConsumerRequest, CoordinatorCommand, Declare, Delete, DetachSession, FindPartition,
     GetRecords, InspectStreams, LeafLinkRequest, Position, Publish, Pull, PurgeStream,
-    PutSessionState, Read, ReadCheckpoint, Reread, ServiceCall, Settle, ShardRequest,
+    PutSessionState, Read, ReadBookmark, Reread, ServiceCall, Settle, ShardRequest,
     StreamDeclaration, StreamRef, Subscribe, Tail, ViewDeclaration, WriteRecords,
 };
 
@@ -52,7 +52,7 @@ pub enum WriteRequest {
     /// Appends a record batch to one partition. Reply: `Appended` or `Error`. For a filter view it
     /// is `Records`: nothing was stored, and the session must publish them to their subjects.
     Append(Append),
-    /// Stores several records and a checkpoint atomically. Reply: `Written` or `Error`.
+    /// Stores several records and a bookmark atomically. Reply: `Written` or `Error`.
     Records(Box<WriteRecords>),
     /// Permanently removes records from a partition. Reply: `StreamPurged` or `Error`.
     Purge(PurgeStream),
@@ -62,8 +62,8 @@ pub enum WriteRequest {
     /// Finds the queues that a publish would reach now, without those of shared subscriptions. It
     /// needs the permissions of that publish. Reply: `FoundQueues` or `Error`.
     FindQueues(Box<Publish>),
-    /// Reads a checkpoint of a partition. Reply: `Checkpoint` or `Error`.
-    ReadCheckpoint(ReadCheckpoint),
+    /// Reads a bookmark of a partition. Reply: `Bookmark` or `Error`.
+    ReadBookmark(ReadBookmark),
 }
 
 /// A request that reads partitions and changes nothing.

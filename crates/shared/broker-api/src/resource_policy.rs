@@ -18,13 +18,22 @@ pub enum PolicyValue {
     Text(String),
 }
 
+/// Distinguishes the policies of users from those with which an operator limits them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PolicyKind {
+    /// An ordinary policy.
+    User,
+    /// A policy whose limits apply on top of those of the other policies.
+    Operator,
+}
+
 /// A policy of one tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourcePolicy {
     /// The name. Policies and operator policies have separate names.
     pub name: String,
-    /// `true` for an operator policy, whose limits apply on top of those of the other policies.
-    pub is_operator: bool,
+    /// Whether it is a user's or an operator's.
+    pub kind: PolicyKind,
     /// The names of the queues and exchanges.
     pub pattern: NameRegex,
     /// The protocol's term for the types of resources.

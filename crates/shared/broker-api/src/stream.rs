@@ -295,9 +295,9 @@ pub enum StreamViolation {
     /// [`StreamWrite::is_counter`] differs from [`StreamOptions::counter`].
     #[display("a counter stream, and no other, accepts only increments")]
     CounterMismatch,
-    /// The checkpoint does not have the expected version, or another write of it is in flight.
+    /// The bookmark does not have the expected version, or another write of it is in flight.
     #[display("another writer has changed the checkpoint; read it again")]
-    WrongCheckpoint,
+    WrongBookmark,
     /// The sources would copy records into the stream that it already gets.
     #[display("detected cycle: the stream would copy records twice")]
     SourceCycle,

@@ -124,7 +124,8 @@ impl Calls {
                 "a task waits only for the broker"
             );
 
-            // A task that has ended can have left requests, such as an advisory.
+            // Send the requests before returning, because a task that has ended can have left some,
+            // such as an advisory.
             for (id, request) in requests {
                 match id {
                     Some(id) => self.complete(id, executor.execute(request).await),

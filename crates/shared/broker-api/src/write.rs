@@ -1,4 +1,4 @@
-//! Atomic writes of several records to one partition, and the checkpoints stored with them (ADR 54).
+//! Atomic writes of several records to one partition, and the bookmarks stored with them (ADR 54).
 
 use std::ops::Range;
 
@@ -11,10 +11,10 @@ use crate::{StreamRef, StreamWrite};
 pub const WRITE_RECORDS_MAX: usize = 10_000;
 /// Maximum total size of the records of one [`WriteRecords`] in bytes, unless it has only one.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of [`Checkpoint::value`] and [`Checkpoint::entries`] together, in bytes.
-pub const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of [`Checkpoint::key`] in bytes.
-pub const CHECKPOINT_KEY_BYTES_MAX: usize = 1 << 10;
+/// Maximum size of [`Bookmark::value`] and [`Bookmark::entries`] together, in bytes.
+pub const BOOKMARK_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of [`Bookmark::key`] in bytes.
+pub const BOOKMARK_KEY_BYTES_MAX: usize = 1 << 10;
 
 /// One partition of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, wire::Wire)]
@@ -25,7 +25,7 @@ pub struct PartitionRef {
     pub partition: u32,
 }
 
-/// A request to store records and a checkpoint in one partition: all of them, or none. The reply
+/// A request to store records and a bookmark in one partition: all of them, or none. The reply
 /// follows the fsync, unless the stream is in memory.
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct WriteRecords {
@@ -33,8 +33,8 @@ pub struct WriteRecords {
     pub target: WriteTarget,
     /// The records in order. The list can be empty.
     pub records: Vec<NewRecord>,
-    /// The checkpoint to change in the same commit.
-    pub checkpoint: Option<Checkpoint>,
+    /// The bookmark to change in the same commit.
+    pub bookmark: Option<Bookmark>,
 }
 
 /// The destination of a [`WriteRecords`] request.
@@ -60,8 +60,8 @@ pub enum WriteTarget {
     /// [`crate::RecordRules::is_copy`], without their producers. They are not routed, and the request has
     /// no other records. The writer must be able to publish to the stream.
     ///
-    /// The write that creates the checkpoint sets the start of the partition. A reader can begin at any
-    /// offset that a later write passes, also before the first record.
+    /// The write that creates the bookmark sets the start of the partition. A reader can begin at
+    /// any offset that a later write passes, also before the first record.
     Batches {
         /// The partition.
         partition: PartitionRef,
@@ -111,21 +111,21 @@ impl NewRecord {
     }
 }
 
-/// A change of a checkpoint: an opaque value that a partition stores under a key.
+/// A change of a bookmark: an opaque value that a partition stores under a key.
 ///
-/// A checkpoint is deleted with its stream and is not affected by purges. In a memory stream it is
+/// A bookmark is deleted with its stream and is not affected by purges. In a memory stream it is
 /// lost at a restart, like the records. While one change is in flight, another one of the same key
-/// fails with [`crate::StreamViolation::WrongCheckpoint`].
+/// fails with [`crate::StreamViolation::WrongBookmark`].
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
-pub struct Checkpoint {
+pub struct Bookmark {
     /// The key.
     pub key: Bytes,
-    /// The new value, or `None` to delete the checkpoint.
+    /// The new value, or `None` to delete the bookmark.
     pub value: Option<Bytes>,
-    /// The version that the checkpoint must have, or 0 if it must not exist.
+    /// The version that the bookmark must have, or 0 if it must not exist.
     pub expected_version: Option<u64>,
     /// `true` if the new value is kept only on disk, and not also in memory. This suits numerous
-    /// checkpoints that are rarely read.
+    /// bookmarks that are rarely read.
     pub is_on_disk: bool,
     /// The entries that are stored, or deleted with `None`, by their names. They are the parts of a
     /// large state that change separately. The deletion of the value does not delete them.
@@ -139,8 +139,8 @@ pub struct Written {
     pub partition: TargetPartition,
     /// The position of each record of the request.
     pub records: Vec<WrittenRecord>,
-    /// The new version of the checkpoint, or 0 if none was stored.
-    pub checkpoint_version: u64,
+    /// The new version of the bookmark, or 0 if none was stored.
+    pub bookmark_version: u64,
 }
 
 /// The position of a written record.
@@ -152,9 +152,9 @@ pub struct WrittenRecord {
     pub duplicate: bool,
 }
 
-/// A request for a checkpoint. It needs permission to publish to the stream.
+/// A request for a bookmark. It needs permission to publish to the stream.
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
-pub struct ReadCheckpoint {
+pub struct ReadBookmark {
     /// The partition.
     pub partition: PartitionRef,
     /// The key.
@@ -163,12 +163,12 @@ pub struct ReadCheckpoint {
     pub entries_from: Option<Bytes>,
 }
 
-/// The committed state of a checkpoint.
+/// The committed state of a bookmark.
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
-pub struct StoredCheckpoint {
+pub struct StoredBookmark {
     /// The value.
     pub value: Bytes,
-    /// The number of writes since the checkpoint was created.
+    /// The number of writes since the bookmark was created.
     pub version: u64,
     /// The requested entries in the order of their names. Only the page after the last one is empty.
     pub entries: Vec<(Bytes, Bytes)>,

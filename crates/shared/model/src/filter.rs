@@ -358,8 +358,14 @@ impl Filter {
         }
 
         // Both remainders keep that separator, which gives them the same empty first token.
-        let mut levels = Levels(Tokens::of(&self.text[last_separator..]));
-        let mut tokens = Tokens::of(&subject[last_separator..]);
+        let levels = Levels(Tokens::of(&self.text[last_separator..]));
+        let tokens = Tokens::of(&subject[last_separator..]);
+        Self::levels_match(levels, tokens)
+    }
+
+    /// Returns `true` if the levels of a filter consume exactly the tokens of a subject.
+    #[inline]
+    fn levels_match(mut levels: Levels<'_>, mut tokens: Tokens<'_>) -> bool {
         // The backtracking point: the levels after the last `#` and the tokens that it has not
         // consumed. Only the last `#` needs to be retried, because it can consume anything that an
         // earlier one could.

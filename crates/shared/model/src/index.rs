@@ -154,6 +154,7 @@ impl<T> FilterIndex<T> {
 
     /// Reports the [`filter_key`] of each filter that matches `subject`. It can also report the keys of
     /// filters that do not match because of their scope or of their levels after a `#`.
+    /// A key is a hash of the levels of a filter, computed with the hasher `keys`.
     pub fn matching_keys(
         &self,
         subject: &Subject,
@@ -236,7 +237,8 @@ impl<T: Ord + Clone> FilterIndex<T> {
                     Level::One => node.one.get_or_insert_default(),
                     Level::Any => node.any.get_or_insert_default(),
                 };
-                // Only a new node is empty.
+                // Count the memory of a node that was just created. No other node is empty, because
+                // a removal prunes those.
                 if node.is_empty() {
                     added_bytes += node_bytes::<T>(level);
                 }
@@ -244,7 +246,7 @@ impl<T: Ord + Clone> FilterIndex<T> {
             &mut node.items
         };
 
-        // The first item of a filter is stored inline.
+        // Count memory only for further items, because the first item of a filter is stored inline.
         if !members.is_empty() {
             added_bytes += item_bytes::<T>();
         }

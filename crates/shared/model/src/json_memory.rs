@@ -71,7 +71,7 @@ enum Position {
 pub struct KeyChecker {
     position: Position,
     /// The length of the last string, as long as it is a prefix of the key.
-    matched: Option<usize>,
+    matched_len: Option<usize>,
 }
 
 impl KeyChecker {
@@ -83,11 +83,11 @@ impl KeyChecker {
     pub fn check(&mut self, part: &[u8]) -> Result<(), ReservedKey> {
         for &byte in part {
             self.position = match (self.position, byte) {
-                (Position::OutsideString, b':') if self.matched == Some(RESERVED_KEY.len()) => {
+                (Position::OutsideString, b':') if self.matched_len == Some(RESERVED_KEY.len()) => {
                     return Err(ReservedKey);
                 }
                 (Position::OutsideString, b'"') => {
-                    self.matched = Some(0);
+                    self.matched_len = Some(0);
                     Position::InString
                 }
                 (Position::OutsideString, _) | (Position::InString, b'"') => {
@@ -95,15 +95,20 @@ impl KeyChecker {
                 }
 
                 (Position::InString, b'\\') => Position::AfterBackslash,
-                (Position::InString, _) => self.push(byte.into()),
+                (Position::InString, _) => self.match_char(byte.into()),
                 (Position::AfterBackslash, b'u') => Position::InCode { digits: 0, code: 0 },
-                // The key has none of the characters for which the short escapes stand.
-                (Position::AfterBackslash, _) => self.push(0),
+                // Force a mismatch with NUL, because the key has no character with a short escape
+                // such as `\n`.
+                (Position::AfterBackslash, _) => self.match_char(0),
 
                 (Position::InCode { digits, code }, _) => {
                     let code = code * 16 + char::from(byte).to_digit(16).unwrap_or(0);
                     let digits = digits + 1;
-                    if digits == 4 { self.push(code) } else { Position::InCode { digits, code } }
+                    if digits == 4 {
+                        self.match_char(code)
+                    } else {
+                        Position::InCode { digits, code }
+                    }
                 }
             };
         }
@@ -111,9 +116,9 @@ impl KeyChecker {
     }
 
     /// Compares the next character of the current string with the key. Returns the next position.
-    fn push(&mut self, code: u32) -> Position {
+    fn match_char(&mut self, code: u32) -> Position {
         let expected = |index: usize| RESERVED_KEY.as_bytes().get(index).copied().map(u32::from);
-        self.matched = match self.matched {
+        self.matched_len = match self.matched_len {
             Some(length) if expected(length) == Some(code) => Some(length + 1),
             Some(_) | None => None,
         };

@@ -127,21 +127,22 @@ impl PackedMap {
             return None;
         };
 
-        let (span, shared, old) = match find(page, key) {
+        let (span, prefix_len, old) = match find(page, key) {
             KeyPosition::Found(entry) => (entry.span, entry.shared, Some(entry.value.to_vec())),
-            // The next key shares at least as much with the new key as with the previous one.
-            KeyPosition::Vacant(at, shared) => (at..at, shared, None),
+            // Insert without rewriting the next entry. Its omitted prefix stays valid, because it
+            // shares at least as much with the new key as with the previous one.
+            KeyPosition::Vacant(at, prefix_len) => (at..at, prefix_len, None),
         };
-        put_entry(&mut encoded, shared, &key[shared..], value);
+        put_entry(&mut encoded, prefix_len, &key[prefix_len..], value);
 
         let before = page.len();
         replace(page, span, &encoded);
         let upper = if page.len() > PAGE_BYTES { split(page) } else { None };
         let after = page.len();
         self.bytes = self.bytes + after - before;
-        if let Some((start, upper)) = upper {
-            self.bytes += start.len() + upper.len();
-            self.pages.insert(start, upper);
+        if let Some((page_key, upper)) = upper {
+            self.bytes += page_key.len() + upper.len();
+            self.pages.insert(page_key, upper);
         }
 
         if old.is_none() {
@@ -302,7 +303,8 @@ fn replace(page: &mut Vec<u8>, span: Range<usize>, with: &[u8]) {
 
 /// Moves the upper half of a page with several entries into a new page. Returns it with its key.
 fn split(page: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
-    // The upper page begins at the middle, but both pages get at least one entry.
+    // Find the first entry of the upper page, and rebuild the key before it in `previous`. Advance
+    // to the middle, but always past the first entry and never past the last one.
     let mut entry = entry_at(page, 0)?;
     let mut previous = Vec::new();
     while entry.span.start == 0

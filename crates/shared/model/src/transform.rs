@@ -84,7 +84,7 @@ impl SubjectTransform {
         let filter = Filter::nats(pattern.as_bytes()).map_err(TransformError::Source)?;
 
         let parts = parse_destination(pattern, destination)?;
-        let results = filter_of_results(&parts)?;
+        let output_filter = filter_of_results(&parts)?;
         for (index, part) in parts.iter().enumerate() {
             if let Part::Literal(text) = part {
                 render::nats::parse(text.as_bytes())
@@ -98,7 +98,7 @@ impl SubjectTransform {
             source_text: source.to_owned(),
             destination_text: destination.to_owned(),
             source: filter.with_scope(WildcardScope::All),
-            destination: results.with_scope(WildcardScope::All),
+            destination: output_filter.with_scope(WildcardScope::All),
             parts,
         })))
     }

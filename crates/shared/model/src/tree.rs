@@ -202,10 +202,13 @@ pub fn scan_action(filter: &Filter, text: &[u8]) -> ScanAction {
             };
         };
 
+        // This is `text` up to the end of `token`, without the separator after it.
         let through_token = match tokens.rest() {
             Some(rest) => text.get(..text.len() - rest.len() - 1).unwrap_or(text),
             None => text,
         };
+        // If the subject sorts before the wanted literal, seek to that literal. If it sorts after
+        // it or is longer than the filter, seek to the next token for the last wildcard.
         match level {
             None => return advance_wildcard(wildcard_prefix),
             Some(Level::Literal(literal)) => match token.cmp(literal) {

@@ -162,13 +162,14 @@ impl AccessPolicy {
                 false => Err(ChangeError::NotFound(Grantee::Role(name).to_string())),
             },
 
-            Change::Grant(grantee, grant) => self.edit(grantee, |grants| {
+            // Each closure returns whether it has succeeded. Only revoking a missing grant fails.
+            Change::Grant(grantee, grant) => self.edit_grants(grantee, |grants| {
                 if !grants.contains(&grant) {
                     grants.push(grant.clone());
                 }
                 true
             }),
-            Change::Revoke(grantee, grant) => self.edit(grantee, |grants| {
+            Change::Revoke(grantee, grant) => self.edit_grants(grantee, |grants| {
                 let before = grants.len();
                 grants.retain(|existing| *existing != grant);
                 grants.len() < before
@@ -264,7 +265,7 @@ impl AccessPolicy {
 
     /// Edits the grants of a user or role, which is created if necessary. `change` returns `false`
     /// to report that the grant was not found.
-    fn edit(
+    fn edit_grants(
         &mut self,
         grantee: Grantee,
         change: impl FnOnce(&mut Vec<Grant>) -> bool,

@@ -91,7 +91,8 @@ impl PermissionsCompiler {
         self.memory.charge(bytes)
     }
 
-    /// Returns the denies for subjects that follow from denies for streams (ADR 38).
+    /// Returns one deny for subjects for each deny for streams (ADR 38). It covers the streams'
+    /// names, converted to subjects, and the filters by which those streams capture messages.
     pub(crate) fn implied_denies(&self, stream_denies: &[Rule]) -> Vec<Rule> {
         // Each stream is added at most once for each action, however many grants name it.
         let mut denied = HashMap::<&[u8], Actions>::new();
@@ -100,7 +101,7 @@ impl PermissionsCompiler {
             let subjects = glob.converted(ResourceKind::Subject.separator(), self.to_subject);
             let mut rule = Rule::new(grant, *actions, subjects, source);
 
-            // A deny for all subjects already includes the filters of every stream.
+            // Add the filters of the matching streams, unless the rule already denies all subjects.
             if !rule.glob.is_everything() {
                 for (name, filters) in self.captures_of(glob) {
                     let known = denied.entry(name).or_default();
@@ -126,6 +127,8 @@ impl PermissionsCompiler {
 
     /// Returns the allows or the denies of a user or role, which `compile` builds unless a client
     /// still has them. A change that leaves the rules as they are also keeps their allocation.
+    /// `source` names the user or role, and `origin` points to its stored version. A different
+    /// pointer means that the cached rules can be outdated.
     pub(crate) fn shared(
         &self,
         source: &str,
@@ -135,7 +138,8 @@ impl PermissionsCompiler {
     ) -> Arc<Permissions> {
         let shared = &mut *self.shared.lock().expect("lock is not poisoned");
         let key = (source.to_owned(), effect);
-        // Only denies depend on the streams.
+        // The generation changes with the streams. Use a constant for allows, because only denies
+        // depend on the streams.
         let generation = if effect == Effect::Deny { self.generation } else { 0 };
         let entry = shared.by_source.get(&key);
         let is_current = entry
@@ -150,7 +154,8 @@ impl PermissionsCompiler {
             None => Arc::new(compile()),
         };
 
-        // The map must double between sweeps, so their amortized cost is constant.
+        // Remove the entries that no client uses. Do so only when the map has doubled, so that the
+        // amortized cost is constant.
         if shared.by_source.len() >= shared.sweep_at {
             shared.by_source.retain(|_, entry| entry.rules.strong_count() > 0);
             shared.sweep_at = 2 * shared.by_source.len() + 16;

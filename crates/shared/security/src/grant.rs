@@ -348,7 +348,8 @@ impl Grant {
     /// Checks that `${regex:R}` and `unless-key` appear only in the grants that support them.
     fn check_expressions(&self) -> Result<(), GrantError> {
         let is_exchange = self.kind == ResourceKind::Exchange;
-        // A deny for streams must also stand for their subjects, which an expression cannot.
+        // For streams, only an allow may have an expression. A deny must be converted to a deny for
+        // the streams' subjects, which is impossible for an expression.
         let allows_stream = self.kind == ResourceKind::Stream && self.effect == Effect::Allow;
         let supports_regex = is_exchange || allows_stream || self.kind == ResourceKind::Queue;
         if self.pattern.regex().is_some() && !supports_regex {

@@ -30,7 +30,8 @@ impl FromStr for KeyCondition {
     type Err = RegexError;
 
     fn from_str(text: &str) -> Result<Self, RegexError> {
-        // The real values differ by client, so the costs are extrapolated from values of one byte.
+        // Estimate the time and memory that the expression needs. Its three variables have other
+        // values for each client, so compile it with one-byte values and extrapolate.
         let sample = NameRegex::expand(text, ["x"; 3], usize::MAX)?;
 
         let count = |name| u16::try_from(text.matches(name).count()).unwrap_or(u16::MAX);
@@ -39,18 +40,21 @@ impl FromStr for KeyCondition {
             + usize::from(variables.clients)
             + usize::from(count("{vhost}"));
 
-        // A value adds no steps to an anchored list of names, and one state per byte to the others.
+        // Compile again with longer values, to see whether their length affects the matching steps.
+        // It does not for an anchored list of names. Otherwise, assume one step per byte.
         let steps_of_values = match NameRegex::expand(text, ["xxxxxxxx"; 3], usize::MAX) {
             Ok(longer) if longer.steps() == sample.steps() => 0,
             Ok(_) | Err(_) => occurrences * USUAL_VALUE_BYTES,
         };
         let size_of_values = occurrences * USUAL_VALUE_BYTES * STATE_BYTES;
+        let fixed_overhead = memory_of(0);
+        let memory_of_values = memory_of(size_of_values) - fixed_overhead;
 
         Ok(Self(Arc::new(Measured {
             text: text.to_owned(),
             variables,
             steps: sample.steps() + steps_of_values,
-            compiled_memory: sample.memory() + memory_of(size_of_values) - memory_of(0),
+            compiled_memory: sample.memory() + memory_of_values,
             size_limit: sample.size() + occurrences * VALUE_BYTES_MAX * STATE_BYTES,
         })))
     }

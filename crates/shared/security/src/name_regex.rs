@@ -217,6 +217,8 @@ impl NameRegex {
         linear
     }
 
+    /// Compiles an expression into up to two automata: a name must match `included`, and must not
+    /// match `excluded`, which is the `A` of a leading `^(?!A)`.
     fn compile(text: &str, size_limit: usize) -> Result<Self, RegexError> {
         if text.len() > TEXT_MAX {
             return Err(too_long());
@@ -228,6 +230,7 @@ impl NameRegex {
             Some((excluded, rest)) => {
                 (compile(&format!("^(?:{excluded})"))?, compile(&format!("^{rest}"))?)
             }
+            // These expressions need no automaton, because their result is the same for all names.
             None if text.is_empty() || is_everything(text) => (None, None),
             None => (None, compile(text)?),
         };
@@ -273,12 +276,14 @@ fn listed_names(text: &str) -> Option<usize> {
         is_fixed(text.strip_suffix(".*").or(text.strip_suffix(".+")).unwrap_or(text))
     };
 
+    // Without a group, each alternative needs its own anchor, as in `^a$|^b.*`.
     let Some((head, rest)) = text.split_once('(') else {
         let is_list = text.split('|').all(|name| name.starts_with('^') && is_name(name));
         return is_list.then(|| text.split('|').count());
     };
 
-    // The parenthesis must open a group, or else the alternatives would not be anchored.
+    // The other form is `^head(a|b)tail`. Check that the parenthesis is neither escaped nor in a
+    // class, because the alternatives would then not be anchored.
     let is_group = head.starts_with('^') && !head.ends_with('\\') && !head.contains('[');
     let (names, tail) = rest.strip_prefix("?:").unwrap_or(rest).rsplit_once(')')?;
     let is_list = is_group

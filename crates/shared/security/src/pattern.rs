@@ -57,11 +57,11 @@ pub(crate) struct Variables {
 enum Piece {
     Byte(u8),
     /// A byte escaped with `\`.
-    Plain(u8),
+    Escaped(u8),
     /// `*`
-    Run,
+    Star,
     /// `**`
-    All,
+    DoubleStar,
     User,
     Client,
 }
@@ -145,10 +145,10 @@ fn parse_pieces(mut rest: &str) -> Result<Vec<Piece>, PatternError> {
         }
 
         if let Some(after) = rest.strip_prefix("**") {
-            pieces.push(Piece::All);
+            pieces.push(Piece::DoubleStar);
             rest = after;
         } else if let Some(after) = rest.strip_prefix('*') {
-            pieces.push(Piece::Run);
+            pieces.push(Piece::Star);
             rest = after;
         } else if let Some(variable) = rest.strip_prefix("${") {
             let (name, after) = variable.split_once('}').ok_or(PatternError::Variable)?;
@@ -161,7 +161,7 @@ fn parse_pieces(mut rest: &str) -> Result<Vec<Piece>, PatternError> {
         } else if let Some(escaped) = rest.strip_prefix('\\') {
             let letter = escaped.chars().next().ok_or(PatternError::Escape)?;
             let (literal, after) = escaped.split_at(letter.len_utf8());
-            pieces.extend(literal.bytes().map(Piece::Plain));
+            pieces.extend(literal.bytes().map(Piece::Escaped));
             rest = after;
         } else {
             let (literal, after) = rest.split_at(first.len_utf8());
@@ -193,7 +193,7 @@ impl Pattern {
             match piece {
                 Piece::User => variables.users += 1,
                 Piece::Client => variables.clients += 1,
-                Piece::Byte(_) | Piece::Plain(_) | Piece::Run | Piece::All => {}
+                Piece::Byte(_) | Piece::Escaped(_) | Piece::Star | Piece::DoubleStar => {}
             }
         }
         Self { text: text.into(), pieces: pieces.into(), variables, regex }
@@ -231,12 +231,12 @@ impl Pattern {
 
     /// Returns the pattern that matches every name.
     pub fn everything() -> Self {
-        Self::new("**", &[Piece::All], None)
+        Self::new("**", &[Piece::DoubleStar], None)
     }
 
     /// Returns `true` for `**`.
     pub(crate) fn is_everything(&self) -> bool {
-        *self.pieces == [Piece::All]
+        *self.pieces == [Piece::DoubleStar]
     }
 
     /// Returns the regular expression of a pattern of the form `${regex:R}`.
@@ -252,12 +252,12 @@ impl Pattern {
         }
 
         let (is_prefix, fixed) = match self.pieces.split_last() {
-            Some((Piece::All, fixed)) => (true, fixed),
+            Some((Piece::DoubleStar, fixed)) => (true, fixed),
             Some(_) | None => (false, &self.pieces[..]),
         };
         let byte = |piece: &Piece| match piece {
-            Piece::Byte(byte) | Piece::Plain(byte) => Some(*byte),
-            Piece::Run | Piece::All | Piece::User | Piece::Client => None,
+            Piece::Byte(byte) | Piece::Escaped(byte) => Some(*byte),
+            Piece::Star | Piece::DoubleStar | Piece::User | Piece::Client => None,
         };
         let text = fixed.iter().map(byte).collect::<Option<Vec<u8>>>()?;
         Some((String::from_utf8(text).ok()?, is_prefix))
@@ -266,7 +266,8 @@ impl Pattern {
     /// Returns `true` if this pattern matches every name that `other` matches, for all users and
     /// clients. False negatives are possible.
     pub(crate) fn covers(&self, other: &Self, separator: u8) -> bool {
-        // Empty values cannot be bound, so a pattern with variables covers nothing.
+        // Return `false` if this pattern has variables. Binding empty values fails exactly in that
+        // case.
         let Some(glob) = self.bind(b"", b"", separator) else { return false };
         if self == other || glob.is_everything() {
             return true;
@@ -277,15 +278,15 @@ impl Pattern {
 
         // `other` is compared as a filter, in which a variable stands for any one token.
         let (pieces, end) = match &other.pieces[..] {
-            [pieces @ .., Piece::Byte(byte), Piece::All] if *byte == separator => {
+            [pieces @ .., Piece::Byte(byte), Piece::DoubleStar] if *byte == separator => {
                 (pieces, Some(Symbol::Rest))
             }
             pieces => (pieces, None),
         };
         let symbols = pieces.iter().map(|piece| match piece {
-            Piece::Byte(byte) | Piece::Plain(byte) => Symbol::Byte(*byte),
-            Piece::Run | Piece::User | Piece::Client => Symbol::One,
-            Piece::All => Symbol::Any,
+            Piece::Byte(byte) | Piece::Escaped(byte) => Symbol::Byte(*byte),
+            Piece::Star | Piece::User | Piece::Client => Symbol::One,
+            Piece::DoubleStar => Symbol::Any,
         });
         let filter: Vec<Symbol> = symbols.chain(end).collect();
         glob.covers(&filter)
@@ -304,8 +305,8 @@ impl Pattern {
     /// Returns `true` if the patterns begin with different text, so that neither covers the other.
     pub(crate) fn differs_in_prefix(&self, other: &Self) -> bool {
         let literal = |piece: &Piece| match piece {
-            Piece::Byte(byte) | Piece::Plain(byte) => Some(*byte),
-            Piece::Run | Piece::All | Piece::User | Piece::Client => None,
+            Piece::Byte(byte) | Piece::Escaped(byte) => Some(*byte),
+            Piece::Star | Piece::DoubleStar | Piece::User | Piece::Client => None,
         };
         let own = self.pieces.iter().map_while(literal);
         own.zip(other.pieces.iter().map_while(literal)).any(|(own, other)| own != other)
@@ -318,10 +319,12 @@ impl Pattern {
         let mut is_searched = false;
         for piece in &*self.pieces {
             match piece {
-                Piece::Run | Piece::All => is_searched = true,
-                Piece::Byte(byte) | Piece::Plain(byte) if *byte == separator => is_searched = false,
+                Piece::Star | Piece::DoubleStar => is_searched = true,
+                Piece::Byte(byte) | Piece::Escaped(byte) if *byte == separator => {
+                    is_searched = false
+                }
                 Piece::User | Piece::Client if is_searched => searched_variables += 1,
-                Piece::Byte(_) | Piece::Plain(_) | Piece::User | Piece::Client => {}
+                Piece::Byte(_) | Piece::Escaped(_) | Piece::User | Piece::Client => {}
             }
         }
 
@@ -331,8 +334,8 @@ impl Pattern {
 
     /// Returns the number of levels and the number of bytes and wildcards after the literal prefix.
     pub(crate) fn shape(&self, separator: u8) -> Shape {
-        let is_separator = |piece: &&Piece| matches!(piece, Piece::Byte(byte) | Piece::Plain(byte) if *byte == separator);
-        let is_wildcard = |piece: &Piece| matches!(piece, Piece::Run | Piece::All);
+        let is_separator = |piece: &&Piece| matches!(piece, Piece::Byte(byte) | Piece::Escaped(byte) if *byte == separator);
+        let is_wildcard = |piece: &Piece| matches!(piece, Piece::Star | Piece::DoubleStar);
         let prefix = self.pieces.iter().position(is_wildcard).unwrap_or(self.pieces.len());
         Shape {
             levels: 1 + self.pieces.iter().filter(is_separator).count(),
@@ -343,6 +346,7 @@ impl Pattern {
     /// Substitutes the variables. Returns `None` if a value is not a safe substitution.
     pub(crate) fn bind(&self, user: &[u8], client: &[u8], separator: u8) -> Option<Glob> {
         if let Some(regex) = &self.regex {
+            // An expression becomes a glob for all names, which `only` restricts to its matches.
             let only = if regex.is_everything() { None } else { Some(regex.clone()) };
             return Some(Glob { only, steps: regex.steps(), ..Glob::everything(separator) });
         }
@@ -350,14 +354,15 @@ impl Pattern {
         let mut atoms = Vec::new();
         for (index, piece) in self.pieces.iter().enumerate() {
             match piece {
+                // The separator before a final `**` is optional, so that `a/**` also matches `a`.
                 Piece::Byte(byte)
-                    if *byte == separator && self.pieces[index + 1..] == [Piece::All] =>
+                    if *byte == separator && self.pieces[index + 1..] == [Piece::DoubleStar] =>
                 {
                     atoms.push(Atom::Below)
                 }
-                Piece::Byte(byte) | Piece::Plain(byte) => atoms.push(Atom::Byte(*byte)),
-                Piece::Run => atoms.push(Atom::Run),
-                Piece::All => atoms.push(Atom::All),
+                Piece::Byte(byte) | Piece::Escaped(byte) => atoms.push(Atom::Byte(*byte)),
+                Piece::Star => atoms.push(Atom::Run),
+                Piece::DoubleStar => atoms.push(Atom::All),
                 Piece::User | Piece::Client => {
                     let value = if *piece == Piece::User { user } else { client };
                     if !is_valid_substitution(value) {
@@ -529,32 +534,33 @@ impl Glob {
     #[inline(never)]
     fn matches_short(&self, name: &[u8]) -> bool {
         let mut position = 0;
-        let mut atom = 0;
+        let mut atom_index = 0;
         // The backtracking points: the atom after the wildcard and the name position last tried.
         let mut last_star: Option<(usize, usize)> = None;
         let mut last_double_star: Option<(usize, usize)> = None;
 
         loop {
-            match (self.atoms.get(atom), name.get(position).copied()) {
+            // `Run` is `*`, `All` is `**`, and `Below` is the separator before a final `**`.
+            match (self.atoms.get(atom_index), name.get(position).copied()) {
                 (None, None) | (Some(Atom::Below), None) => return true,
                 (Some(Atom::Below), Some(byte)) if byte == self.separator => return true,
                 (Some(Atom::Byte(expected)), Some(byte)) if *expected == byte => {
                     position += 1;
-                    atom += 1;
+                    atom_index += 1;
                     continue;
                 }
                 (Some(Atom::Run), _) => {
-                    atom += 1;
-                    last_star = Some((atom, position));
+                    atom_index += 1;
+                    last_star = Some((atom_index, position));
                     continue;
                 }
                 (Some(Atom::All), _) => {
-                    atom += 1;
-                    if atom == self.atoms.len() {
+                    atom_index += 1;
+                    if atom_index == self.atoms.len() {
                         return true;
                     }
                     last_star = None;
-                    last_double_star = Some((atom, position));
+                    last_double_star = Some((atom_index, position));
                     continue;
                 }
                 (None | Some(Atom::Byte(_) | Atom::Below), _) => {}
@@ -565,15 +571,15 @@ impl Glob {
                 && name.get(tried).is_some_and(|byte| *byte != self.separator)
             {
                 position = tried + 1;
-                atom = next_atom;
-                last_star = Some((atom, position));
+                atom_index = next_atom;
+                last_star = Some((atom_index, position));
             } else if let Some((next_atom, tried)) = last_double_star
                 && tried < name.len()
             {
                 position = tried + 1;
-                atom = next_atom;
+                atom_index = next_atom;
                 last_star = None;
-                last_double_star = Some((atom, position));
+                last_double_star = Some((atom_index, position));
             } else {
                 return false;
             }
@@ -641,29 +647,32 @@ fn ends_level(next: Option<&Atom>, separator: u8) -> bool {
     }
 }
 
-/// Computes [`Glob::steps`]. All the `*` that end their levels together skip each byte once. Any other
-/// wildcard stays active while it searches for the text after it, and that text has at most one
-/// active state for each occurrence of its first byte.
+/// Estimates the steps that matching the atoms takes for each byte of a name.
 fn steps_of(atoms: &[Atom], separator: u8) -> usize {
     let mut skip_steps = 0;
     // After a `**`, a later `*` can be in any level of the name.
     let mut is_level_known = true;
-    let mut states = 0;
+    let mut active_states = 0;
     for (index, atom) in atoms.iter().enumerate() {
         let rest = &atoms[index + 1..];
         match atom {
             Atom::Byte(_) | Atom::Below => {}
+            // A final `**` accepts the rest without reading it.
             Atom::All if rest.is_empty() => {}
+            // A `*` that ends its level only skips to the next separator. All of these together
+            // read each byte once, so they cost one step in total.
             Atom::Run if is_level_known && ends_level(rest.first(), separator) => skip_steps = 1,
             Atom::Run | Atom::All => {
                 is_level_known &= *atom == Atom::Run;
+                // Any other wildcard keeps one state active while it searches for the literal text
+                // after it. That text adds at most one state per occurrence of its first byte.
                 let text = rest.iter().take_while(|atom| matches!(atom, Atom::Byte(_)));
-                states += 1 + text.filter(|atom| Some(*atom) == rest.first()).count();
+                active_states += 1 + text.filter(|atom| Some(*atom) == rest.first()).count();
             }
         }
     }
 
-    skip_steps + states * STATE_STEPS
+    skip_steps + active_states * STATE_STEPS
 }
 
 /// Returns `true` if the atoms might match a name that `filter` matches.
@@ -689,6 +698,7 @@ fn intersects(atoms: &[Atom], separator: u8, filter: &[Symbol]) -> bool {
 
 /// Returns `true` if the NFA of the atoms accepts the symbols. `step` adds the states that follow
 /// from one state and one symbol.
+/// A state is the index of the next atom to match.
 fn simulate(
     atoms: &[Atom],
     separator: u8,
@@ -700,6 +710,8 @@ fn simulate(
     states.add(0);
 
     while !states.active.is_empty() && !states.accepts_any_rest() {
+        // While only a `*` that ends its level is active, skip the rest of the token, because those
+        // bytes change no state.
         let symbol = if states.skips_level() {
             let is_token_byte =
                 |symbol: &Symbol| matches!(symbol, Symbol::Byte(byte) if *byte != separator);
@@ -723,6 +735,7 @@ fn simulate(
 /// Returns the routing key of a subject, or the binding key of a filter.
 pub(crate) fn routing_key(symbols: impl Iterator<Item = Symbol>) -> String {
     let mut key = Vec::new();
+    // `Any` is a leading `#` without its separator, so add a dot if another symbol follows it.
     let mut needs_dot = false;
     for symbol in symbols {
         if needs_dot {
@@ -740,7 +753,8 @@ pub(crate) fn routing_key(symbols: impl Iterator<Item = Symbol>) -> String {
         }
     }
 
-    // Subjects escape these characters, which have no special meaning inside a word of a key.
+    // Undo the subject's escapes of these characters, which have no special meaning inside a word
+    // of a key.
     String::from_utf8_lossy(&key).replace("%2F", "/").replace("%2B", "+").replace("%23", "#")
 }
 

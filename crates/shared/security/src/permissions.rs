@@ -204,6 +204,7 @@ impl<'a> PermissionsBuilder<'a> {
         grants: &[Grant],
         holder: Holder,
     ) {
+        // The compiler holds the shared rules, so all grants are copied if there is none.
         let Some(compiler) = self.compiler else {
             self.add(source, grants);
             return;
@@ -214,6 +215,8 @@ impl<'a> PermissionsBuilder<'a> {
             return;
         }
 
+        // The grants are too large to copy. Copy only those that differ by client, and share the
+        // rest.
         self.add(source, grants.iter().filter(|grant| holder.is_per_client(grant)));
 
         // Each effect has its own shared part, because some clients get only the denies.
@@ -263,64 +266,85 @@ impl<'a> PermissionsBuilder<'a> {
         }
     }
 
+    /// Compiles a grant for this client. `source` names the user or role that has it.
     fn add_grant(&mut self, grant: &Grant, source: &Arc<str>) {
-        let applies_to_address = match (grant.network, self.address) {
-            (None, _) => true,
-            (Some(network), Some(address)) => network.contains(address),
-            // An unknown address might be in a denied network.
-            (Some(_), None) => grant.effect == Effect::Deny,
-        };
-        if !applies_to_address && grant.effect == Effect::Allow {
+        match grant.effect {
+            Effect::Allow => self.add_allow(grant, source),
+            Effect::Deny => self.add_deny(grant, source),
+        }
+    }
+
+    /// Adds an allow, unless it is for a network that the client is not known to be in.
+    fn add_allow(&mut self, grant: &Grant, source: &Arc<str>) {
+        if let Some(network) = grant.network
+            && !self.address.is_some_and(|address| network.contains(address))
+        {
             return;
         }
 
-        // A user name or client id that is unsafe in a pattern must never widen the permissions.
+        // Allow nothing if the user name or client id is unsafe to substitute into the pattern.
         let separator = grant.kind.separator();
-        let mut glob = match (grant.pattern.bind(self.user, self.client, separator), grant.effect) {
-            (Some(glob), _) => glob,
-            (None, Effect::Allow) => return,
-            (None, Effect::Deny) => Glob::everything(separator),
-        };
+        let Some(glob) = grant.pattern.bind(self.user, self.client, separator) else { return };
+        let Some(glob) = self.apply_key_condition(grant, glob) else { return };
+        let rule = Rule::new(grant, actions_of(grant), glob, source);
+        self.permissions.kinds[grant.kind as usize].allow.push(rule);
+    }
 
-        if !applies_to_address {
-            // A deny for other addresses stays without actions, for `depends_on_address`.
+    /// Adds a deny. One for a network also applies if the client's address is unknown.
+    fn add_deny(&mut self, grant: &Grant, source: &Arc<str>) {
+        // Deny all names if the user name or client id is unsafe to substitute into the pattern.
+        let separator = grant.kind.separator();
+        let glob = grant.pattern.bind(self.user, self.client, separator);
+        let glob = glob.unwrap_or_else(|| Glob::everything(separator));
+
+        if let Some(network) = grant.network
+            && self.address.is_some_and(|address| !network.contains(address))
+        {
+            // The client is outside the denied network. Add a rule that denies no action, so that
+            // `depends_on_address` still sees that the address has affected the permissions.
             let rule = Rule::new(grant, Actions::default(), glob, source);
             self.permissions.kinds[grant.kind as usize].deny.push(rule);
             return;
         }
 
-        if let Some(condition) = &grant.unless_key {
-            let user = String::from_utf8_lossy(self.user);
-            let client = String::from_utf8_lossy(self.client);
-            // If these values make the expression too large, the deny spares no key.
-            let spared = condition.compile([&user, self.tenant, &client]);
-            if spared.as_ref().is_some_and(NameRegex::is_everything) {
-                return;
-            }
-            if grant.kind == ResourceKind::Exchange {
-                let rule = KeyRule { actions: grant.actions, exchanges: glob, spared };
-                self.permissions.keys.push(rule);
-                return;
-            }
-            // The only other grant with a condition is for `subject **`, so no pattern is lost.
-            if let Some(spared) = spared {
-                glob = Glob::unless_key(spared);
-            }
-        }
-
+        // A deny with `unless-key` needs no ordinary rule if it exempts all routing keys, or if it
+        // is for exchanges, in which case this call stores it as a `KeyRule`.
+        let Some(glob) = self.apply_key_condition(grant, glob) else { return };
         let rule = Rule::new(grant, actions_of(grant), glob, source);
-        let rules = &mut self.permissions.kinds[grant.kind as usize];
-        match grant.effect {
-            Effect::Allow => rules.allow.push(rule),
-            Effect::Deny => rules.deny.push(rule),
-        }
+        self.permissions.kinds[grant.kind as usize].deny.push(rule);
 
-        if grant.effect == Effect::Deny && grant.kind == ResourceKind::Mailbox {
+        // Also deny the streams that store mailboxes or agents, because they expose the same data.
+        if grant.kind == ResourceKind::Mailbox {
             self.deny_streams(&MQ9_STREAMS, grant, source);
-        } else if grant.effect == Effect::Deny && grant.kind == ResourceKind::Agent {
-            // The inputs of tasks are also in the agents' mailboxes.
+        } else if grant.kind == ResourceKind::Agent {
+            // These include the mailboxes, which hold the inputs of the agents' tasks.
             self.deny_streams(&AGENT_STREAMS, grant, source);
         }
+    }
+
+    /// Applies the grant's `unless-key` condition, which exempts ("spares") some routing keys.
+    ///
+    /// Returns the glob for the grant's ordinary rule, or `None` if it needs no such rule: either
+    /// all keys are spared, or the grant is for exchanges and is added here as a [`KeyRule`].
+    fn apply_key_condition(&mut self, grant: &Grant, glob: Glob) -> Option<Glob> {
+        let Some(condition) = &grant.unless_key else { return Some(glob) };
+
+        let user = String::from_utf8_lossy(self.user);
+        let client = String::from_utf8_lossy(self.client);
+        // This is `None` if these values make the expression too large. No key is then spared.
+        let spared = condition.compile([&user, self.tenant, &client]);
+        if spared.as_ref().is_some_and(NameRegex::is_everything) {
+            return None;
+        }
+
+        if grant.kind == ResourceKind::Exchange {
+            let rule = KeyRule { actions: grant.actions, exchanges: glob, spared };
+            self.permissions.keys.push(rule);
+            return None;
+        }
+
+        // Any other grant with a condition is for `subject **`, so its glob can be replaced.
+        Some(spared.map_or(glob, Glob::unless_key))
     }
 
     /// Adds the queue permissions of a user with a JWT, and makes all permissions explicit.
@@ -379,6 +403,8 @@ impl<'a> PermissionsBuilder<'a> {
             let is_default_tenant = compiler.tenant().is_empty();
             if !is_default_tenant {
                 permissions.cost = permissions.estimate_cost(memory);
+                // A rule's `captured` has the subject filters of the streams that it denies.
+                // Streams change later, so each check must count the cost of those filters.
                 let has_captured = permissions
                     .rules(Effect::Deny, ResourceKind::Subject)
                     .any(|rule| !rule.captured.is_empty());
@@ -390,6 +416,8 @@ impl<'a> PermissionsBuilder<'a> {
             rules.allow.shrink_to_fit();
             rules.deny.shrink_to_fit();
 
+            // Compute the bit sets of the fast path from the client's own and shared rules. An
+            // action is unrestricted if some rule allows it for every name and no rule denies it.
             rules.summarize();
             for SharedPart(part) in &permissions.shared {
                 rules.unrestricted |= part.kinds[kind].unrestricted;
@@ -447,8 +475,8 @@ impl Permissions {
         }
     }
 
-    /// Returns `true` if explicit permissions have no allow for a subscription, or deny its queue
-    /// group. The denies of its subjects are not checked.
+    /// Returns `true` if the permissions of a NATS user JWT have no allow for a subscription, or
+    /// deny its queue group. The denies of its subjects are not checked.
     pub fn forbids_subscription(&self, filter: &[Symbol], queue: Option<&[u8]>) -> bool {
         let Some(rules) = &self.account_user else { return false };
 
@@ -461,14 +489,15 @@ impl Permissions {
             }
 
             // As in nats-server, a permission that names groups takes precedence over a plain one.
-            let mut named =
+            let mut group_allows =
                 rules_with(Effect::Allow).filter(|rule| rule.subjects.covers(filter)).peekable();
-            if named.peek().is_some() {
-                return !named.any(|rule| rule.groups.matches(queue));
+            if group_allows.peek().is_some() {
+                return !group_allows.any(|rule| rule.groups.matches(queue));
             }
         }
 
-        // Queue permissions are also among the allow rules, but apply only to their groups.
+        // Look for an allow that names no queue group. Skip the queue permissions among the allow
+        // rules, because they apply only to their groups.
         let kind = ResourceKind::Subject;
         let is_too_long = self.is_filter_too_long(Action::Consume, kind, filter);
         let has_plain_allow = self
@@ -682,6 +711,8 @@ impl Permissions {
             return false;
         }
 
+        // Find the denies for this exchange. The steps estimate the cost of matching, which limits
+        // the length of a name that is matched in full.
         let name_steps = || self.key_rules(action).map(|rule| rule.exchanges.steps()).sum();
         let is_name_too_long = is_too_long(exchange.len(), name_steps);
         let rules: Vec<_> = self
@@ -695,10 +726,11 @@ impl Permissions {
         let key = routing_key(key().into_iter());
         let key_steps = || rules.iter().flat_map(|rule| &rule.spared).map(NameRegex::steps).sum();
         if is_too_long(key.len(), key_steps) {
-            // A key that is too costly to match is not spared.
+            // Deny a key that is too costly to match against the `unless-key` expressions.
             return true;
         }
 
+        // A deny spares the keys that match its `unless-key` expression.
         let is_spared_by_all = rules
             .iter()
             .all(|rule| rule.spared.as_ref().is_some_and(|keys| keys.is_match(key.as_bytes())));

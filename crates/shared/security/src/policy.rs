@@ -540,6 +540,8 @@ impl AccessPolicy {
 
     /// Compiles the permissions of an identity whose credentials carry `grants`.
     /// Each source of grants adds its denies, but its allows only under a condition.
+    /// `include_allow_rules` passes that condition to the next `add` calls. The scope of an
+    /// identity, if it has one, lists the only roles whose allows it may use.
     fn compile(
         &self,
         tenant: &str,
@@ -561,7 +563,8 @@ impl AccessPolicy {
             return rules.finish();
         }
 
-        // A user that was created after an external login adds only its denies to that login.
+        // The roles of the stored user allow something only if the client has logged in as that
+        // user (`builtin`). An external login of the same name gets only their denies.
         let user = self.users.get(&*identity.user);
         let login_roles = identity.roles.iter().map(|name| (name, is_active));
         let user_roles =
@@ -576,6 +579,7 @@ impl AccessPolicy {
 
         // An identity with a scope gets allows only from the roles above.
         let can_allow = is_active && identity.scope.is_none();
+        // A login with a NATS user JWT (`account_user`) gets only the denies of the role `*`.
         rules.include_allow_rules = can_allow && identity.account_user.is_none();
         if let Some(role) = self.roles.get(EVERYONE)
             && !crate::is_service_name(&identity.user)

@@ -235,14 +235,16 @@ pub struct TenantAdministrator<'a> {
 }
 
 impl<'a> TenantAdministrator<'a> {
-    /// Returns `None` for a user of the default tenant, whose changes are not confined.
+    /// Collects the allows and denies of an administrator, which limit the changes that it can
+    /// make. Returns `None` for a user of the default tenant, whose changes are not confined.
     pub fn of(policy: &'a AccessPolicy, identity: &'a Identity) -> Option<Self> {
         let tenant = policy.tenant(identity);
         if tenant.is_empty() {
             return None;
         }
 
-        // This identity also has the roles and grants of the stored user.
+        // Denies also come from a stored user of the same name, so `merged` adds that user's roles
+        // and grants to those of the login.
         let merged = policy.identity_for_denies(identity);
         let mut roles = policy.roles_of(identity);
         let mut own_grants = &[][..];
@@ -279,20 +281,20 @@ impl<'a> TenantAdministrator<'a> {
         policy: &mut AccessPolicy,
         change: Change,
     ) -> Result<Grantee, ChangeError> {
-        self.check_steps()?;
+        self.check_work_limit()?;
 
-        let is_own = |name: &str| self.identity.builtin && *name == *self.identity.user;
+        let is_own_user = |name: &str| self.identity.builtin && *name == *self.identity.user;
         match &change {
             Change::Edit(name, Edit::Password(new))
-                if is_own(name) && new.iter().any(is_costly) =>
+                if is_own_user(name) && new.iter().any(is_costly) =>
             {
                 cost_denial(name)
             }
             // The administrator's own credentials need no comparison of permissions, unless the
             // login has a scope, which a new credential could exceed.
-            Change::Edit(name, Edit::RemoveToken(_)) if is_own(name) => policy.change(change),
+            Change::Edit(name, Edit::RemoveToken(_)) if is_own_user(name) => policy.change(change),
             Change::Edit(name, Edit::Password(_) | Edit::AddToken(..))
-                if is_own(name) && self.identity.scope.is_none() =>
+                if is_own_user(name) && self.identity.scope.is_none() =>
             {
                 policy.change(change)
             }
@@ -309,7 +311,8 @@ impl<'a> TenantAdministrator<'a> {
                 self.change_role(policy, &name.clone(), change)
             }
             Change::PutQuota(..) => quota_denial(),
-            // Kafka neither lists nor removes the grants of a tenant's role, which have a condition.
+            // Refuse ACLs for roles. The grants of a tenant's role have a tenant condition, so
+            // Kafka could neither list nor remove them.
             Change::PutFirstUser(_) | Change::Grant(..) | Change::Revoke(..) => {
                 deny("the administrator of a tenant can change only the ACLs of users")
             }
@@ -330,7 +333,7 @@ impl<'a> TenantAdministrator<'a> {
         memory_quota: u64,
         is_full: bool,
     ) -> Result<(), ChangeError> {
-        self.check_steps()?;
+        self.check_work_limit()?;
         self.check_size(after, memory_quota, is_full)?;
         self.check_costs(after)
     }
@@ -349,7 +352,8 @@ impl<'a> TenantAdministrator<'a> {
             deny(format!("the users and roles of the tenant exceed {limit} MiB; {remedy}"))
         };
 
-        // The users of a full tenant can still replace their credentials.
+        // Leave credentials out of this limit, so that the users of a tenant with full storage can
+        // still replace them.
         if is_full && size.bytes > FULL_TENANT_BYTES_MAX && size.bytes > before().bytes {
             return exceeded(
                 FULL_TENANT_BYTES_MAX,
@@ -371,6 +375,7 @@ impl<'a> TenantAdministrator<'a> {
 
         let mut changed_roles = BTreeSet::new();
         for name in after.roles_of_tenant(self.tenant) {
+            // Skip an unchanged role, which is the same allocation in both policies.
             if is_shared(after.stored_role(&name), self.before.stored_role(&name)) {
                 continue;
             }
@@ -396,17 +401,19 @@ impl<'a> TenantAdministrator<'a> {
     /// Counts work against the limit of the request.
     fn spend(&self, steps: usize) -> Result<(), ChangeError> {
         self.steps.set(self.steps.get().saturating_add(steps));
-        self.check_steps()
+        self.check_work_limit()
     }
 
     /// Fails if the changes so far have exceeded the work limit of the request.
-    fn check_steps(&self) -> Result<(), ChangeError> {
+    fn check_work_limit(&self) -> Result<(), ChangeError> {
         if self.steps.get() > REQUEST_STEPS_MAX {
             return deny("the request is too costly to check; send fewer changes at a time");
         }
         Ok(())
     }
 
+    /// Checks and applies a change to the user `name`. Neither before nor after it may the user
+    /// have a permission that the administrator lacks.
     fn change_user(
         &self,
         policy: &mut AccessPolicy,
@@ -419,7 +426,8 @@ impl<'a> TenantAdministrator<'a> {
         if let Some(old) = &old {
             // Each change copies the user, which takes about one step for each compiled byte.
             self.spend(old.grants.iter().map(compiled_bytes).sum())?;
-            // A new password would give the administrator the permissions of the user.
+            // Refuse to change a user who has more permissions than the administrator, who could
+            // gain them by setting a new password.
             self.check_user(policy, old)?;
             draft.share_user(old);
         }
@@ -445,7 +453,8 @@ impl<'a> TenantAdministrator<'a> {
 
         self.check_roles(policy, old.as_ref().map_or(&[][..], |old| &old.roles), &new.roles)?;
         self.check_user(policy, &new)?;
-        // All tenants share the threads that verify passwords.
+        // Refuse new credentials that are costly to verify, because all tenants share the threads
+        // that verify passwords.
         let is_kept =
             |credential| old.as_ref().is_some_and(|old| old.credentials.contains(credential));
         if new.credentials.iter().any(|credential| is_costly(credential) && !is_kept(credential)) {
@@ -477,9 +486,12 @@ impl<'a> TenantAdministrator<'a> {
         let old = policy.role(name);
         let is_foreign = old.as_ref().is_some_and(|old| !is_role_of(old, self.tenant));
         self.check_new_name(name, is_foreign)?;
-        // The users of the role need not have the administrator's denies.
-        if let Some(own) = self.denies.iter().find(|own| own.kind != ResourceKind::Admin) {
-            return deny(format!("you cannot change roles, because you have `{own}`"));
+        // An administrator with a deny outside the admin API cannot change roles, because the users
+        // of the role might not be bound by that deny.
+        if let Some(admin_deny) =
+            self.denies.iter().find(|admin_deny| admin_deny.kind != ResourceKind::Admin)
+        {
+            return deny(format!("you cannot change roles, because you have `{admin_deny}`"));
         }
 
         // The denies are checked too, because removing one gives a permission.
@@ -573,18 +585,23 @@ impl<'a> TenantAdministrator<'a> {
 
         let all = roles.iter().flat_map(|role| &role.grants).chain(&user.grants);
         let grants: Vec<_> = all.filter(|grant| applies_in(grant, self.tenant)).collect();
-        // `check_grant` refuses every grant for another tenant, even a deny.
-        let elsewhere = user.grants.iter().filter(|grant| !applies_in(grant, self.tenant));
+        // Check the allows. Also pass on the user's grants for other tenants, so that `check_grant`
+        // refuses them, even if they are denies.
+        let for_other_tenants = user.grants.iter().filter(|grant| !applies_in(grant, self.tenant));
         let allows = grants.iter().copied().filter(|grant| grant.effect == Effect::Allow);
-        allows.chain(elsewhere).try_for_each(|grant| self.check_grant(grant))?;
+        allows.chain(for_other_tenants).try_for_each(|grant| self.check_grant(grant))?;
 
-        // A deny with a variable means something else for another user.
-        let is_inherited = |own: &Grant| {
-            let has_variable = own.variables().users > 0 || own.pattern.variables().clients > 0;
-            grants.contains(&own) && !has_variable
+        // The user must have each deny of the administrator. A deny with a variable never counts,
+        // because it means something else for another user.
+        let is_inherited = |admin_deny: &Grant| {
+            let has_variable =
+                admin_deny.variables().users > 0 || admin_deny.pattern.variables().clients > 0;
+            grants.contains(&admin_deny) && !has_variable
         };
-        match self.denies.iter().find(|own| !is_inherited(own)) {
-            Some(own) => deny(format!("user {} is not bound by your `{own}`", user.name)),
+        match self.denies.iter().find(|admin_deny| !is_inherited(admin_deny)) {
+            Some(admin_deny) => {
+                deny(format!("user {} is not bound by your `{admin_deny}`", user.name))
+            }
             None => Ok(()),
         }
     }

@@ -107,7 +107,8 @@ impl Clock {
         let skew_ms = (self.system_clock)().saturating_sub(self.extrapolate().wall_ms);
 
         if wal::is_plausible_step(skew_ms, self.max_downtime_ms) {
-            // The correction of a clock that was wrong at startup reveals the downtime.
+            // If the clock was wrong at startup, its correction reveals the downtime. Add that to
+            // the engine clock.
             if fault.is_some_and(|fault| fault.is_downtime_unknown) {
                 self.engine_ms.fetch_add(skew_ms.max(0), Ordering::Relaxed);
             }
@@ -123,6 +124,8 @@ impl Clock {
             tracing::warn!(skew_ms, "the grace period has ended; accepting the system clock");
         }
 
+        // Follow the system clock: its step is plausible, accepted, or has outlasted the grace
+        // period.
         self.wall_ms.fetch_add(skew_ms, Ordering::Relaxed);
         *fault = None;
         self.is_faulty.store(false, Ordering::Relaxed);

@@ -13,9 +13,9 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::state::query::Search;
 use storage::{
-    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health,
-    IndexMemory, Isolation, LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits,
-    Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
+    Bounds, ClockFault, CommitCallback, Damage, Engine, EngineStats, Health, IndexMemory,
+    Isolation, LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits, Reference,
+    RetentionPolicy, StoredBatch, StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 
 use crate::file_set::{FilePins, FileSet};
@@ -97,11 +97,12 @@ impl JournalEngine {
         let pool = writer.pool();
         let pins = maintenance.pins();
 
+        let error_after_close = SubmitError::Poisoned;
         let queue = Arc::new(WriteQueue::new(
             options,
             status.clone(),
             read_state.clone(),
-            SubmitError::Poisoned,
+            error_after_close,
         ));
         let weak_queue = Arc::downgrade(&queue);
         writer.set_syncer(Syncer::threaded(Arc::new(move || {

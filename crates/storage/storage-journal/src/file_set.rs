@@ -128,6 +128,7 @@ impl FilePins {
         let (oldest, newest) = self.segments.range().unwrap_or_default();
         let oldest = content.as_ref().map_or(oldest, |content| content.wal_oldest.max(oldest));
         let segments = (oldest..=newest).filter_map(|sequence| self.segments.get(sequence));
+        // Leave out the segments that begin later than directly after the last written group.
         let segments = segments.filter(|segment| segment.header.first_lsn <= lsn + 1).collect();
         FileSet { pins: self.clone(), content, segments, lsn }
     }
@@ -232,10 +233,11 @@ impl FileSet {
     ///
     /// Returns `InvalidData` if two attempts find damage, or any error of [`Self::open`].
     pub fn verify(&self, file: &PinnedFile) -> io::Result<()> {
+        // Read the file again after a problem, because it counts as damage only if it repeats.
         let Some(problem) = self.find_damage(file).and_then(|_| self.find_damage(file)) else {
             return Ok(());
         };
-        // A file that cannot be opened at present, as at the open file limit, is not damaged.
+        // Report no damage if the file merely cannot be opened now, as at the open file limit.
         self.open(file)?;
         let error = io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.name));
         self.report(&file.name, &error);

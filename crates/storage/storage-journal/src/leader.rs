@@ -251,6 +251,7 @@ impl Leader {
         loop {
             let mut flight = self.wait_while(|flight| flight.count >= IN_FLIGHT_MAX);
             let in_flight = flight.count > 0;
+            // Delay a group to collect more writes only if no other group is in flight.
             let linger = if in_flight { None } else { flight.commit_delay };
             let finished = std::mem::take(&mut flight.finished);
             drop(flight);
@@ -258,11 +259,12 @@ impl Leader {
             let wait = WaitOptions { timeout: Some(CLOCK_INTERVAL), in_flight, linger };
             match self.queue.next(wait, finished) {
                 NextAction::Commit(mut batch) => {
-                    if self.admit(&mut batch) {
+                    let has_writes_left = self.admit(&mut batch);
+                    if has_writes_left {
                         self.propose(&mut planner, batch);
                     }
                 }
-                // An empty group gives the log a recent clock.
+                // Propose an empty group while idle, so that the log has a recent clock.
                 NextAction::Idle => self.propose(&mut planner, WriteGroup::default()),
                 // A group has finished, and the next iteration releases its writes.
                 NextAction::CompleteSync => {}
@@ -270,6 +272,7 @@ impl Leader {
             }
         }
 
+        // Wait for the groups in flight, and release their writes before reporting the stop.
         let finished = std::mem::take(&mut self.wait_while(|flight| flight.count > 0).finished);
         self.queue.release(finished);
         self.flight().is_stopped = true;
@@ -285,7 +288,8 @@ impl Leader {
         while self.flight().count < IN_FLIGHT_MAX
             && let Some(mut batch) = self.queue.take_now()
         {
-            if self.admit(&mut batch) {
+            let has_writes_left = self.admit(&mut batch);
+            if has_writes_left {
                 self.propose(&mut planner, batch);
             }
         }
@@ -315,7 +319,8 @@ impl Leader {
         group.steps = Some(encoded);
 
         let mut flight = self.await_resume();
-        // A group that fails below counts too, until `finish` has called its callbacks.
+        // Count the group before the checks below, because `finish` decrements the count for a
+        // failed group too.
         flight.count += 1;
         if flight.is_resigned {
             drop(flight);
@@ -341,14 +346,16 @@ impl Leader {
     fn plan(&self, previous: &PlannerState, batch: WriteGroup, clock_ms: i64) -> GroupPlan {
         let WriteGroup { writes, requests, data_bytes, control_bytes, since, .. } = batch;
         let state = self.read_state.state();
+        // `previous.sequence` is the number of the new group, and `applied` is that of the first
+        // unapplied one. If it is lower, the state lacks the changes of the previous group.
         let is_overlapped = self.applied.load(Ordering::Relaxed) < previous.sequence;
         if is_overlapped {
             Metrics::count(&self.status.metrics.overlapped);
         }
-        let before = if is_overlapped { previous.pending.as_ref() } else { None };
+        let unapplied_changes = if is_overlapped { previous.pending.as_ref() } else { None };
 
         let mut planner =
-            Planner::after(&state, 0, clock_ms, before).with_epochs(self.log_epoch_seed);
+            Planner::after(&state, 0, clock_ms, unapplied_changes).with_epochs(self.log_epoch_seed);
         planner.expect(writes.iter().map(|queued| &queued.write));
         let results = writes
             .into_iter()
@@ -402,7 +409,8 @@ impl Leader {
             self.read_state.counters.removals.add(removals);
         }
 
-        // Read this first, because a client may submit again before the last callback runs.
+        // Read the length of the write queue before the callbacks run, so that it excludes the
+        // writes that clients submit in response to them.
         let waiting = self.status.waiting.load(Ordering::Relaxed);
         for (planned, done) in results {
             match error {
@@ -419,7 +427,8 @@ impl Leader {
         debug_assert!(flight.count > flight.groups.len(), "a group counts until it has finished");
         flight.count -= 1;
         let finished = &mut flight.finished;
-        // Of the groups that the queue has not released yet, the first one sets this number.
+        // `finished` sums up the groups that `run` has not reported to the queue yet. Keep the
+        // queue length from the first of them.
         if finished.completed == 0 {
             finished.waiting = waiting;
         }

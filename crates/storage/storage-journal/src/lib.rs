@@ -77,11 +77,11 @@ pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
-pub use repair::{RepairError, restore_catalog};
+pub use repair::{RepairError, restore_image};
 pub use replica::{
     JournalReplica, detach, detach_without_downtime, is_journal_file, is_standalone, set_aside,
 };
 pub use uploader::{
-    CatalogSnapshot, CatalogStore, UploadError, Uploader, UploaderHandle, hold_origin,
-    inherit_objects, take_over_objects,
+    ImageStore, RecoveryImage, UploadError, Uploader, UploaderHandle, hold_origin, inherit_objects,
+    take_over_objects,
 };

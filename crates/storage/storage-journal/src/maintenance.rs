@@ -103,7 +103,7 @@ pub(crate) struct Maintenance {
     /// The log of each dedicated file.
     logs: HashMap<FileId, LogId>,
     /// Files in which records may have died since the last check.
-    touched: HashSet<FileId>,
+    sparse_candidates: HashSet<FileId>,
     draining: draining::DrainingFiles,
     page_cache: PageCacheWindow,
     evictor: Evictor,
@@ -120,11 +120,11 @@ pub(crate) struct Maintenance {
     /// The earliest time for a retry after a failure.
     not_before: Option<Instant>,
     /// The earliest time for a size-tiered merge after the disk was full.
-    no_tiers_before: Option<Instant>,
+    no_similar_merge_before: Option<Instant>,
     /// The earliest time for the rewrite of a damaged data file after one has failed.
     no_rewrite_before: Option<Instant>,
     /// `true` if the current step frees little space and must not use the reserve.
-    optional: bool,
+    must_keep_reserve: bool,
     /// `true` once the data files have been compared with their lengths in the manifest.
     lengths_checked: bool,
     /// `true` if the current series of failures has been logged.
@@ -197,10 +197,11 @@ impl Maintenance {
             update_file_metrics(manifest.content(), &read_state.counters);
         }
 
-        // The work that the replay has restored is at most as old as the first unflushed segment.
+        // Start the deadlines of replayed uploads and erasures at the creation of the first
+        // unflushed segment, because none of that work is older.
         let (_, current) = segments.range().unwrap_or_default();
         let wal_since_ms = match segments.get(current - read_state.waiting_segments()) {
-            // A test clock is a wall clock.
+            // Use the wall time in tests, because a test clock is a wall clock.
             Some(segment) if options.test_clock.is_some() => segment.header.wall_ms,
             Some(segment) => segment.header.clock_ms,
             None => 0,
@@ -228,7 +229,7 @@ impl Maintenance {
             live_records_after_merge: HashMap::new(),
             unmergeable: HashSet::new(),
             logs: HashMap::new(),
-            touched: HashSet::new(),
+            sparse_candidates: HashSet::new(),
             draining: draining::DrainingFiles::default(),
             page_cache: PageCacheWindow::default(),
             evictor: Evictor::default(),
@@ -240,9 +241,9 @@ impl Maintenance {
             merges_tables: false,
             failed: false,
             not_before: None,
-            no_tiers_before: None,
+            no_similar_merge_before: None,
             no_rewrite_before: None,
-            optional: false,
+            must_keep_reserve: false,
             lengths_checked: false,
             failure_logged: false,
         };
@@ -260,7 +261,7 @@ impl Maintenance {
         self.scan_if_due(sync_barrier);
         self.report_pinned_damage(sync_barrier);
         let has_requested_seal = self.track_repairs();
-        // A failure is reported by the next checkpoint, which requires the saved list.
+        // Ignore a failure here. The next checkpoint saves the list again and reports the error.
         let _ = self.read_state.damage_list().save(self.vfs.as_ref());
         if has_requested_seal {
             // Reporting work makes the caller wake the writer, which seals the segment.
@@ -273,10 +274,13 @@ impl Maintenance {
         }
         self.not_before = None;
 
-        // Under continuous writes there may be no idle step before the disk is full.
+        // Grow the reserve before a flush too, because under continuous writes there may be no idle
+        // step before the disk is full.
         if self.pool.has_reserve() && self.last_segment_to_flush().is_some() {
             self.grow_reserve();
         }
+
+        // Run one step. If the disk is full, release the reserve and retry once.
         let mut outcome = self.next_step(sync_barrier);
         if let Err(error) = &outcome
             && error.is_full()
@@ -291,7 +295,7 @@ impl Maintenance {
             outcome = self.maintain_reserve().map(|()| false);
         }
 
-        // The copies of the state tables must not use the space of the reserve.
+        // Copy no state tables while the reserve is released, because they would take its space.
         if !self.pool.reserve.is_released() {
             self.copies.update(self.vfs.as_ref(), &self.read_state, &self.checkpoint.files());
         }
@@ -392,6 +396,7 @@ impl Maintenance {
     /// Moves the live batches of the segments up to `last` to data files, and releases the
     /// segments.
     fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
+        // Fail early if a replica still waits for the records that an earlier attempt requested.
         self.check_fetched(PatchTarget::Wal)?;
         self.adopt_segments(last)?;
 
@@ -425,7 +430,8 @@ impl Maintenance {
             }
         }
 
-        // A replica fails here until it has fetched the damaged records. A single node loses them.
+        // `skipped` lists the damaged records. A replica requests them from the others and fails
+        // this attempt. A single node continues, and removes them from the index.
         self.request_records(PatchTarget::Wal, &skipped).inspect_err(|_| self.discard(&written))?;
         flush::discard(&self.read_state, &skipped);
 
@@ -435,9 +441,11 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Adopts the oldest waiting segments up to `last` as data files, until one must be copied.
+    /// Adopts the unflushed segments up to `last`, which turns them into data files without a copy.
+    /// Stops at the first segment that does not qualify, and leaves the rest to the flush.
     fn adopt_segments(&mut self, last: u64) -> Result<(), MaintenanceError> {
-        // A full disk needs the segments back, for the writes that free space.
+        // Adopt nothing on a full disk. An adopted segment cannot be recycled, and the writes that
+        // free space need recycled segments.
         if self.status.health_state.health() == Health::Full {
             return Ok(());
         }
@@ -465,7 +473,8 @@ impl Maintenance {
                     self.page_cache.add(self.vfs.as_ref(), &data_file);
                     self.install(vec![data_file])?;
                 }
-                // The copy needs no links, and it skips and reports damage.
+                // Leave the segment to the ordinary flush, which needs no hard links and can skip
+                // damaged batches.
                 Err(error) => {
                     tracing::debug!(%error, sequence, "failed to adopt a WAL segment; copying it");
                     break;
@@ -504,7 +513,7 @@ impl Maintenance {
             }
         }
 
-        // All records of a file can have been deleted while it was written.
+        // Mark a new file as dead if all of its records were deleted while it was written.
         let state = self.read_state.state();
         let unused = written.iter().filter(|data_file| !state.uses_file(data_file.id.0));
         self.dead.extend(unused.map(|data_file| data_file.id));
@@ -526,7 +535,8 @@ impl Maintenance {
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
 
-        // The uploader requests checkpoints for its catalog, which also needs the tails of logs.
+        // The uploader requests checkpoints for its recovery image. For such a request, also select
+        // the tails of the logs, which are the records that are not uploaded yet.
         let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
         let selection = if requests.is_empty() {
             tail::Selection::default()
@@ -534,6 +544,7 @@ impl Maintenance {
             tail::select(&self.read_state)
         };
         let is_incomplete = selection.is_incomplete;
+        // If the selection leaves out tails, make the upload of the unflushed records due now.
         if is_incomplete && self.read_state.state().unflushed_bytes() > 0 {
             self.deadlines.upload_now(now_ms);
         }
@@ -551,16 +562,27 @@ impl Maintenance {
         drop(state);
 
         if let Err(error) = self.save_rows(&rows, lsn, wal_oldest, sync_barrier) {
-            // The next checkpoint must write these rows.
+            // Mark the rows as changed again, so that the next checkpoint writes them.
             let keys = rows.into_iter().map(|(key, _)| key);
             self.read_state.state_mut().mark_dirty(keys);
             return Err(error);
         }
 
+        self.answer_checkpoint_requests(&requests, &tails, is_incomplete);
+        Ok(())
+    }
+
+    /// Answers each request with the new tables and a copy of the tails.
+    fn answer_checkpoint_requests(
+        &self,
+        requests: &[std::sync::mpsc::Sender<SavedCheckpoint>],
+        tails: &[tail::Tail],
+        is_incomplete: bool,
+    ) {
         let number = self.read_state.counters.checkpoints.load(Ordering::Relaxed);
-        for request in &requests {
+        for request in requests {
             let tables = self.checkpoint.tables();
-            match tail::pack(&self.read_state, &tails) {
+            match tail::pack(&self.read_state, tails) {
                 Ok(tails) => {
                     // The uploader can have ended.
                     let _ = request.send(SavedCheckpoint { number, tables, tails, is_incomplete });
@@ -568,7 +590,6 @@ impl Maintenance {
                 Err(error) => tracing::warn!(%error, "failed to copy new records for the catalog"),
             }
         }
-        Ok(())
     }
 
     /// Writes the changed rows as of the group `lsn`, and commits them with the manifest edit.
@@ -579,7 +600,7 @@ impl Maintenance {
         wal_oldest: Option<u64>,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
-        // The checkpoint must not contain groups that a crash could remove from the WAL.
+        // Sync the WAL first, so that the checkpoint contains no group that a crash could remove.
         if !sync_barrier() {
             return Err(MaintenanceError::WalSync);
         }
@@ -612,24 +633,37 @@ impl Maintenance {
             boot: None,
         };
         if let Err(error) = manifest.apply(&edit) {
-            // After a failed fsync, a restart may find the edit and need its tables.
+            // Remove the new tables only if the edit was certainly not written. After a failed
+            // fsync, a restart may find the edit and need them.
             if matches!(error, ApplyError::Invalid(_) | ApplyError::NotWritten(_)) {
                 self.remove_tables(&created);
             }
             return Err(error.into());
         }
 
+        self.switch_checkpoint(checkpoint, &dead_files, &obsolete, wal_oldest);
+        Ok(())
+    }
+
+    /// Switches to a checkpoint whose manifest edit is durable, and releases the data files, tables
+    /// and WAL segments that it replaces.
+    fn switch_checkpoint(
+        &mut self,
+        checkpoint: Checkpoint,
+        dead_files: &[(FileId, DataFileKind)],
+        obsolete: &[FileId],
+        wal_oldest: Option<u64>,
+    ) {
         for (name, reason) in checkpoint.damage() {
             self.read_state.report_damage(name, reason, None);
         }
         self.checkpoint = checkpoint;
-        self.after_save(&dead_files, &obsolete);
+        self.after_save(dead_files, obsolete);
         if let Some(oldest) = wal_oldest {
             self.read_state.needed_from.store(oldest, Ordering::Release);
             let segment_id = u32::try_from(oldest - 1).unwrap_or(u32::MAX);
             self.read_state.state_mut().forget_segments(segment_id);
         }
-        Ok(())
     }
 
     /// Writes the state tables of the next checkpoint, and syncs the directory.

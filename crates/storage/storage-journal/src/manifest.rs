@@ -203,8 +203,10 @@ impl Manifest {
         };
 
         let name = layout::name(log.header.number);
+        // `proven` is `true` if the file was known to be durable, so nothing had to be rewritten.
         let proven = log.make_durable().map_err(failed(&name))?;
         let length = log.file.length().map_err(failed(&name))?;
+        // This is `true` if a commit marker already records the last edit.
         let has_marker = log.last_acknowledged + 1 == log.next;
         Ok(Some(PendingOpen { manifest: Self::from_log(vfs, log, length), has_marker, proven }))
     }
@@ -306,8 +308,8 @@ impl Manifest {
         let (record, crc) = layout::record(seed, header, &edit.encode());
         let end = self.end + record.len() as u64;
 
-        // The snapshot of a new file includes the edit. Rotating early leaves space for edits while
-        // a full disk prevents the rotation.
+        // Rotate to a new file, whose snapshot includes the edit, once this one is half full. If a
+        // full disk prevents that, the edit is appended to the remaining half below.
         let fits = end <= self.length;
         let is_half_full = self.end - self.log_start >= u64::from(self.header.log_bytes) / 2;
         if !fits || is_half_full {

@@ -38,7 +38,7 @@ pub fn repair(vfs: Arc<dyn Vfs>, options: Options) -> Result<Option<JournalEngin
         let lock = open::lock(vfs.as_ref())?;
         repair::rebuild(&vfs, &options).map_err(OpenError::Repair)?;
         drop(lock);
-        // Data files can be verified only with an intact manifest.
+        // Verify again, because a damaged manifest can have hidden the damage in data files.
         return rewrite_data_files(&vfs, options, &verify(&vfs)?).map(Some);
     }
     rewrite_data_files(&vfs, options, &corruptions).map(Some)

@@ -177,19 +177,8 @@ pub(crate) fn recover(
     })?;
 
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
-    let (checkpoint, state) = if let Some(content) = &content {
-        let loaded = load_or_restore_checkpoint(vfs.as_ref(), content, options, &quarantine)?;
-        for (id, data_file) in &content.data_files {
-            data_files.add(*id, data_file.kind);
-        }
-        loaded
-    } else {
-        let names = vfs.list("").map_err(OpenError::NotWritable)?;
-        if names.iter().any(|name| maintenance::needs_manifest(name)) {
-            return Err(OpenError::Missing("the manifest".to_owned()));
-        }
-        (Checkpoint::default(), State::new())
-    };
+    let (checkpoint, state) =
+        load_state(vfs.as_ref(), content.as_ref(), options, &quarantine, &data_files)?;
 
     let oldest = content.as_ref().map_or(0, |content| content.wal_oldest);
     let checkpoint_lsn = content.as_ref().map_or(0, |content| content.lsn);
@@ -228,6 +217,30 @@ pub(crate) fn recover(
         dir_id,
     );
     Ok(RecoveredDir { writer, read_state, maintenance })
+}
+
+/// Loads the checkpoint that the manifest names, and registers its data files. Without a manifest,
+/// returns an empty state, unless the directory has files that require one.
+fn load_state(
+    vfs: &dyn Vfs,
+    content: Option<&ManifestState>,
+    options: &Options,
+    quarantine: &Quarantine,
+    data_files: &DataFileCache,
+) -> Result<(Checkpoint, State<BatchLocation>), OpenError> {
+    let Some(content) = content else {
+        let names = vfs.list("").map_err(OpenError::NotWritable)?;
+        if names.iter().any(|name| maintenance::needs_manifest(name)) {
+            return Err(OpenError::Missing("the manifest".to_owned()));
+        }
+        return Ok((Checkpoint::default(), State::new()));
+    };
+
+    let loaded = load_or_restore_checkpoint(vfs, content, options, quarantine)?;
+    for (id, data_file) in &content.data_files {
+        data_files.add(*id, data_file.kind);
+    }
+    Ok(loaded)
 }
 
 /// Loads the checkpoint. If it is corrupt, its tables are first restored from their copies.

@@ -216,6 +216,7 @@ impl Repairs {
 
         for patch in self.all() {
             let mut state = lock(&patch.state);
+            // Find the missing range that contains the first offset of the chunk.
             let nearest = state.missing.range((log, 0)..=key).next_back();
             let request = nearest.filter(|(_, missing)| offsets.start < missing.range.offsets.end);
             // Only the patches that wait for these records store them.
@@ -224,7 +225,7 @@ impl Repairs {
             let stored =
                 StoredChunk { end: offsets.end, position: state.length, length: bytes.len() };
             drop(state);
-            // One import runs at a time, so no other one uses this position.
+            // Write without the lock. One import runs at a time, so no other uses this position.
             vfs::write_all(patch.file.as_ref(), bytes, stored.position)?;
 
             state = lock(&patch.state);
@@ -302,6 +303,7 @@ impl Patch {
         let mut gaps = Vec::new();
         while !offsets.is_empty() {
             let Some(chunk) = self.chunk_at(log, offsets.start) else {
+                // No chunk has this offset. Record a gap up to the next chunk, and continue there.
                 let later = (log, offsets.start + 1)..(log, offsets.end);
                 let next_chunk_start =
                     lock(&self.state).chunks.range(later).next().map(|((_, start), _)| *start);

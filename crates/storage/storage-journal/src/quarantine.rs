@@ -100,16 +100,20 @@ impl Quarantine {
         let file = file.to_owned();
         let reason = reason.to_owned();
         let mut damage = Damage { file, reason, lost, detected_ms: wall_ms };
+        // Once the list is full, drop the details, so that further damage shares one entry per
+        // file.
         if entries.len() >= ENTRIES_MAX {
             damage = Damage { reason: OMITTED.to_owned(), lost: None, ..damage };
         }
 
+        // The repair list of a replica has only one entry per file.
         let known = entries.iter_mut().rev().find(|known| match self.is_for_repair {
             true => known.file == damage.file,
             false => is_same_damage(known, &damage),
         });
         match (known, &damage.lost) {
             (None, _) => entries.push(damage.clone()),
+            // Extend the lost offsets of the existing entry.
             (Some(Damage { lost: Some(known), .. }), Some(lost)) => {
                 let old = &known.offsets;
                 let new = &lost.offsets;

@@ -256,14 +256,17 @@ impl RaftLog {
         let id = decoded.entry.id;
         let is_checkpointed = self.is_applied(id.index);
         match self.position.applied {
+            // This is the first entry, so convert any logs from the time as a single node.
             None => make_durable(state),
             Some(applied) => self.has_gap |= id.index > applied.index + 1,
         }
-        // After a gap, only entries that neither begin nor continue an epoch can be applied.
+        // After missing entries, the state is incomplete. Reject an entry that begins an epoch
+        // or continues it with a group, which are the entries that have a `next_group`.
         if self.has_gap && decoded.next_group().is_some() {
             return Err(format!("entries before entry {} are missing", id.index));
         }
 
+        // Skip a group that is not effective: it was planned on a state that does not exist.
         if decoded.is_effective {
             for step in &decoded.steps {
                 match &step.step {
@@ -310,8 +313,11 @@ impl RaftLog {
         if decoded.is_effective
             && let Some(header) = decoded.header
         {
-            position.advance_clocks(header.clock_ms, placement.local_clock_ms, self.has_voted);
+            // After a vote, a later leader can deliver a group long after it was planned.
+            let can_be_late = self.has_voted;
+            position.advance_clocks(header.clock_ms, placement.local_clock_ms, can_be_late);
         }
+        // `has_voted` holds only from a vote until the next epoch begins.
         if matches!(decoded.entry.payload, EntryPayload::Epoch) {
             self.has_voted = false;
         }

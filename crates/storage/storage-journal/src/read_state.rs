@@ -192,7 +192,7 @@ impl Counters {
                 &self.disk_bytes,
                 &self.pool_bytes,
                 &self.data_file_bytes,
-                // Each state table has a copy.
+                // Count the state tables twice, because each has a copy.
                 &self.state_bytes,
                 &self.state_bytes,
                 &self.reserve_bytes,

@@ -97,6 +97,8 @@ impl ReaderPool {
         let has_left = Rc::new(Cell::new(false));
         let wakeup = Arc::new(Condvar::new());
         while let Some(task) = self.next_task(&wakeup) {
+            // If the task starts to wait for the object store, this thread leaves the pool, so that
+            // another thread can take its place.
             let pool = self.clone();
             let has_left_in_task = has_left.clone();
             let leave_pool = move || has_left_in_task.set(pool.leave());

@@ -11,8 +11,8 @@
 //! was interrupted can be repeated. The result is an ordinary directory, which ordinary recovery
 //! opens. Damage in data files needs no rebuild, because maintenance rewrites those files.
 
-mod catalog;
 mod checkpoint;
+mod image;
 mod losses;
 mod wal;
 
@@ -134,10 +134,11 @@ impl Layout {
         let names = vfs.list("")?;
         let salvaged = manifest::salvage(vfs, &names)?;
 
-        // A directory has no manifest before it needs one, which is no loss.
+        // A new directory has no manifest yet. Treat that like an intact one, unless other files
+        // show that a manifest has existed.
         let is_needed = names.iter().any(|name| maintenance::needs_manifest(name));
-        let is_unused = salvaged.damage.is_empty() && !is_needed;
-        let has_manifest = salvaged.content.is_some() || is_unused;
+        let is_new_directory = salvaged.damage.is_empty() && !is_needed;
+        let has_manifest = salvaged.content.is_some() || is_new_directory;
         if !has_manifest && salvaged.damage.is_empty() {
             findings.note("CURRENT", "the manifest is missing; it is rebuilt from the other files");
         }
@@ -169,16 +170,18 @@ fn content_from_names(
         // A manifest lists no other kinds of files.
         let Some(id) = data_file.map(|(id, _)| id).or(table) else { continue };
 
-        // A quarantined file is not listed, but its id must not be used again.
+        // Count the boot of a quarantined file too, so that its id is not used again, but leave the
+        // file out of the manifest.
         content.boot = content.boot.max(id.boot());
-        if original != name {
+        let is_quarantined = original != name;
+        if is_quarantined {
             continue;
         }
 
         let bytes = vfs.open(name)?.length()?;
         match data_file {
             Some((_, kind)) => {
-                // A separate index file has the id of its data file.
+                // Add up the sizes, because a separate index file has the id of its data file.
                 let meta = content.data_files.entry(id).or_insert(DataFileMeta { kind, bytes: 0 });
                 meta.bytes += bytes;
             }
@@ -207,13 +210,14 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
     write_directory(vfs, options, state, wal, data_files, layout.content, &findings)
 }
 
-/// Fills an empty data directory from the parts of a [catalog](crate::CatalogSnapshot) and its
+/// Fills an empty data directory from the parts of a [recovery image](crate::RecoveryImage) and its
 /// clocks. The list of damage then has the records that were not in the object tier.
 ///
 /// # Errors
 ///
-/// Returns [`RepairError`] if a newer version wrote the catalog, or a file cannot be written.
-pub fn restore_catalog(
+/// Returns [`RepairError`] if a newer version wrote the recovery image, or a file cannot be
+/// written.
+pub fn restore_image(
     vfs: &Arc<dyn Vfs>,
     options: &Options,
     parts: Vec<Bytes>,
@@ -221,8 +225,8 @@ pub fn restore_catalog(
 ) -> Result<(), RepairError> {
     let mut findings = Findings::default();
     let mut content = Layout::read(vfs.as_ref(), options, &mut findings)?.content;
-    let tails = catalog::write_tails(vfs, &parts, &mut content)?;
-    let state = catalog::load(parts, &tails, &mut findings)?;
+    let tails = image::write_tails(vfs, &parts, &mut content)?;
+    let state = image::load(parts, &tails, &mut findings)?;
 
     let segments = Segments::default();
     let wal = wal::Replayed { segments, sequences: 1..2, last_lsn: 1, clocks, has_lost_rows: true };
@@ -256,14 +260,23 @@ fn write_directory(
 
     let segments = wal.segments;
     let clock = Clock::new(wal.clocks, options);
-    let read_state =
-        ReadState::new(state, segments, data_files, quarantine, 0, WriteThrottle::UNLIMITED, clock);
-    // The reserve exists for a checkpoint on a full disk, and maintenance creates it again.
+    let tail_cache_bytes = 0;
+    let read_state = ReadState::new(
+        state,
+        segments,
+        data_files,
+        quarantine,
+        tail_cache_bytes,
+        WriteThrottle::UNLIMITED,
+        clock,
+    );
+    // Remove the reserve file, so that the new files fit on a full disk. Maintenance recreates it.
     vfs::remove_if_there(vfs.as_ref(), reserve::NAME)?;
     let mut content = write_files(vfs, options, &read_state, content)?;
     read_state.quarantine.save(vfs.as_ref())?;
 
-    // The new segment does not link to the old ones, so it is invalid without the new manifest.
+    // Start the new WAL. Its segment does not link to the old ones, so it becomes valid only with
+    // the new manifest below.
     let header = SegmentHeader {
         uuid: Random::new(options.seed ^ 1 << 79).uuid(),
         sequence: wal.sequences.end,

@@ -164,7 +164,8 @@ impl Replica for JournalReplica {
         drop(front);
 
         let mut stats = JournalEngine::replicated(parts, leader, self.shared.is_inline).stats();
-        // The pending writes of a leader include the entries that its worker writes.
+        // Take the maximum and not the sum, because the pending writes of a leader already include
+        // the entries that its worker writes.
         let unwritten = queued + self.shared.round_bytes.load(Ordering::Relaxed);
         stats.pending_bytes = stats.pending_bytes.max(unwritten);
         stats.metrics.push(Metric {
@@ -236,6 +237,7 @@ impl Replica for JournalReplica {
         if may_lead {
             front.last_epoch = Some(epoch);
         }
+        // Start a leader only if the applied log is still in this epoch.
         let leader = if may_lead
             && let Some(next) = position.next_group
             && next.epoch == epoch
@@ -257,7 +259,8 @@ impl Replica for JournalReplica {
         front.leader.clone_from(&leader);
         drop(front);
 
-        // The worker can have handled a failure before this leader existed.
+        // Resign if the replica has failed. The worker may have handled the failure before this
+        // leader existed, and so has not stopped it.
         if shared.failure().is_some() {
             self.resign();
         }

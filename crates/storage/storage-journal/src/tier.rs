@@ -15,7 +15,7 @@ mod read_ahead;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use storage::{LogId, Metric, Offset, StoredBatch};
 
@@ -157,6 +157,7 @@ impl ObjectTier {
             None
         };
 
+        // Only the first of these that exists is reported.
         lock(&self.upload_fault)
             .clone()
             .or(read_fault)

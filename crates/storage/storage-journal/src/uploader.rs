@@ -7,13 +7,21 @@
 //!  start   list the objects -> commit a new epoch -> claim them -> release the orphans of older epochs
 //!  upload  build packs in memory -> commit their ids -> put them under new names -> commit their rows
 //!  rewrite copy extents from objects into a new pack -> put it -> commit the exchange of their rows
-//!  delete  commit the removal of an object's extents -> wait -> upload the catalog -> delete it -> remove its row
+//!  delete  commit the removal of an object's extents -> wait -> upload the recovery image -> delete it -> remove its row
 //! ```
+//!
+//! - A *namespace* is the directory of the store that holds the objects of this engine.
+//! - A *claim* is a marker in the store that says which process uses the namespace.
+//! - A restored or copied server moves to a new namespace, and copies the objects from the old one,
+//!   its *origin*. Meanwhile its *hold*, another marker, stops deletions in the origin.
+//! - An object is *released* when its extents are removed and its deletion is scheduled.
+//! - An object is *lost* if it is missing or unreadable, and an *orphan* if it has no row.
+//! - A *link* is the row of an object that another shard has uploaded. An *adoption* creates links.
 //!
 //! After any failure the next step starts a new epoch, which cleans up what the failure has left.
 
-mod catalog;
 mod garbage;
+mod image;
 mod inherit;
 mod merge;
 mod object;
@@ -32,10 +40,10 @@ use std::time::{Duration, Instant};
 
 use storage::{Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
 
-use self::catalog::CatalogUploads;
-pub use self::catalog::{CatalogSnapshot, CatalogStore};
 pub(crate) use self::garbage::retire;
 use self::garbage::{GarbageScan, Verdict};
+use self::image::ImageUploads;
+pub use self::image::{ImageStore, RecoveryImage};
 use self::inherit::OriginCopy;
 pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
@@ -51,8 +59,8 @@ use crate::tier::{ObjectTier, PendingRange};
 
 /// The longest time between two steps.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two steps while the catalog waits for its upload.
-const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between two steps while the recovery image waits for its upload.
+const IMAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time between two checks of the claim.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest pause after repeated failures, in retry intervals.
@@ -133,7 +141,7 @@ pub struct Uploader {
     pending: VecDeque<PendingRange>,
     garbage: GarbageScan,
     merges: MergeScan,
-    catalog: Option<CatalogUploads>,
+    image: Option<ImageUploads>,
     /// See [`Claim::directory_id`].
     directory_id: u64,
     claim_checked_at: Instant,
@@ -153,6 +161,24 @@ impl Drop for UploaderHandle {
     }
 }
 
+impl SalvagePlan {
+    /// Replaces an extent by one extent for each of its lost ranges, and adds their keys to `row`.
+    fn reduce_to_lost(
+        &mut self,
+        stored: ObjectExtent,
+        lost: &[Range<Offset>],
+        row: &mut ObjectRow,
+    ) {
+        self.ops.push(stored.remove());
+        for part in lost.iter().filter_map(|lost| tier_rows::part_of(&stored.extent, lost)) {
+            // Each part keeps the `live_records` of the whole extent. It then looks partly
+            // deleted, so the garbage scan rewrites the object if that comes back.
+            self.ops.push(ObjectExtent { extent: part, ..stored }.put());
+            row.extents.push((stored.log, part.last));
+        }
+    }
+}
+
 impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
@@ -166,7 +192,7 @@ impl Uploader {
             pending: VecDeque::new(),
             garbage: GarbageScan::default(),
             merges: MergeScan::default(),
-            catalog: None,
+            image: None,
             directory_id: 0,
             claim_checked_at: Instant::now(),
             hold: None,
@@ -174,9 +200,10 @@ impl Uploader {
         })
     }
 
-    /// Uploads the catalog after each change of the objects, and `interval` after other changes.
-    pub fn upload_catalog(&mut self, store: Box<dyn CatalogStore>, interval: Duration) {
-        self.catalog = Some(CatalogUploads::new(store, interval));
+    /// Uploads the recovery image after each change of the objects, and `interval` after other
+    /// changes.
+    pub fn upload_image(&mut self, store: Box<dyn ImageStore>, interval: Duration) {
+        self.image = Some(ImageUploads::new(store, interval));
     }
 
     /// Sets a value that a copy of the data directory does not share. A copy then leaves the objects
@@ -185,8 +212,8 @@ impl Uploader {
         self.directory_id = id;
     }
 
-    fn is_catalog_pending(&self) -> bool {
-        self.catalog.as_ref().is_some_and(|catalog| catalog.is_pending(&self.read_state))
+    fn is_image_pending(&self) -> bool {
+        self.image.as_ref().is_some_and(|image| image.is_pending(&self.read_state))
     }
 
     /// Runs the uploader on a thread.
@@ -198,7 +225,8 @@ impl Uploader {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let handle = UploaderHandle(is_stopped.clone());
 
-        // The first step lists all objects. Without an alarm, the copy would look complete meanwhile.
+        // If a copy from an origin is unfinished, raise its alarm now. The first step reports it
+        // only after it has listed all objects, and the copy would look complete until then.
         if let Ok(Some(_)) = TierEpoch::origin(&*self.engine) {
             let text = "objects may still have to be copied; keep the old directories of the store \
                         until this alarm ends";
@@ -211,9 +239,10 @@ impl Uploader {
                 let result = self.step();
                 failures = if result.is_ok() { 0 } else { RETRY_INTERVALS_MAX.min(failures + 1) };
                 match result {
+                    // The step has found work, so the next one follows at once.
                     Ok(true) => {}
-                    Ok(false) if self.is_catalog_pending() => {
-                        self.tier.wait_for_backlog(CATALOG_POLL_INTERVAL)
+                    Ok(false) if self.is_image_pending() => {
+                        self.tier.wait_for_backlog(IMAGE_POLL_INTERVAL)
                     }
                     Ok(false) => self.tier.wait_for_backlog(IDLE_INTERVAL),
                     Err(_) => thread::sleep(self.tier.options.retry_interval * failures),
@@ -267,40 +296,34 @@ impl Uploader {
                  gone, delete object {name}"
             )
         });
-        let catalog_fault = self.catalog.as_ref().and_then(|catalog| catalog.fault.clone());
+        let image_fault = self.image.as_ref().and_then(|image| image.fault.clone());
         let copying = self.copy.as_ref().map(OriginCopy::describe);
-        self.tier.set_warning(catalog_fault.or(held).or(copying));
+        self.tier.set_warning(image_fault.or(held).or(copying));
     }
 
     /// Does the work of one step. Returns `true` if there was any.
     fn try_step(&mut self) -> Result<bool, UploadError> {
         let now_ms = self.engine.clock_ms();
         let is_adopting = self.tier.is_adopting.swap(false, Ordering::AcqRel);
-        let epoch = match self.epoch.filter(|epoch| now_ms - epoch.began_ms < EPOCH_MS) {
-            Some(epoch) => epoch.row,
-            None => match TierEpoch::of(&*self.engine)? {
-                // The first epoch begins only when there is something to store.
-                None if self.pending.is_empty() && !is_adopting && !self.is_catalog_pending() => {
-                    return Ok(false);
-                }
-                previous => self.begin_epoch(previous, now_ms)?,
-            },
-        };
+        let Some(epoch) = self.ensure_epoch(now_ms, is_adopting)? else { return Ok(false) };
 
-        // A hold must be stored before the other server's deletion delay has passed.
+        // Check the claim several times per deletion delay. If another server has taken the objects
+        // over, this one must notice that and store its hold before they are deleted.
         let claim_interval = CLAIM_INTERVAL.min(self.tier.options.delete_delay / 4);
         if self.claim_checked_at.elapsed() >= claim_interval {
             self.check_claim(epoch)?;
         }
 
-        // This comes first, so that it also runs while a later part keeps failing.
-        if let Some(catalog) = &mut self.catalog {
-            catalog.step(&self.read_state, &*self.engine, epoch);
+        // Update the recovery image first, so that it stays current even if the uploads below keep
+        // failing.
+        if let Some(image) = &mut self.image {
+            image.step(&self.read_state, &*self.engine, epoch);
         }
 
         let has_uploaded = self.upload(epoch)?;
         let has_replaced = self.replace_lost(epoch, now_ms)?;
         if has_uploaded || has_replaced {
+            // The new extents need another search for merges.
             self.merges.invalidate();
         }
 
@@ -310,13 +333,32 @@ impl Uploader {
 
         let has_changed = has_uploaded || has_replaced || has_collected || is_merging;
         if (has_changed || is_adopting)
-            && let Some(catalog) = &mut self.catalog
+            && let Some(image) = &mut self.image
         {
-            catalog.on_objects_changed();
+            image.on_objects_changed();
         }
 
         let has_copied = self.continue_copy()?;
         Ok(has_copied || has_changed)
+    }
+
+    /// Returns the current epoch, and begins one if this uploader has none or it is too old.
+    /// Returns `None` if no epoch is needed yet.
+    fn ensure_epoch(
+        &mut self,
+        now_ms: i64,
+        is_adopting: bool,
+    ) -> Result<Option<TierEpoch>, UploadError> {
+        if let Some(epoch) = self.epoch
+            && now_ms - epoch.began_ms < EPOCH_MS
+        {
+            return Ok(Some(epoch.row));
+        }
+        match TierEpoch::of(&*self.engine)? {
+            // The first epoch begins only when there is something to store.
+            None if self.pending.is_empty() && !is_adopting && !self.is_image_pending() => Ok(None),
+            previous => self.begin_epoch(previous, now_ms).map(Some),
+        }
     }
 
     /// Copies some inherited objects. Returns `true` if there were any.
@@ -366,50 +408,67 @@ impl Uploader {
         let store = &self.tier.store;
         let directory = previous.directory();
         let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
-        let reserved = tier_rows::reserved(&*self.engine, previous)?;
-        let mut claim = Claim::of(&*self.engine, previous.namespace)?;
-        let claims = Claims::list(&**store, claim)?;
-        let is_empty = listed.is_empty() && claims.is_empty();
+        let last_reserved_id = tier_rows::reserved(&*self.engine, previous)?;
+        let own_claim = Claim::of(&*self.engine, previous.namespace)?;
+        let stored_claims = Claims::list(&**store, own_claim)?;
+        let is_empty = listed.is_empty() && stored_claims.is_empty();
 
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
-        let mut objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
-        self.compare_with_rows(previous, &claim, &objects, is_empty)?;
+        let objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
+        self.compare_with_rows(previous, &own_claim, &objects, is_empty)?;
 
-        // A directory id of 0 means that none was set.
+        // Leave the namespace if this data directory is a copy of the one that claimed it, or if
+        // another server uses it. A directory id of 0 is unknown and proves nothing.
         let directory_id = self.directory_id;
-        let is_copy =
-            claim.directory_id != 0 && directory_id != 0 && claim.directory_id != directory_id;
+        let is_copy = own_claim.directory_id != 0
+            && directory_id != 0
+            && own_claim.directory_id != directory_id;
         // Each id is reserved before its upload, so a higher one comes from another copy.
-        let has_foreign_uploads = objects.keys().any(|id| *id > reserved);
-        if is_copy || claims.is_superseded() || has_foreign_uploads {
+        let has_foreign_uploads = objects.keys().any(|id| *id > last_reserved_id);
+        if is_copy || stored_claims.is_superseded() || has_foreign_uploads {
             let moved = self.leave_namespace(previous)?;
             return self.begin_epoch(Some(moved), now_ms);
         }
 
-        // Each process needs a claim of its own, and this random value identifies the process.
+        let row = self.claim_next_epoch(previous, own_claim)?;
+        self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
+        if let Some(image) = &mut self.image {
+            image.on_objects_changed();
+        }
+        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
+        // Each epoch numbers its objects from the start.
+        self.number = 0;
+
+        // Release the objects without a row, because no older uploader can commit one any more.
+        // Skip this if the engine is damaged, because it can have lost the rows of needed objects.
+        if self.engine.damage().is_empty() {
+            self.release_orphans(previous, objects, now_ms)?;
+        }
+        Ok(row)
+    }
+
+    /// Commits the epoch after `previous`, and replaces the stored claims by that of this process.
+    fn claim_next_epoch(
+        &mut self,
+        previous: TierEpoch,
+        mut claim: Claim,
+    ) -> Result<TierEpoch, UploadError> {
+        // Each process needs a claim of its own. `new_namespace` is a random value of this process,
+        // so it also serves as the token that identifies the process in a claim.
         let token = self.tier.options.new_namespace;
-        if claim.number == 0 || claim.token != token {
-            claim = Claim { number: claim.number + 1, token, directory_id, ..claim };
+        let is_own_claim = claim.number != 0 && claim.token == token;
+        if !is_own_claim {
+            claim =
+                Claim { number: claim.number + 1, token, directory_id: self.directory_id, ..claim };
         }
         let row = TierEpoch { epoch: previous.epoch + 1, ..previous };
         self.commit(vec![row.put(), tier_rows::reserve(row.object_id(0)), claim.put()])?;
 
-        // Of two servers that claim the objects at the same time, at least one sees the other.
-        ownership::put_claim(&**store, &claim)?;
-        let earlier = self.check_claim(row)?.earlier();
-        self.delete(&earlier)?;
-
-        self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
-        if let Some(catalog) = &mut self.catalog {
-            catalog.on_objects_changed();
-        }
-        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
-        self.number = 0;
-
-        // No older uploader can commit any more. Damage can have removed rows, though.
-        if self.engine.damage().is_empty() {
-            self.release_orphans(previous, objects, now_ms)?;
-        }
+        // Store the claim before checking for others, so that of two servers that claim the objects
+        // at the same time, at least one sees the other.
+        ownership::put_claim(&*self.tier.store, &claim)?;
+        let earlier_claims = self.check_claim(row)?.earlier();
+        self.delete(&earlier_claims)?;
         Ok(row)
     }
 
@@ -454,22 +513,38 @@ impl Uploader {
         if let Some(newest) = rows.iter().rfind(|row| listed.contains_key(&row.id))
             && let Err(error) = self.test(epoch, newest, 1)
         {
-            let is_fatal = match error {
-                // An unknown key id can also be damage, unless the stored claim has the same id.
-                ObjectError::WrongKey { unconfirmed_id: Some(id), .. } => {
-                    ownership::has_key(&*self.tier.store, claim, id)?
-                }
-                ObjectError::WrongKey { .. } | ObjectError::Unavailable(_) => true,
-                ObjectError::NotFound(_) | ObjectError::Corrupt { .. } | ObjectError::Denied(_) => {
-                    false
-                }
-            };
-            if is_fatal {
+            if self.is_store_unreadable(&error, claim)? {
                 return Err(error.into());
             }
             self.tier.report_failure(newest.id, &error);
         }
 
+        self.report_missing(epoch, rows, listed)
+    }
+
+    /// Returns `true` if a failed read shows an outage or a missing key, and not just the loss of
+    /// one object.
+    fn is_store_unreadable(&self, error: &ObjectError, claim: &Claim) -> Result<bool, UploadError> {
+        Ok(match *error {
+            // One block with an unknown key id can be mere damage. The key is really missing if
+            // the stored claim was encrypted with it too.
+            ObjectError::WrongKey { unconfirmed_id: Some(id), .. } => {
+                ownership::has_key(&*self.tier.store, claim, id)?
+            }
+            ObjectError::WrongKey { .. } | ObjectError::Unavailable(_) => true,
+            ObjectError::NotFound(_) | ObjectError::Corrupt { .. } | ObjectError::Denied(_) => {
+                false
+            }
+        })
+    }
+
+    /// Reports each object that the listing lacks, or shows as too short, as lost.
+    fn report_missing(
+        &self,
+        epoch: TierEpoch,
+        rows: Vec<ObjectRow>,
+        listed: &BTreeMap<u64, ObjectInfo>,
+    ) -> Result<(), UploadError> {
         let inherited_until = TierEpoch::origin(&*self.engine)?.map_or(0, |origin| origin.epoch);
         for row in rows {
             let error = match listed.get(&row.id) {
@@ -498,22 +573,17 @@ impl Uploader {
         let interval = self.tier.options.retry_interval * RETRY_INTERVALS_MAX;
         for (id, error) in lost.take_due(interval, LOST_TESTS_MAX) {
             let Some(row) = ObjectRow::get(&*self.engine, id) else {
-                // The object has been deleted since, so it no longer counts as lost.
+                // The object has been released since, so it no longer counts as lost.
                 lost.note(id, None);
                 continue;
             };
 
             if self.copy.is_some() || matches!(error, ObjectError::NotFound(_)) {
-                // A test would also succeed if only the origin has the object.
+                // Copy the object from the origin, which also records whether it is still lost. A
+                // test is not enough, because it succeeds even if only the origin has the object.
                 inherit::copy_objects(self.tier, epoch, std::slice::from_ref(&row))?;
             } else {
-                // Corruption can be anywhere in the object. One byte disproves the other errors.
-                let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
-                let test_bytes = if is_corrupt { row.length } else { 1 };
-                match self.test(epoch, &row, test_bytes) {
-                    Err(error) if !error.is_permanent() => return Err(error.into()),
-                    tested => lost.note(id, tested.err().as_ref()),
-                }
+                self.retest_lost(epoch, &row, &error)?;
             }
 
             if lost.contains(id) {
@@ -521,6 +591,25 @@ impl Uploader {
             }
         }
         Ok(has_replaced)
+    }
+
+    /// Reads an object again that was lost with `error`, and records whether it is still lost.
+    fn retest_lost(
+        &self,
+        epoch: TierEpoch,
+        row: &ObjectRow,
+        error: &ObjectError,
+    ) -> Result<(), UploadError> {
+        let lost = self.tier.lost();
+        // Corruption can be anywhere in the object. One byte disproves the other errors.
+        let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
+        let test_bytes = if is_corrupt { row.length } else { 1 };
+        match self.test(epoch, row, test_bytes) {
+            Ok(()) => lost.note(row.id, None),
+            Err(error) if error.is_permanent() => lost.note(row.id, Some(&error)),
+            Err(outage) => return Err(outage.into()),
+        }
+        Ok(())
     }
 
     /// Moves the readable records of a lost object to new objects, and reduces its extents to the
@@ -535,6 +624,8 @@ impl Uploader {
         let SalvagePlan { builders, mut ops, lost_records, is_postponed } =
             self.plan_salvage(epoch, &mut row)?;
 
+        // If all records were saved, release the object. That removes all its extents, so it
+        // replaces the planned operations. Otherwise store the row with its reduced extents.
         let is_released = lost_records.is_empty() && !is_postponed;
         if is_released {
             ops = self.release(&row, now_ms)?;
@@ -560,6 +651,7 @@ impl Uploader {
             );
         }
         if is_released {
+            // The object is no longer needed, so remove it from the lost ones.
             self.tier.lost().note(row.id, None);
         } else {
             self.tier.lost().set_records(row.id, lost_records);
@@ -577,12 +669,14 @@ impl Uploader {
         let object = DamagedObject::new(self.tier, epoch, row);
         let known_lost = self.tier.lost().records_in(row.id);
         let mut plan = SalvagePlan::default();
+        // For each log, the index of the first builder that has no extent of it yet.
         let mut next_builders = BTreeMap::<LogId, usize>::new();
 
         for stored in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
             let log = stored.log;
             let extent = stored.extent;
-            // An earlier attempt has found nothing readable in this extent.
+            // Do not read an extent again in which an earlier attempt found nothing readable. It
+            // stays lost as long as it has live records.
             if known_lost.contains(&(log, stored.offsets()))
                 && self.read_state.state().live_in(log, extent.base, extent.last) > 0
             {
@@ -591,6 +685,7 @@ impl Uploader {
             }
 
             let Some(salvaged) = object.salvage(&self.read_state, &stored)? else {
+                // The WAL still has some of the records, so a later attempt handles this extent.
                 plan.is_postponed = true;
                 continue;
             };
@@ -600,12 +695,7 @@ impl Uploader {
                 continue;
             }
 
-            plan.ops.push(stored.remove());
-            for part in salvaged.lost.iter().filter_map(|lost| tier_rows::part_of(&extent, lost)) {
-                // `live_records` stays, so the object is rewritten if it comes back.
-                plan.ops.push(ObjectExtent { extent: part, ..stored }.put());
-                row.extents.push((log, part.last));
-            }
+            plan.reduce_to_lost(stored, &salvaged.lost, row);
 
             // A pack has only one extent of each log, so each run goes to another builder.
             let next_builder = next_builders.entry(log).or_default();
@@ -666,7 +756,8 @@ impl Uploader {
     /// Merges the next small extents. Their old objects are left to the garbage scan. Returns `true`
     /// if more can be due.
     fn merge(&mut self, epoch: TierEpoch) -> Result<bool, UploadError> {
-        if !self.merges.resume() {
+        let is_pass_running = self.merges.resume();
+        if !is_pass_running {
             return Ok(false);
         }
 
@@ -724,6 +815,7 @@ impl Uploader {
             {
                 let is_range_complete = builder.copy_local(range, options.object_bytes)?;
                 if !is_range_complete {
+                    // The object is full. The rest of the range stays pending for the next one.
                     break;
                 }
                 self.pending.pop_front();
@@ -735,9 +827,11 @@ impl Uploader {
         }
 
         let has_uploaded = !uploads.is_empty();
-        // The order matters: a log must have no gap below its last committed extent.
+        // Commit the objects in the order in which they were built, because a log must have no gap
+        // below its last committed extent.
         for (request, object) in uploads {
             request.wait()?;
+            // Record that the object exists, which saves its test before an eviction.
             self.tier.lost().note(object.row.id, None);
             self.commit(object.ops().collect())?;
             self.read_state.maintenance_signal.notify();
@@ -745,15 +839,17 @@ impl Uploader {
         Ok(has_uploaded)
     }
 
-    /// Examines the next objects. Returns `true` if it has changed any.
+    /// Marks as stale, rewrites, releases or deletes the next objects, as the garbage scan decides.
+    /// Returns `true` if it has changed any.
     fn collect_garbage(&mut self, epoch: TierEpoch, now_ms: i64) -> Result<bool, UploadError> {
         let delay_ms =
             i64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(i64::MAX);
         let verdicts = self.garbage.next_page(&*self.engine, &self.read_state, now_ms, delay_ms)?;
+        // Stay below `i64::MAX`, which a stored row uses for "not released".
         let delete_at_ms = now_ms.saturating_add(delay_ms).min(i64::MAX - 1);
 
         let mut ops = Vec::new();
-        let mut due = Vec::new();
+        let mut to_delete = Vec::new();
         let mut has_changed = false;
         for (row, verdict) in verdicts {
             match verdict {
@@ -761,7 +857,7 @@ impl Uploader {
                     ops.push(ObjectRow { stale_since_ms: Some(now_ms), ..row }.put())
                 }
                 Verdict::Delete if !self.can_delete(&row) => continue,
-                Verdict::Delete => due.push(row),
+                Verdict::Delete => to_delete.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),
                 // `replace_lost` rewrites the readable part of a lost object.
                 Verdict::Rewrite(_) if self.tier.lost().contains(row.id) => continue,
@@ -777,7 +873,7 @@ impl Uploader {
         }
         self.commit(ops)?;
 
-        self.delete_released(epoch, &due)?;
+        self.delete_released(epoch, &to_delete)?;
         Ok(has_changed)
     }
 
@@ -822,7 +918,7 @@ impl Uploader {
     fn can_delete(&self, row: &ObjectRow) -> bool {
         !self.tier.is_deletion_held()
             && self.hold.is_none()
-            && self.catalog.as_ref().is_none_or(|catalog| catalog.can_delete(row.id))
+            && self.image.as_ref().is_none_or(|image| image.can_delete(row.id))
     }
 
     fn delete(&self, names: &[String]) -> Result<(), ObjectError> {

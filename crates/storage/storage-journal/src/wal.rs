@@ -302,32 +302,37 @@ impl Wal {
     /// Returns [`WriteError::NotWritten`]. The WAL is then unchanged.
     pub fn grow(&mut self, length: usize, priority: AllocPriority) -> Result<(), WriteError> {
         let length = (length as u64).next_multiple_of(ALIGN);
-        let end = self.position + length;
+        let group_end = self.position + length;
         // A single group can be larger than a segment.
-        let limit = self.options.segment_bytes.max(end);
+        let max_file_length = self.options.segment_bytes.max(group_end);
         // Data must leave some allocated space for the control writes that free a full disk.
         let headroom = HEADROOM_BYTES.min(self.options.segment_bytes / 16) & !(ALIGN - 1);
-        let needed = match priority {
-            AllocPriority::Data => (end + headroom).min(limit),
-            AllocPriority::Control | AllocPriority::Reserved => end,
+        let min_file_length = match priority {
+            AllocPriority::Data => (group_end + headroom).min(max_file_length),
+            AllocPriority::Control | AllocPriority::Reserved => group_end,
         };
 
         let allocated = self.current.length();
         let filled = self.current.filled();
+        // For a small group, grow by writing zeros ahead, so that the fsyncs of the next groups
+        // need no metadata update. `filled` is the end of the bytes that have ever been written.
         let writes_zeros = length <= SMALL_BYTES && self.pool.rewrites() && !self.skips_zeros;
-        if writes_zeros && (end > filled || needed > allocated) {
-            let ahead = (length * ZEROS_GROUPS).max(ZEROS_BYTES_MIN);
-            let least = if needed > allocated { needed } else { end };
-            let to = (least + ahead).min(limit);
-            return self.fill(self.position.max(filled), to, least);
+        if writes_zeros && (group_end > filled || min_file_length > allocated) {
+            let zeros_ahead = (length * ZEROS_GROUPS).max(ZEROS_BYTES_MIN);
+            let required_end =
+                if min_file_length > allocated { min_file_length } else { group_end };
+            let preferred_end = (required_end + zeros_ahead).min(max_file_length);
+            return self.fill(self.position.max(filled), preferred_end, required_end);
         }
 
-        if needed > allocated {
-            let mut new_length = needed.max((end + ALLOCATE_AHEAD_BYTES).min(limit));
+        // Otherwise only allocate the space, without writing to it.
+        if min_file_length > allocated {
+            let mut new_length =
+                min_file_length.max((group_end + ALLOCATE_AHEAD_BYTES).min(max_file_length));
             let file = self.current.file();
             if file.allocate(new_length).is_err() {
-                // A nearly full disk can still have the space for this group.
-                new_length = needed;
+                // Retry with the minimum, for which a nearly full disk can still have space.
+                new_length = min_file_length;
                 file.allocate(new_length).map_err(WriteError::NotWritten)?;
             }
             self.current.record_growth(new_length, filled);
@@ -385,6 +390,7 @@ impl Wal {
         let position = self.position;
         let end = position + bytes.len() as u64;
         let written = vfs::write_counted(self.current.file(), bytes, position);
+        // Remove the padding that `seal` has added, so that a failed group can be used again.
         group.unseal(length);
         if let Err((taken, error)) = written {
             let untouched = taken == 0 && vfs::is_forbidden(&error);
@@ -413,7 +419,8 @@ impl Wal {
         }
 
         let zeros = [0; crate::format::group::HEADER_BYTES];
-        // A power loss can leave a hole here, which a full disk cannot fill but which reads as zeros.
+        // On a full disk, writing the zeros fails if the file has a hole here, as after a power
+        // loss. Accept that failure if the header already reads as zeros.
         let is_zero =
             || vfs::read_bytes(file, position, zeros.len()).is_ok_and(|header| header[..] == zeros);
         let erased = match vfs::write_all(file, &zeros, position) {
@@ -482,7 +489,8 @@ impl Wal {
         clocks: Clocks,
         priority: AllocPriority,
     ) -> Result<(), WriteError> {
-        // Recovery requires all groups of a segment with a successor to be valid.
+        // Sync first, because recovery requires all groups of a segment with a successor to be
+        // valid.
         self.sync()?;
 
         let previous = self.current.header;
@@ -557,13 +565,14 @@ pub(crate) fn next_segment(
     groups: &[u8],
     priority: AllocPriority,
 ) -> io::Result<Arc<Segment>> {
+    // A control write first asks like a data write, which leaves the reserved files in the pool.
     let preferred = match priority {
         AllocPriority::Data | AllocPriority::Control => pool.take(AllocPriority::Data),
         AllocPriority::Reserved => pool.take(priority),
     };
     if let Some(free) = preferred {
-        match adopt(vfs, pool, free, header, groups) {
-            // The free file was removed externally.
+        match segment_from_free_file(vfs, pool, free, header, groups) {
+            // The free file was removed externally, so create a new one below.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             done => return done,
         }
@@ -574,17 +583,18 @@ pub(crate) fn next_segment(
         Err(error) => error,
     };
 
-    // The creation can have failed after its rename, and that segment must not be replaced.
+    // Fall back to a reserved file if the priority permits it. Do so only if the segment does not
+    // exist: the creation can have failed after its rename, and that file must not be replaced.
     if matches!(vfs.exists(&segment::name(header.sequence)), Ok(false))
         && let Some(free) = pool.take(priority)
     {
-        return adopt(vfs, pool, free, header, groups);
+        return segment_from_free_file(vfs, pool, free, header, groups);
     }
     Err(error)
 }
 
 /// Turns a free file of the pool into the segment with `header` and `groups`.
-fn adopt(
+fn segment_from_free_file(
     vfs: &dyn Vfs,
     pool: &SegmentPool,
     free: FreeSegment,
@@ -593,9 +603,10 @@ fn adopt(
 ) -> io::Result<Arc<Segment>> {
     if let Err(error) = segment::begin(free.file.as_ref(), &header, groups) {
         if vfs::is_forbidden(&error) {
+            // The write was not permitted, so the file is unchanged and can be used later.
             pool.give_back(free);
         } else {
-            // After a failed write or fsync, its pages may be marked clean without being on disk.
+            // Never reuse the file, because its pages may be marked clean without being on disk.
             pool.discard(free);
         }
         return Err(error);

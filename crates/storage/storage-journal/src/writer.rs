@@ -10,6 +10,9 @@
 //! are rejected and leave no trace, and its control writes are planned again without them. After a
 //! failed fsync the writer is poisoned and rejects all writes.
 //!
+//! A *control* write only frees space, such as a trim. All others are *data* writes. A *commit
+//! marker* is an empty group that a timer writes to record that the last group is durable.
+//!
 //! The writer syncs small groups itself. If a group is large or more writes are queued, it passes
 //! the fsync to a second thread. Meanwhile it plans the next group on top of the one in flight and
 //! writes it:
@@ -65,6 +68,7 @@ use crate::writer::queue::OVERLAP_BYTES;
 use crate::writer::replay::RecoverWal;
 use crate::writer::sync_latency::SyncLatency;
 use crate::writer::syncer::{SyncResult, Syncer};
+pub(crate) use replicated::SegmentMode;
 
 /// The number of offsets that a non-durable log reserves in advance, so that no offset is reused
 /// after a crash.
@@ -245,19 +249,23 @@ impl WalWriter {
     /// Plans and writes a group, and starts its fsync.
     fn commit_admitted(&mut self, batch: WriteGroup) {
         let has_more_queued = batch.more;
-        // One other group, such as a reader's position, does not end a series of delayed ones.
+        // A write with a `delay_ms` may wait that long in the queue, to save disk writes. The WAL
+        // therefore skips its usual zero-filling ahead of such a group. The previous group's delay
+        // counts too, so that one undelayed group in a series does not restart the zero-filling.
         let delay_ms = batch.delay_ms.max(self.previous_delay_ms);
         self.previous_delay_ms = batch.delay_ms;
         self.wal.skips_zeros = delay_ms > 0;
 
-        // Planning consumes the writes, and the control writes must survive a lack of space for data.
+        // Copy the control writes of a mixed group, because planning consumes them. If the disk has
+        // no space for the data, the copies are committed alone.
         let has_data = batch.has_data();
         let control_writes = if has_data { batch.copy_control_writes() } else { Vec::new() };
         let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
         let (mut in_flight, steps) = self.plan(batch);
         if let Err(error) = self.write_group(&mut in_flight, steps, priority) {
             self.await_sync();
-            // The results were planned on top of the previous group, which may have been lost.
+            // If the previous group's fsync has failed, report that instead, because this group was
+            // planned on top of it.
             let error = if self.wal.poisoned() { SubmitError::Poisoned } else { error };
             if error == SubmitError::Full && !control_writes.is_empty() {
                 self.commit_without_data(in_flight, control_writes);
@@ -268,7 +276,7 @@ impl WalWriter {
         }
 
         if delay_ms > 0 && in_flight.group.frames() > 0 {
-            // The next group of the series makes a commit marker unnecessary.
+            // Postpone the commit marker, because the next delayed group will serve as one.
             let pause = Duration::from_millis(2 * u64::from(delay_ms));
             self.commit_marker_at = self.commit_marker_at.map(|at| at + pause);
         }
@@ -279,6 +287,8 @@ impl WalWriter {
     /// its control writes. Their first plan is void, because it can depend on the rejected writes.
     fn commit_without_data(&mut self, mut failed: InFlightGroup, copies: Vec<(usize, WriteBatch)>) {
         let mut batch = WriteGroup { since: failed.since, ..WriteGroup::default() };
+        // Each copy has the index of its write in `failed`. Move the callbacks of those writes to
+        // the new group, and leave the others in `failed`.
         let mut copies = copies.into_iter().peekable();
         for (index, (planned, done)) in std::mem::take(&mut failed.results).into_iter().enumerate()
         {
@@ -292,7 +302,8 @@ impl WalWriter {
         }
         debug_assert!(!batch.has_data(), "only control writes are copied");
 
-        // The new group releases the queue capacity of the control writes.
+        // Deduct the control writes from `failed`, so that their queue capacity is released only
+        // once, by the new group.
         debug_assert!(batch.control_bytes <= failed.control_bytes, "a copy has the same size");
         failed.control_bytes -= batch.control_bytes;
         failed.requests -= batch.requests;
@@ -341,7 +352,8 @@ impl WalWriter {
             .with_epochs(self.options.epoch_seed);
         planner.expect(batch.writes.iter().map(|queued| &queued.write));
 
-        // A rejection reveals state, so that state must be durable before the reply is sent.
+        // Sync the group if a durable write or an append is rejected. The rejection reveals the
+        // state that caused it, which a crash must not undo after the reply.
         let mut must_sync_rejection = false;
         for GroupWrite { write, done, .. } in batch.writes {
             let is_durable_or_append =
@@ -365,8 +377,11 @@ impl WalWriter {
         steps: Vec<PlanStep>,
         priority: AllocPriority,
     ) -> Result<(), SubmitError> {
-        // A full log in memory would otherwise write a block for each record that it discards.
-        if !in_flight.sync && steps.iter().all(encode::is_transient) {
+        // Encode no frames if all steps only change logs in memory, which recovery empties anyway.
+        // The group then stays empty, and `write` skips it. Without this, such a log at its limit
+        // would cause a disk write for each record that it discards.
+        let is_memory_only = !in_flight.sync && steps.iter().all(encode::is_transient);
+        if is_memory_only {
             let unwritten = |step| EncodedStep { step, start: 0, length: 0 };
             in_flight.framed.extend(steps.into_iter().map(unwritten));
         } else {
@@ -378,6 +393,8 @@ impl WalWriter {
         match self.write(&mut in_flight.group, priority) {
             Ok(placed) => {
                 in_flight.placed = Some(placed);
+                // A successful data write ends the state "disk full", unless its space can come
+                // from the reserve that was released for maintenance.
                 if has_data && !self.wal.pool.reserve.is_released() {
                     self.status.health_state.clear_full(self.clocks().wall_ms);
                 }
@@ -395,12 +412,13 @@ impl WalWriter {
         priority: AllocPriority,
     ) -> Result<GroupPosition, WriteError> {
         if group.frames() == 0 {
+            // Nothing is written, so the LSN stays and no frame refers to the position.
             let segment = self.wal.segment();
             return Ok(GroupPosition { segment, position: 0, lsn: self.wal.written_lsn() });
         }
 
         let placed = match self.write_to_current_segment(group, priority) {
-            // A reserved segment may have the space that the current one lacks.
+            // Retry in a reserved segment, which may have the space that the current one lacks.
             Err(WriteError::NotWritten(error)) if self.may_take_reserve(priority) => {
                 tracing::debug!(%error, "control write failed; rolling to a reserved segment");
                 self.roll(priority)?;
@@ -441,6 +459,7 @@ impl WalWriter {
         if self.wal.wants_roll(group.length()) {
             self.roll(priority)?;
         }
+        // A step of the wall clock or damage in this segment also starts a new one.
         self.roll_early()?;
         self.wal.grow(group.length(), priority)?;
 
@@ -533,6 +552,8 @@ impl WalWriter {
     /// Completes the previous group, then syncs this written group if it requires that. The fsync
     /// runs either inline or in the background while the next group is built.
     fn start_sync(&mut self, in_flight: InFlightGroup, prefers_background: bool) {
+        // Wait for the previous group's fsync. Its callbacks run further below, so that they can
+        // overlap with the fsync of this group.
         let mut synced_previous = None;
         if let Some((previous, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
@@ -552,13 +573,13 @@ impl WalWriter {
             self.syncer.start(job.file.clone());
             self.in_flight = Some((in_flight, job));
             if let Some(previous) = synced_previous {
-                self.finish(previous);
+                self.apply_and_complete(previous);
             }
             return;
         }
 
         if let Some(previous) = synced_previous {
-            self.finish(previous);
+            self.apply_and_complete(previous);
         }
         if needs_sync {
             let synced = syncer::sync(job.file.as_ref());
@@ -568,12 +589,18 @@ impl WalWriter {
             }
         } else if self.wal.is_unsynced() {
             // The group completes now, and a timer syncs it later.
-            let Options { sync_interval, ack_sync_interval, .. } = self.options;
-            let timeout = if in_flight.urgent { sync_interval } else { ack_sync_interval };
-            let due = Instant::now() + timeout;
-            self.sync_at = Some(self.sync_at.map_or(due, |scheduled| scheduled.min(due)));
+            self.schedule_sync(&in_flight);
         }
-        self.finish(in_flight);
+        self.apply_and_complete(in_flight);
+    }
+
+    /// Sets the timer for the fsync of a group, unless it is already due earlier.
+    #[inline]
+    fn schedule_sync(&mut self, in_flight: &InFlightGroup) {
+        let Options { sync_interval, ack_sync_interval, .. } = self.options;
+        let timeout = if in_flight.urgent { sync_interval } else { ack_sync_interval };
+        let due = Instant::now() + timeout;
+        self.sync_at = Some(self.sync_at.map_or(due, |scheduled| scheduled.min(due)));
     }
 
     /// Records the result and duration of an fsync. A failure poisons the writer.
@@ -597,14 +624,14 @@ impl WalWriter {
         if let Some((in_flight, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
             match self.on_synced(&job, synced) {
-                Ok(()) => self.finish(in_flight),
+                Ok(()) => self.apply_and_complete(in_flight),
                 Err(()) => self.reject(in_flight, &SubmitError::Poisoned),
             }
         }
     }
 
     /// Applies a sufficiently durable group and reports its results.
-    fn finish(&mut self, mut in_flight: InFlightGroup) {
+    fn apply_and_complete(&mut self, mut in_flight: InFlightGroup) {
         let framed = std::mem::take(&mut in_flight.framed);
         if let Some(placed) = in_flight.placed {
             self.apply(&framed, placed, &mut in_flight);
@@ -622,12 +649,14 @@ impl WalWriter {
     fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
         let InFlightGroup { results, requests, mut group, since, .. } = in_flight;
         let metrics = &self.status.metrics;
-        // The leader counts the writes of a replicated group.
+        // A replica skips this metric, because the leader counts the writes of a replicated group.
         if !self.read_state.is_replica() {
             metrics.group_writes.record(requests as u64);
         }
         if self.finished.completed == 0 {
-            // Read this first, because a client may submit again before the last callback runs.
+            // This is the first completion since the last report to the queue. Note how many
+            // requests are queued before any callback lets a client submit again. The queue uses
+            // that number to tell when these clients are back.
             self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
         }
 
@@ -636,7 +665,8 @@ impl WalWriter {
                 Ok(()) => planned,
                 // The group can be on the disk although its fsync has failed.
                 Err(SubmitError::Poisoned) => Err(SubmitError::InDoubt),
-                // The write's own error can be based on an earlier write of the group, which is lost.
+                // Replace even the write's own error, because that can be based on an earlier write
+                // of the group, which is now lost.
                 Err(error) => Err(error.clone()),
             });
         }
@@ -658,11 +688,11 @@ impl WalWriter {
     fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, in_flight: &mut InFlightGroup) {
         // If large batches fill most of the group's buffer, the cache keeps it instead of copies.
         let group = &mut in_flight.group;
-        let reserved = group.length().max(in_flight.data_bytes + in_flight.control_bytes);
-        let is_shared = shares_buffer(framed.iter().map(|step| step.length), reserved);
-        let shared = if is_shared { Some(group.take_bytes()) } else { None };
-        let frame_at = |start: usize| match &shared {
-            Some(shared) => shared.get(start..),
+        let buffer_bytes = group.length().max(in_flight.data_bytes + in_flight.control_bytes);
+        let cache_keeps_buffer = shares_buffer(framed.iter().map(|step| step.length), buffer_bytes);
+        let cached_buffer = if cache_keeps_buffer { Some(group.take_bytes()) } else { None };
+        let frame_at = |start: usize| match &cached_buffer {
+            Some(cached_buffer) => cached_buffer.get(start..),
             None => group.frame(start),
         };
 
@@ -671,6 +701,7 @@ impl WalWriter {
         let mut locations = Vec::with_capacity(framed.len());
         for EncodedStep { step, start, length } in framed {
             let PlanStep::Batch { meta, payload, volatile } = step else { continue };
+            // A batch of a log in memory has no frame, so its location holds the bytes.
             if *volatile {
                 let bytes = payload.to_bytes(meta.base);
                 let bytes = self.read_state.state().charge_volatile(meta.log, &bytes);
@@ -689,7 +720,7 @@ impl WalWriter {
 
         // Fill the cache first, so that a reader who finds a batch in the index also finds it
         // cached.
-        self.read_state.cache_batches(cached, shared.as_ref());
+        self.read_state.cache_batches(cached, cached_buffer.as_ref());
         self.apply_steps(framed, locations, placed.lsn);
     }
 
@@ -754,13 +785,14 @@ impl WalWriter {
             return false;
         }
 
-        // Data writes must not use the space that was released for maintenance.
+        // Do not try while the maintenance reserve is released, because data would take its space.
         if !self.wal.pool.reserve.is_released() {
             match self.allocate_for_data() {
                 Ok(()) => return true,
                 Err(error) => tracing::debug!(%error, "disk is still full"),
             }
         }
+        // The disk still counts as full. The attempt above can also have failed in an fsync.
         if self.wal.poisoned() {
             self.poison();
         } else {
@@ -844,6 +876,7 @@ impl WalWriter {
             self.sync();
         }
 
+        // The heartbeat forces a commit marker, so that even an idle WAL records the engine clock.
         if now >= self.heartbeat_at {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;
             self.commit_marker_at = Some(now);
@@ -910,7 +943,8 @@ impl WalWriter {
         self.spare.push(group);
     }
 
-    /// Ends all offset leases and syncs the WAL. Later writes are rejected.
+    /// Ends all leases (the offsets that non-durable logs reserve in advance) and syncs the WAL.
+    /// Later writes are rejected.
     pub(crate) fn close(&mut self) {
         self.await_sync();
         if self.closed {

@@ -21,8 +21,8 @@ use storage_journal::tier::{ObjectTier, TierOptions};
 use storage_journal::vfs::Vfs;
 use storage_journal::wal::Clocks;
 use storage_journal::{
-    CatalogSnapshot, CatalogStore, JournalEngine, Options, Uploader, hold_origin, inherit_objects,
-    restore_catalog,
+    ImageStore, JournalEngine, Options, RecoveryImage, Uploader, hold_origin, inherit_objects,
+    restore_image,
 };
 
 const LOGS: [LogId; 3] = [LogId(1), LogId(2), LogId(3)];
@@ -431,21 +431,21 @@ fn original_deletes_nothing_while_a_copy_needs_its_objects() {
     copy.assert_no_orphans(&store);
 }
 
-type EncodedCatalog = (Vec<Bytes>, Clocks);
+type EncodedImage = (Vec<Bytes>, Clocks);
 
-/// Keeps the parts and the clocks of the last catalog.
+/// Keeps the parts and the clocks of the last recovery image.
 #[derive(Clone, Debug, Default)]
-struct LastCatalog(Arc<Mutex<Option<EncodedCatalog>>>);
+struct LastImage(Arc<Mutex<Option<EncodedImage>>>);
 
-impl CatalogStore for LastCatalog {
-    fn replace(&mut self, _: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
+impl ImageStore for LastImage {
+    fn replace(&mut self, _: TierEpoch, image: &RecoveryImage) -> Result<(), String> {
         let mut parts = Vec::new();
         let take = |part| {
             parts.push(part);
             Ok(())
         };
-        catalog.encode::<std::io::Error>(|_, _, value| Some(value), take).unwrap();
-        *self.0.lock().unwrap() = Some((parts, catalog.clocks));
+        image.encode::<std::io::Error>(|_, _, value| Some(value), take).unwrap();
+        *self.0.lock().unwrap() = Some((parts, image.clocks));
         Ok(())
     }
 
@@ -455,16 +455,16 @@ impl CatalogStore for LastCatalog {
 }
 
 #[test]
-fn every_catalog_has_a_value_of_each_key_that_keeps_changing() {
+fn every_image_has_a_value_of_each_key_that_keeps_changing() {
     let store = SimStore::default();
-    let last = LastCatalog::default();
+    let last = LastImage::default();
     let mut node = Node::create(&SimFs::new(1), &store);
     let policy = storage::RetentionPolicy { max_per_subject: Some(1), ..Default::default() };
     node.commit(vec![Op::SetRetention { log: LOG, policy }]).unwrap();
     node.append(LOG, 30).unwrap();
-    node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
+    node.uploader.upload_image(Box::new(last.clone()), Duration::ZERO);
     let mut random = Random::new(1);
-    let mut catalogs = 0;
+    let mut images = 0;
     for seed in 0..120 {
         // The other log causes flushes and uploads.
         node.append(LOGS[1], 30).unwrap();
@@ -474,18 +474,17 @@ fn every_catalog_has_a_value_of_each_key_that_keeps_changing() {
         node.uploader.step().unwrap();
         let Some((parts, clocks)) = last.0.lock().unwrap().take() else { continue };
         let disk = SimFs::new(seed);
-        restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks)
-            .unwrap();
+        restore_image(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
         assert_eq!(Node::open(&disk, &store, 3).offsets(LOG).unwrap().len(), SUBJECTS.len());
-        catalogs += 1;
+        images += 1;
     }
-    assert!(catalogs >= 50 && !packs(&store).is_empty(), "{catalogs}");
+    assert!(images >= 50 && !packs(&store).is_empty(), "{images}");
 }
 
-/// Runs the node until it has uploaded a catalog, and recovers that.
-fn recover_first_catalog(mut node: Node, store: &SimStore) -> Node {
-    let last = LastCatalog::default();
-    node.uploader.upload_catalog(Box::new(last.clone()), Duration::from_secs(3_600));
+/// Runs the node until it has uploaded a recovery image, and recovers that.
+fn recover_first_image(mut node: Node, store: &SimStore) -> Node {
+    let last = LastImage::default();
+    node.uploader.upload_image(Box::new(last.clone()), Duration::from_secs(3_600));
     let attempt = |_| {
         while node.journal.maintain() {}
         node.uploader.step().unwrap();
@@ -493,18 +492,18 @@ fn recover_first_catalog(mut node: Node, store: &SimStore) -> Node {
     };
     let (parts, clocks) = (0..100).find_map(attempt).unwrap();
     let disk = SimFs::new(2);
-    restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
+    restore_image(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
     Node::open(&disk, store, 3)
 }
 
 fn put_checkpoint(engine: &dyn Engine) {
     let key = [&LOG.0.to_be_bytes()[..], b"source"].concat().into();
-    let ops = vec![Op::Put { table: storage::CHECKPOINTS_TABLE, key, value: "position".into() }];
+    let ops = vec![Op::Put { table: storage::BOOKMARKS_TABLE, key, value: "position".into() }];
     suite::commit(engine, WriteBatch { ops, mode: WriteMode::Durable }).unwrap();
 }
 
 #[test]
-fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
+fn image_has_the_records_before_a_checkpoint_and_after_a_trim() {
     let store = SimStore::default();
     let node = Node::create(&SimFs::new(1), &store);
     let tenant = storage::TenantEngine::new(node.journal.clone(), 7);
@@ -517,7 +516,7 @@ fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
     put_checkpoint(&*node.journal);
     put_checkpoint(&tenant);
     node.commit(vec![Op::Trim { log: trimmed, first: 100 }]).unwrap();
-    let copy = recover_first_catalog(node, &store);
+    let copy = recover_first_image(node, &store);
     for (log, first) in [(LOG, 0), (own, 0), (trimmed, 100)] {
         assert_eq!(copy.offsets(log).unwrap(), Vec::from_iter(first..300));
     }
@@ -525,7 +524,7 @@ fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
 }
 
 #[test]
-fn catalog_waits_for_the_upload_of_a_tail_that_does_not_fit() {
+fn image_waits_for_the_upload_of_a_tail_that_does_not_fit() {
     let disk = SimFs::new(1);
     let store = SimStore::default();
     drop(Node::create(&disk, &store));
@@ -535,22 +534,22 @@ fn catalog_waits_for_the_upload_of_a_tail_that_does_not_fit() {
         node.append(LOG, 50).unwrap();
         node.journal.maintain();
     }
-    let copy = recover_first_catalog(node, &store);
+    let copy = recover_first_image(node, &store);
     assert_eq!(copy.journal.damage(), []);
     assert_eq!(copy.journal.bounds(LOG).unwrap().records, 22_000);
 }
 
 #[test]
-fn catalog_recovers_every_record_that_it_does_not_report() {
+fn image_recovers_every_record_that_it_does_not_report() {
     let mut recovered = 0;
     for seed in 0..SEEDS {
         let disk = SimFs::new(seed);
         let store = SimStore::default();
-        let last = LastCatalog::default();
+        let last = LastImage::default();
         drop(Node::create(&disk, &store));
         let age_ms = (seed % 2 == 0).then_some(0);
         let mut node = Node::with_local_age(&disk.crash(CrashModel::Kill), &store, 2, age_ms);
-        node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
+        node.uploader.upload_image(Box::new(last.clone()), Duration::ZERO);
         let mut model = BTreeMap::new();
         let mut random = Random::new(seed.into());
         for _ in 0..150 {
@@ -564,8 +563,7 @@ fn catalog_recovers_every_record_that_it_does_not_report() {
         }
         let (parts, clocks) = last.0.lock().unwrap().take().unwrap();
         let disk = SimFs::new(seed);
-        restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks)
-            .unwrap();
+        restore_image(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
         let copy = Node::open(&disk, &store, 3);
         for lost in copy.journal.damage().into_iter().map(|damage| damage.lost.unwrap()) {
             model.entry(lost.log).or_default().retain(|offset| !lost.offsets.contains(offset));

@@ -9,7 +9,7 @@
 //! Backups share the data that they have in common, so each uploads only what is new and each is
 //! complete by itself. No backup refers to the store of the object tier.
 
-mod catalog;
+mod image;
 mod manifest;
 mod operations;
 mod repository;
@@ -22,7 +22,7 @@ use storage::SubmitError;
 use storage_journal::format::tier_rows::TierRowError;
 use storage_journal::objects::ObjectError;
 
-pub use self::catalog::{CatalogSummary, CatalogWriter, LoadedCatalog, RedactRow, StoredCatalog};
+pub use self::image::{ImageSummary, ImageWriter, LoadedImage, RedactRow, StoredImage};
 pub use self::manifest::{BackupSummary, ShardCopy};
 pub use self::operations::{BackupKind, BackupRequest, Backups, OperationState, OperationStatus};
 pub use self::repository::{Repository, UploadOptions};

@@ -163,7 +163,8 @@ impl Keys {
             out.extend_from_slice(content);
 
             if id == PLAIN {
-                // A zeroed sector has this id too.
+                // Verify the checksum first: a zeroed sector has this id too, and must be reported
+                // as damage and not as an unencrypted object.
                 if *tag != checksum(&object.name, &context, content) {
                     return Err(damaged());
                 }
@@ -191,14 +192,17 @@ impl Keys {
         Ok(out)
     }
 
-    /// Returns an error if stored blocks name an unknown key. Damage can have that effect on one
-    /// block, so the key counts as wrong only if a second block names it, or if the object has only
-    /// one block.
+    /// Returns an error if stored blocks name an unknown key, which can also result from damage:
+    ///
+    /// - If two blocks name the same unknown key, the error is `WrongKey`.
+    /// - If the object has only one block, it is `WrongKey` with an `unconfirmed_id`.
+    /// - Otherwise it is `Corrupt`.
     pub(crate) fn find_unknown(&self, object: &ObjectInfo, stored: &[u8]) -> Option<ObjectError> {
         let mut unknown_ids = BTreeSet::new();
         let mut repeated = None;
         for Block { id, nonce, .. } in blocks(&object.name, stored).flatten() {
-            // A nonce is random, unlike a sector that is filled with a pattern of up to 4 bytes.
+            // Ignore a block whose nonce repeats every 4 bytes. A real nonce is random, so this is
+            // a sector that was overwritten with a pattern, and its key id means nothing.
             let is_pattern = nonce[4..] == nonce[..8];
             if id == PLAIN || is_pattern || self.find(id).is_some() {
                 continue;

@@ -163,7 +163,7 @@ impl RemoteStore {
 impl ObjectStore for RemoteStore {
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
         add(&self.counters.put, 1);
-        // The caller's thread encrypts, so that reads do not wait for that.
+        // Encrypt on the caller's thread, so that the store's only thread stays free for reads.
         let stored = self.keys.seal(name, &content);
 
         let backend = self.backend.clone();
@@ -204,6 +204,7 @@ impl ObjectStore for RemoteStore {
                 Err(error) => error,
             };
 
+            // The read has failed. The rest only decides whether to report damage or a wrong key.
             let unconfirmed = match keys.find_unknown(&object, &stored) {
                 // Only one block names an unknown key, which can also be damage.
                 Some(error @ ObjectError::Corrupt { .. }) => error,
@@ -211,7 +212,7 @@ impl ObjectStore for RemoteStore {
                 None => return Err(open_error),
             };
 
-            // The adjacent blocks can confirm the unknown key.
+            // Read the adjacent blocks too. If another one names the same key, the key is wrong.
             let margin = 2 * block_bytes(&object.name);
             let wider = range.start.saturating_sub(margin)..range.end + margin;
             let stored = download(&backend, &object, &wider).await?;
@@ -390,7 +391,8 @@ async fn download(
         Err(error) => error,
     };
 
-    // A range beyond the end has no error type of its own, so only the size tells it from an outage.
+    // A read beyond the end of a truncated object has no error type of its own, and looks like an
+    // outage. So if the store has answered at all, ask for the object's size to tell them apart.
     let converted = convert(&object.name, &error);
     let has_answered = !causes(&error).any(|cause| cause.is::<HttpError>());
     if has_answered

@@ -14,9 +14,9 @@ use storage::memory::WithoutExtents;
 use storage::state::memory_metric;
 use storage::state::query::Search;
 use storage::{
-    Bounds, ClockFault, CommitCallback, CursorState, Engine, EngineStats, Health, IndexMemory,
-    Isolation, LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits, Reference,
-    RetentionPolicy, StoredBatch, StoredBytes, SubjectSpan, Table, WriteBatch,
+    Bounds, ClockFault, CommitCallback, Engine, EngineStats, Health, IndexMemory, Isolation,
+    LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits, Reference, RetentionPolicy,
+    StoredBatch, StoredBytes, StoredCursor, SubjectSpan, Table, WriteBatch,
 };
 use storage_journal::Options;
 use storage_journal::parts::{EngineClock, ReaderThreads};
@@ -57,7 +57,8 @@ impl RocksDbEngine {
 
         let max_pending_bytes = options.max_pending_bytes;
         let mut writer = Writer::new(shared.clone(), garbage, options, checkpoint_lsn);
-        // After a process crash, recovered groups may exist only in the page cache.
+        // Sync now, because after a process crash the recovered groups may be only in the page
+        // cache.
         writer.checkpoint(Fsync::Now)?;
 
         let thread = thread::Builder::new().name("rocksdb-writer".into());

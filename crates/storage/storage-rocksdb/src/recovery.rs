@@ -38,7 +38,8 @@ pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovere
     })?;
     state.loaded(checkpoint_lsn);
 
-    // The rows lack the locations of their batches. Later batches are replayed with their groups.
+    // Restore the locations of the batches up to the checkpoint, which the rows lack. Later batches
+    // get theirs when their groups are replayed below.
     database.scan(prefix::INDEX, |_, mut value| {
         let lsn = value.try_get_u64()?;
         if lsn <= checkpoint_lsn {
@@ -71,7 +72,7 @@ fn replay_group(
 
         let mut step = group.split_to(length);
         if is_batch {
-            // The step is an index entry, which repeats the LSN of its group.
+            // Skip the LSN with which a batch step begins. It equals that of the group.
             step.try_get_u64()?;
             let (meta, location) = decode_batch(step, garbage)?;
             state.apply_batch(&meta, location);

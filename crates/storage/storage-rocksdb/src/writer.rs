@@ -228,10 +228,12 @@ impl Writer {
         let mut reveals_state = false;
         for (write, done) in group {
             let is_append = |op: &Op| matches!(op, Op::Append(_));
-            let is_awaited = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
+            let is_durable_or_append =
+                write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
             let result = planner.submit(write);
-            // A rejection must not depend on state that a power failure can undo.
-            reveals_state |= is_awaited && result.is_err();
+            // Sync the group if such a write is rejected, because the rejection reveals state that
+            // a power failure must not undo.
+            reveals_state |= is_durable_or_append && result.is_err();
             results.push((done, result));
         }
         let mut plan = planner.finish();
@@ -248,13 +250,13 @@ impl Writer {
     /// Writes a plan as the next group, and applies it.
     fn store(&mut self, plan: &Plan) -> Result<(), rocksdb::Error> {
         let lsn = self.shared.state().applied() + 1;
-        let mut batch = rocksdb::WriteBatch::default();
-        let mut group = Vec::new();
+        let mut db_write = rocksdb::WriteBatch::default();
+        let mut encoded_steps = Vec::new();
         let mut locations = Vec::new();
         for step in &plan.steps {
             match step {
                 PlanStep::Mutation(mutation) => {
-                    put_step(&mut group, StepKind::Mutation, |out| {
+                    put_step(&mut encoded_steps, StepKind::Mutation, |out| {
                         parts::encode_mutation(out, mutation)
                     });
                 }
@@ -266,25 +268,26 @@ impl Writer {
                 PlanStep::Batch { meta, payload, volatile: false } => {
                     let key = batch_key(meta.log, meta.base);
                     let bytes = payload.to_bytes(meta.base);
-                    let entry = put_step(&mut group, StepKind::Batch, |out| {
+                    let entry = put_step(&mut encoded_steps, StepKind::Batch, |out| {
                         out.put_u64(lsn);
                         out.put_i64(meta.appended_ms);
                         out.put_u64(bytes.len() as u64);
                         parts::encode_batch_meta(out, meta);
                     });
-                    batch.put(prefixed(prefix::INDEX, &key), entry);
-                    batch.put_cf(self.shared.database.0.batches(), key, &bytes);
+                    db_write.put(prefixed(prefix::INDEX, &key), entry);
+                    db_write.put_cf(self.shared.database.0.batches(), key, &bytes);
                     locations.push(BatchLocation::stored(key, bytes.len() as u64, &self.garbage));
                 }
             }
         }
 
-        if !group.is_empty() {
-            batch.put(prefixed(prefix::GROUP, &lsn.to_be_bytes()), &group);
-            self.write(batch, if plan.sync { Fsync::Now } else { Fsync::Deferred })?;
+        if !encoded_steps.is_empty() {
+            db_write.put(prefixed(prefix::GROUP, &lsn.to_be_bytes()), &encoded_steps);
+            self.write(db_write, if plan.sync { Fsync::Now } else { Fsync::Deferred })?;
         } else if plan.sync && self.sync_due.is_some() {
-            // The plan stores nothing, but its results can depend on groups that are not synced.
-            self.write(batch, Fsync::Now)?;
+            // The plan stores nothing. Sync anyway, because its results can depend on earlier
+            // groups that are not synced yet.
+            self.write(db_write, Fsync::Now)?;
         }
         self.shared.counters.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.counters.removals.add(plan.removals);
@@ -383,7 +386,7 @@ impl Writer {
             batch.delete_cf(self.shared.database.0.batches(), key);
         }
 
-        // This precedes the write, whose header stores the LSN.
+        // Set the LSN first, because `write` stores it in the header.
         self.checkpoint_lsn = lsn;
         self.checkpointed_at = Instant::now();
         self.write(batch, fsync)?;

@@ -77,7 +77,7 @@ macro_rules! state_queries {
             fn retention($log: LogId) -> Option<RetentionPolicy>;
             fn get(table: Table, key: &[u8]) -> Option<Bytes>;
             fn scan(table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
-            fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
+            fn cursors(from: &[u8], limit: usize) -> Vec<StoredCursor>;
             fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
         }
 

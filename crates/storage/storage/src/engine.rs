@@ -186,8 +186,7 @@ pub enum Op {
         /// The queue offsets of the references.
         queue_offsets: Vec<u64>,
     },
-    /// Updates the redelivery state of references. The operation is ignored if the queue does not
-    /// exist.
+    /// Updates the redelivery state of references. It is ignored if the queue does not exist.
     UpdateRefs {
         /// The queue's log of references.
         queue: LogId,
@@ -288,8 +287,7 @@ pub struct RefTarget {
     pub priority: u8,
 }
 
-/// The retention limits that the engine enforces on a log. Queues and cursors can pin expired
-/// records.
+/// The retention limits that the engine enforces. Queues and cursors can pin expired records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// Maximum number of visible records.
@@ -395,6 +393,17 @@ pub struct Producer {
     pub count: i32,
     /// The role of the batch in a transaction.
     pub kind: BatchKind,
+}
+
+/// A cursor, as [`Engine::cursors`] lists it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredCursor {
+    /// The name, which is unique within the log.
+    pub name: Bytes,
+    /// The log that it reads.
+    pub log: LogId,
+    /// Its progress.
+    pub state: CursorState,
 }
 
 /// A cursor's durable state.
@@ -925,7 +934,8 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     }
 
     /// Returns the Unix time of the last repair or recovery that can have lost table rows, such as the
-    /// checkpoints of tasks, until an operator clears its damage (ADR 122). The view of a tenant has none.
+    /// bookmarks of tasks, until an operator clears its damage (ADR 122). The view of a tenant has
+    /// none.
     fn rows_lost_at_ms(&self) -> Option<i64> {
         let row = self.get(unknown_gaps::TABLE, unknown_gaps::ROWS_KEY)?;
         let at_ms = i64::from_be_bytes(*row.first_chunk()?);
@@ -959,7 +969,7 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
 
     /// Returns up to `limit` cursors ordered by name and log, starting at the name `from`.
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<StoredCursor>;
 
     /// Returns the ascending offsets that every cursor on a log has acknowledged, or `None` if it has
     /// no cursor. Those above the lowest floor need [`RetentionPolicy::indexes_cursors`].

@@ -57,7 +57,7 @@ pub use format::{batch, compression, record};
 pub use log_part::{EvictedRecords, LogPart, PartRequest};
 pub use measure::measure;
 pub use namespace::{
-    CHECKPOINTS_TABLE, ROWS as TENANT_ROWS_TABLE, checkpoints_of_log, row_in_tenant, tenant_of_log,
+    BOOKMARKS_TABLE, ROWS as TENANT_ROWS_TABLE, bookmarks_of_log, row_in_tenant, tenant_of_log,
 };
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use renamed::{LogAliases, RenamingEngine};

@@ -35,7 +35,8 @@ pub fn measure(engine: &dyn Engine, log: LogId) -> Option<Op> {
     }
 }
 
-/// Reads the subjects of the last records below `end`, unless an open transaction hides some.
+/// Reads the subjects of the last records below `end`, as many as fit into one step. Returns `None`
+/// if an open transaction hides some of them, or if a read fails.
 fn subjects_below(
     engine: &dyn Engine,
     log: LogId,
@@ -63,7 +64,8 @@ fn subjects_below(
         subject_bytes += subject.as_bytes().len();
         records.push_back((offset, subject.detached()));
 
-        // The range must reach `end`, so the oldest records are left to the next step.
+        // If the subjects exceed their size limit, drop the oldest records and leave them to the
+        // next step. The newest must stay, because the returned range must reach `end`.
         while subject_bytes > STEP_SUBJECT_BYTES
             && let Some((oldest, subject)) = records.pop_front()
         {
@@ -92,7 +94,8 @@ fn start_of_last_records(
     let mut span = wanted;
     let mut count = 0;
 
-    // Offsets can have large gaps, so the span doubles until it would add too many records.
+    // Extend the range backward by `span` offsets at a time. Offsets can have large gaps, so double
+    // the span after each success, and halve it if it would add too many records.
     while start > 0 && 2 * count < wanted {
         let candidate = start.saturating_sub(span);
         let total = count + engine.count(log, filter, candidate..start).ok()?;
@@ -161,7 +164,7 @@ fn add_batch(runs: &mut Vec<SizeRun>, StoredBatch { base, bytes, .. }: &StoredBa
         return;
     }
 
-    for (offset, _, tail) in batch::tails(bytes).unwrap_or_default() {
+    for batch::EncodedRecord { offset, tail, .. } in batch::tails(bytes).unwrap_or_default() {
         sizes::push(runs, SizeRun::record(offset, &tail), 0);
     }
 }

@@ -12,8 +12,8 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::engine::{
-    Bounds, CommitCallback, CursorState, Engine, EngineStats, IndexMemory, LogId, Offset, Op,
-    ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
+    Bounds, CommitCallback, Engine, EngineStats, IndexMemory, LogId, Offset, Op, ReadError,
+    ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredCursor, SubjectSpan, SubmitError,
     Table, WriteBatch,
 };
 use crate::log_part::{LogPart, PartRequest};
@@ -105,8 +105,10 @@ impl MemoryEngine {
         // This engine writes no checkpoints, so it does not need the dirty rows.
         state.clear_dirty();
 
+        // A subject is unresolved if its last record was deleted and the one before is unknown. If
+        // a log has many, search for those records, so that empty subjects can be freed.
         let unresolved = state.take_unresolved_log();
-        // The query takes the lock itself.
+        // Unlock first, because the query takes the lock itself.
         drop(state);
         if let Some(log) = unresolved {
             self.query().resolve_subjects(log).expect("a log without extents needs no read");

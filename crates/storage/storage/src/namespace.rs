@@ -6,7 +6,7 @@ use crate::engine::{LogId, Table};
 
 /// The table of the positions that writers commit together with records. Each key starts with the
 /// big-endian id under which the tenant knows the log.
-pub const CHECKPOINTS_TABLE: Table = "checkpoints";
+pub const BOOKMARKS_TABLE: Table = "checkpoints";
 /// The table that stores the rows of all tenants.
 pub const ROWS: Table = "parts";
 /// The number of bits of a log id that are local to the tenant.
@@ -27,13 +27,13 @@ pub(crate) fn shared_key(tenant: u32, table: Table, key: &[u8]) -> Bytes {
     row.freeze()
 }
 
-/// Returns the table and the key prefix of a log's [checkpoints](CHECKPOINTS_TABLE) in the shared
+/// Returns the table and the key prefix of a log's [bookmarks](BOOKMARKS_TABLE) in the shared
 /// engine.
-pub fn checkpoints_of_log(log: LogId) -> (Table, Bytes) {
+pub fn bookmarks_of_log(log: LogId) -> (Table, Bytes) {
     let prefix = (log.0 & ((1 << LOG_BITS) - 1)).to_be_bytes();
     match tenant_of_log(log) {
-        0 => (CHECKPOINTS_TABLE, Bytes::copy_from_slice(&prefix)),
-        tenant => (ROWS, shared_key(tenant, CHECKPOINTS_TABLE, &prefix)),
+        0 => (BOOKMARKS_TABLE, Bytes::copy_from_slice(&prefix)),
+        tenant => (ROWS, shared_key(tenant, BOOKMARKS_TABLE, &prefix)),
     }
 }
 

@@ -15,9 +15,9 @@ use model::subject::Subject;
 
 use crate::delegate::{delegate, delegate_log_methods};
 use crate::engine::{
-    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, IndexMemory,
-    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    StoredBytes, SubjectSpan, SubmitError, Table, WriteBatch,
+    Bounds, ClockFault, CommitCallback, Damage, Engine, EngineStats, IndexMemory, LoadTask, LogId,
+    Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredBytes,
+    StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use crate::log_part::{LogPart, PartRequest};
 use crate::transaction::{Isolation, ProducerStatus};
@@ -100,9 +100,9 @@ impl Engine for RenamingEngine {
         self.inner.submit(write, done);
     }
 
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<StoredCursor> {
         let mut all = self.inner.cursors(from, limit);
-        self.aliases.reverse(all.iter_mut().map(|(_, log, _)| log));
+        self.aliases.reverse(all.iter_mut().map(|cursor| &mut cursor.log));
         all
     }
 

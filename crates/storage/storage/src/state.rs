@@ -59,7 +59,7 @@ use self::table::{RowState, TableRows};
 pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
 use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
-    WriteMode,
+    StoredCursor, WriteMode,
 };
 use crate::{epochs, ranges, removals, repair_losses, unknown_gaps};
 
@@ -245,7 +245,8 @@ impl<P: Location> State<P> {
         let log = self.log_mut(meta.log);
         let subjects_before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, BatchAccounting::New);
-        // Searches skip markers, so a marker must not become the last record of its subject.
+        // Do not index the subject of a transaction marker. Searches skip markers, so one must not
+        // become the last record of its subject.
         let is_marker = meta.producer.is_some_and(|producer| producer.kind.is_marker());
         let dirty_slots =
             if inserted && !is_marker { log.index_subjects(meta) } else { Vec::new() };
@@ -257,7 +258,7 @@ impl<P: Location> State<P> {
         }
 
         let log = self.logs.get_or_insert(meta.log);
-        let was_dirty = std::mem::replace(&mut log.row.dirty, true);
+        let was_log_dirty = std::mem::replace(&mut log.row.dirty, true);
         self.dirty.extend(log.subjects.take_changed_pages(meta.log));
         for slot in dirty_slots {
             if let Some(slot) = log.subjects.get(slot) {
@@ -272,7 +273,7 @@ impl<P: Location> State<P> {
             });
             self.apply_transaction(meta, producer);
         }
-        if !was_dirty {
+        if !was_log_dirty {
             self.dirty.mark_log(meta.log);
         }
         self.apply_dedup_ids(meta);
@@ -283,8 +284,8 @@ impl<P: Location> State<P> {
         self.add_sizes(meta.log, &meta.sizes);
         self.note_segment(segment_id, size, meta);
 
-        // A batch that is already expired stays only if it is pinned, so its references were added
-        // first.
+        // Free a batch that is already expired. This comes last, because the queue references added
+        // above can pin the batch, and then it stays.
         let log = self.log_mut(meta.log);
         if log.row.dropped || meta.last < log.row.first {
             self.free(meta.log, meta.base, meta.last + 1);
@@ -328,7 +329,8 @@ impl<P: Location> State<P> {
             debug_assert!(false, "the batch was just added to the log");
             return;
         };
-        // If the batch was freed before the checkpoint, its bytes are already subtracted.
+        // Free the batch again if it was freed before the checkpoint. The checkpoint's byte count
+        // already reflects that, so undo the subtraction that `free` makes.
         let checkpointed_bytes = log.bytes;
         let before = log.subjects.heap_subjects();
         let freed_extents = log.free(meta.base, meta.last + 1);
@@ -356,6 +358,7 @@ impl<P: Location> State<P> {
             debug_assert!(false, "a chunk of targets is not empty");
             return;
         };
+        // Advance the end of the queue, even if it is dropped and so gets no references.
         let ends = targets.iter().map(|target| target.queue_offset + 1);
         let queue = self.log_mut(queue_id);
         queue.row.next = ends.fold(queue.row.next, u64::max);
@@ -368,6 +371,12 @@ impl<P: Location> State<P> {
             return;
         }
 
+        self.insert_targets(meta, queue_id, targets);
+    }
+
+    /// Inserts the references into a queue, and counts each new one in the batch's log.
+    #[inline]
+    fn insert_targets(&mut self, meta: &BatchMeta, queue_id: LogId, targets: &[BatchRef]) {
         // The references are taken out, because the table cannot lend two logs at once.
         let mut refs = std::mem::take(&mut self.log_mut(queue_id).extra_mut().refs);
         let refs_before = refs.bytes();
@@ -462,7 +471,7 @@ impl<P: Location> State<P> {
     }
 
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
-        let readers =
+        let indexed_cursors =
             if policy.indexes_cursors { self.readers(id).collect() } else { BTreeSet::new() };
         if self.log_mut(id).extra().policy.restarts_counting(policy) {
             self.restart_counting(id);
@@ -470,9 +479,10 @@ impl<P: Location> State<P> {
 
         let extra = self.log_mut(id).extra_mut();
         let old = std::mem::replace(&mut extra.policy, policy.clone());
-        extra.readers = readers;
+        extra.readers = indexed_cursors;
 
-        // New time limits also apply to the existing records.
+        // Apply new time limits to the existing records too. `free` is called because it requests
+        // the erasure of the dead records within the new limit.
         if old.erase_within_ms != policy.erase_within_ms {
             self.free(id, 0, Offset::MAX);
         }
@@ -513,6 +523,7 @@ impl<P: Location> State<P> {
         };
         log.clear_floors();
 
+        // Mark the log's checkpoint rows as changed, so that the next checkpoint removes them.
         let extra = log.extra();
         let queue_offsets: Vec<_> = extra.refs.iter_from(0).map(|(offset, _)| offset).collect();
         let mut removed_rows: Vec<_> =
@@ -576,18 +587,19 @@ impl<P: Location> State<P> {
             self.free(id, base, last + 1);
         }
 
-        // If the oldest records were deleted, the log start moves past them.
+        // Move the log start past any deleted records: a trim to 0 stops at the first visible one.
         self.trim(id, 0);
         self.release_deleted_subjects(id, ranges);
         self.update_subjects(id, ranges);
     }
 
+    /// Stops cursors from pinning `ranges`, and frees the expired batches that only they pinned.
     fn apply_unpin(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         let Some(log) = self.logs.get_mut(id) else { return };
         // Cursors never pin records below the lowest floor.
         let Some(floor) = log.floor() else { return };
 
-        let mut touched = Vec::new();
+        let mut touched_spans = Vec::new();
         for range in ranges {
             let base = range.start.max(floor);
             let end = range.end.min(log.row.next);
@@ -595,13 +607,13 @@ impl<P: Location> State<P> {
                 continue;
             }
             let last = end - 1;
-            touched.extend(log.unpin(base, last));
+            touched_spans.extend(log.unpin(base, last));
             let blocks = block_of(base)..=block_of(last);
             self.dirty.extend(blocks.map(|block| RowKey::Unpinned(id, block)));
         }
 
-        touched.dedup();
-        for (base, last) in touched {
+        touched_spans.dedup();
+        for (base, last) in touched_spans {
             self.free(id, base, last + 1);
         }
     }
@@ -653,7 +665,7 @@ impl<P: Location> State<P> {
     /// Removes references from a queue, and frees the expired records that only they pinned.
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
         let mut records = Vec::with_capacity(queue_offsets.len());
-        // Each block of references is one checkpoint row.
+        // Remove the references block by block, because each block is one checkpoint row.
         for block in queue_offsets.chunk_by(|one, next| refs_block(*one) == refs_block(*next)) {
             if self.logs.get(queue).is_none_or(|log| log.extra().refs.is_empty()) {
                 break;
@@ -668,6 +680,7 @@ impl<P: Location> State<P> {
             }
         }
 
+        // Lower the reference counts of the records, and try to free those that reach zero.
         for of_log in records.chunk_by(|(one, _), (next, _)| one == next) {
             let (id, _) = of_log[0];
             let offsets = of_log.iter().map(|(_, offset)| *offset);
@@ -699,14 +712,7 @@ impl<P: Location> State<P> {
 
     /// Sets a table row, or removes it if `value` is `None`.
     fn apply_row(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
-        // A log caches the tag of its last epoch, so that an append need not read this table.
-        if table == epochs::TABLE
-            && let Ok(id) = key.try_into()
-            && let Some(log) = self.logs.get_mut(LogId(u64::from_be_bytes(id)))
-        {
-            log.row.epoch_tag = value.map_or(0, |row| epochs::last_tag(row));
-        }
-        self.timed_work.is_erasure_requested |= table == crate::engine::ERASURE_TABLE;
+        self.apply_special_row(table, key, value);
 
         let rows = self.table_mut(table);
         let old = match value {
@@ -720,18 +726,31 @@ impl<P: Location> State<P> {
         if let Some(old) = &old {
             self.usage.remove_row(table, key, old.bytes);
             if !is_engine_table(table) {
-                // The old value must be erased from the files, within the engine's own limit.
+                // Request the erasure of the old value from the files. A row has no time limit of
+                // its own (`None`), so the engine's limit applies.
                 self.timed_work.erasures.insert(None);
             }
         }
 
-        let has_become_dirty = match old {
-            Some(old) => !old.was_dirty,
-            None => value.is_some(),
-        };
-        if has_become_dirty {
+        // Add the key to the rows of the next checkpoint, unless an earlier change has done so.
+        let was_dirty = old.as_ref().is_some_and(|old| old.was_dirty);
+        let removes_missing_row = old.is_none() && value.is_none();
+        if !was_dirty && !removes_missing_row {
             self.dirty.mark_row(table, key);
         }
+    }
+
+    /// Applies the side effects of a write to the tables of epochs and of erasure requests.
+    #[inline]
+    fn apply_special_row(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
+        // Copy the tag of the last epoch to its log, so that an append need not read this table.
+        if table == epochs::TABLE
+            && let Ok(id) = key.try_into()
+            && let Some(log) = self.logs.get_mut(LogId(u64::from_be_bytes(id)))
+        {
+            log.row.epoch_tag = value.map_or(0, |row| epochs::last_tag(row));
+        }
+        self.timed_work.is_erasure_requested |= table == crate::engine::ERASURE_TABLE;
     }
 
     fn load_table_row(&mut self, table: &str, key: &[u8], value: &[u8]) {
@@ -759,7 +778,7 @@ impl<P: Location> State<P> {
         self.free_unneeded(id, from, to);
     }
 
-    /// Like [`Self::free`], for a range in which no record has died.
+    /// Like [`Self::free`], but requests no erasure. No record in the range may have just died.
     fn free_unneeded(&mut self, id: LogId, from: Offset, to: Offset) {
         let Some(log) = self.logs.get_mut(id) else { return };
         let before = log.subjects.heap_subjects();
@@ -803,6 +822,7 @@ impl<P: Location> State<P> {
     /// references of memory logs are dropped.
     pub fn finish_replay(&mut self) {
         let ids: Vec<_> = self.logs.ids().collect();
+        // Skip the rest of each lease, because its offsets can have been assigned without an fsync.
         for id in &ids {
             let Some(log) = self.logs.get_mut(*id) else {
                 debug_assert!(false, "skipping a lease removes no log");
@@ -817,7 +837,8 @@ impl<P: Location> State<P> {
             }
         }
 
-        // The records and references of memory logs did not survive the restart.
+        // Memory logs lose their contents in a restart, so remove the references from and to them,
+        // and trim them to their end.
         let is_lost = |logs: &LogTable<P>, id: LogId| {
             logs.get(id).is_none_or(|log| log.row.mode == WriteMode::Memory)
         };
@@ -885,7 +906,7 @@ impl<P: Location> State<P> {
         self.existing(log).map(Log::bounds)
     }
 
-    /// See [`Engine::deleted`](crate::Engine::deleted).
+    /// Returns up to `limit` ascending ranges of the individually deleted offsets in `range`.
     pub fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
         let Some(extra) = self.existing(log).map(Log::extra) else { return Vec::new() };
         let excluded = extra.transactions.as_ref().map(|transactions| &transactions.excluded);
@@ -895,7 +916,8 @@ impl<P: Location> State<P> {
         while deleted.len() < limit
             && let Some(start) = extra.deleted.next(from).filter(|start| *start < range.end)
         {
-            // Compaction also deletes aborted records and markers, which no reader would have got.
+            // Leave out the excluded offsets (aborted records and transaction markers). Compaction
+            // deletes them too, but no reader would have received them.
             let next_excluded = excluded.and_then(|excluded| excluded.next(start));
             if let Some(excluded) = excluded
                 && next_excluded == Some(start)
@@ -927,7 +949,7 @@ impl<P: Location> State<P> {
     }
 
     /// See [`Engine::cursors`](crate::Engine::cursors).
-    pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+    pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<StoredCursor> {
         self.cursors.scan(from).take(limit).collect()
     }
 

@@ -18,8 +18,8 @@ use model::subject::Subject;
 
 use crate::delegate::{delegate, delegate_log_methods};
 use crate::engine::{
-    Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, IndexMemory,
-    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    Bounds, CommitCallback, Committed, Damage, Engine, EngineStats, IndexMemory, LoadTask, LogId,
+    Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredCursor,
     SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use crate::log_part::{LogPart, PartRequest};
@@ -68,7 +68,7 @@ impl TenantEngine {
             .map(|(key, _)| Op::Remove { table: ROWS, key })
             .collect();
 
-        for (name, log, _) in self.cursors(b"", max) {
+        for StoredCursor { name, log, .. } in self.cursors(b"", max) {
             ops.push(self.to_engine_op(Op::Cursor { name, log, state: None }));
         }
 
@@ -203,13 +203,17 @@ impl Engine for TenantEngine {
         own.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
     }
 
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<StoredCursor> {
         let prefix = self.cursor(b"");
         let from = self.cursor(from);
         let scan = |limit| self.inner.cursors(&from, limit);
-        let own = scan_while(limit, scan, |(name, ..)| name.starts_with(&prefix)).into_iter();
-        own.map(|(name, log, state)| (name.slice(prefix.len()..), Self::own_log(log), state))
-            .collect()
+        let own = scan_while(limit, scan, |cursor| cursor.name.starts_with(&prefix)).into_iter();
+        own.map(|StoredCursor { name, log, state }| StoredCursor {
+            name: name.slice(prefix.len()..),
+            log: Self::own_log(log),
+            state,
+        })
+        .collect()
     }
 
     fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
@@ -271,7 +275,7 @@ fn scan_while<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::WriteMode;
+    use crate::engine::{CursorState, WriteMode};
     use crate::memory::MemoryEngine;
     use crate::suite::{self, commit};
 

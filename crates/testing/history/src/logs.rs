@@ -42,6 +42,7 @@ pub(crate) fn check(events: &[Event], messages: &Messages<'_>, found: &mut Viola
             log.end = log.end.max(*offset);
         }
     }
+
     for (subject, log) in &logs {
         let mut seen = BTreeSet::new();
         let mut order = ProducerOrder::default();

@@ -15,6 +15,7 @@ pub(crate) fn check(events: &[Event], found: &mut Violations) {
     if events.last() != Some(&Event::Finished) {
         found.add(last, Guarantee::ValidHistory, "the history ends early".to_owned());
     }
+
     let healed = events.iter().rposition(|event| *event == Event::Healed).map_or(0, |at| at + 1);
     let mut writers = BTreeSet::new();
     let mut resumed = BTreeSet::new();
@@ -35,6 +36,7 @@ pub(crate) fn check(events: &[Event], found: &mut Violations) {
             resumed.insert(writer(name));
         }
     }
+
     if writers.is_empty() {
         found.add(last, Guarantee::ValidHistory, "the history has no writer".to_owned());
     }

@@ -23,16 +23,19 @@ pub(crate) fn check(events: &[Event], messages: &Messages<'_>, found: &mut Viola
             let new = Reader { line, exactly_once, ordered, received, order };
             readers.entry((reader, subject)).or_insert(new);
         }
+
         let Event::Receive { reader: name, subject, id, offset } = event else { continue };
         if let Some(reason) = phantom_reason(messages, id, subject, line) {
             found.add(line, Guarantee::NoPhantom, format!("{name} received {id}, which {reason}"));
         }
+
         let Some(reader) = readers.get_mut(&(name, subject)) else { continue };
         let is_first = reader.received.insert(id);
         if offset.is_some() {
             // The check of the log covers order and duplicates.
             continue;
         }
+
         if !is_first && reader.exactly_once && messages.is_exactly_once(id) {
             found.add(line, Guarantee::NoDuplicate, format!("{name} received {id} again"));
         }
@@ -43,6 +46,7 @@ pub(crate) fn check(events: &[Event], messages: &Messages<'_>, found: &mut Viola
             found.add(line, Guarantee::Order, format!("{name} received {id} after number {later}"));
         }
     }
+
     for ((name, subject), reader) in &readers {
         for (id, message) in &messages.0 {
             let is_due = message.outcome == Outcome::Ok && message.line > reader.line;

@@ -55,6 +55,7 @@ fn collect<'a>(events: &'a [Event], found: &mut Violations) -> BTreeMap<&'a Stri
     let mut registers = BTreeMap::<_, Register>::new();
     let mut reads = BTreeMap::new();
     let empty = || Register::from([(None, Zone::new(0, 0))]);
+
     for (line, event) in (1..).zip(events) {
         if let Event::Write { key, value } = event {
             let register = registers.entry(key).or_insert_with(empty);
@@ -84,6 +85,7 @@ fn collect<'a>(events: &'a [Event], found: &mut Violations) -> BTreeMap<&'a Stri
                 found.add(line, Guarantee::NoPhantom, text);
                 continue;
             };
+
             zone.first_end = zone.first_end.min(line);
             zone.last_start = zone.last_start.max(start);
             zone.is_read = true;

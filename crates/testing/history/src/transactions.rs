@@ -57,14 +57,18 @@ pub(crate) fn check(events: &[Event], messages: &mut Messages<'_>, found: &mut V
             deliveries.entry(id).or_default().entry(reader).or_insert(line);
         }
     }
+
     for Transaction { begin, commit, outcome, messages: own } in collect(events, found) {
-        let commit = commit.filter(|_| outcome != Outcome::Failed);
+        let commit = if outcome == Outcome::Failed { None } else { commit };
         let mut delivered = None;
         let mut missing = None;
         for (id, subject) in own {
-            if let Some(message) = messages.0.get_mut(id).filter(|_| outcome == Outcome::Ok) {
+            if outcome == Outcome::Ok
+                && let Some(message) = messages.0.get_mut(id)
+            {
                 message.outcome = Outcome::Ok;
             }
+
             let received = deliveries.remove(id).unwrap_or_default();
             for (reader, &line) in &received {
                 if commit.is_some_and(|commit| commit < line) {
@@ -74,12 +78,14 @@ pub(crate) fn check(events: &[Event], messages: &mut Messages<'_>, found: &mut V
                     found.add(line, Guarantee::NoAbortedRead, text);
                 }
             }
+
             let mut due = readers
                 .iter()
                 .filter(|(line, _, read_subject)| *line < begin && *read_subject == subject);
             let without = due.find(|(_, reader, _)| !received.contains_key(reader));
             missing = missing.or(without.map(|(_, reader, _)| (reader, id)));
         }
+
         if let Some((delivered, (reader, id))) = delivered.zip(missing) {
             let text = format!("{delivered} was delivered, but {reader} never received {id}");
             found.add(begin, Guarantee::NoTornTransaction, text);

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 use storage::{
-    Bounds, ClockFault, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats,
-    IndexMemory, LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy,
-    StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
+    Bounds, ClockFault, CommitCallback, Committed, Damage, Engine, EngineStats, IndexMemory,
+    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -195,7 +195,7 @@ impl Engine for TurnTakingEngine {
         fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn get(table: Table, key: &[u8]) -> Option<Bytes>;
-        fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
+        fn cursors(from: &[u8], limit: usize) -> Vec<StoredCursor>;
         fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
         fn stats() -> EngineStats;
         fn pending_bytes() -> u64;

@@ -36,6 +36,7 @@ pub(crate) fn start(world: &World) {
     let is_sharded = world.data_shards > 1;
     let one_in = |count: usize| world.below(count) == 0;
     let has_classic = |count: usize| !is_sharded || one_in(count);
+
     if has_classic(6) {
         spawn(mqtt::exchange(client("left"), "left", "right"));
         spawn(mqtt::exchange(client("right"), "right", "left"));
@@ -52,6 +53,7 @@ pub(crate) fn start(world: &World) {
         spawn(mqtt::stay_online(client("device"), wills));
         spawn(nats::echo(client("echo")));
     }
+
     spawn(kafka::produce_idempotently(client("idempotent")));
     spawn(kafka::consume(client("log-reader"), kafka::LOG));
     if is_sharded && world.planted.is_none() && (world.data_shards > 2 || one_in(2)) {
@@ -68,6 +70,7 @@ pub(crate) fn start(world: &World) {
             spawn(kafka::observe(client(&format!("observer-{node}")), node));
         }
     }
+
     if has_classic(3) {
         spawn(nats::create_and_publish(client("jetstream"), nats::STREAM, nats::STREAM));
         spawn(kafka::consume(client("orders-reader"), kafka::Partition(nats::STREAM, 0)));
@@ -76,6 +79,7 @@ pub(crate) fn start(world: &World) {
         spawn(amqp::publish(client("confirming")));
         spawn(amqp::consume(client("queue-reader")));
     }
+
     if is_sharded && !one_in(4) {
         let filter = world.choose(&[kafka::TOPIC, "$share/bridges/log", "unused"]);
         let bridge = client("bridge");
@@ -97,6 +101,7 @@ pub(crate) fn start(world: &World) {
     if is_sharded && one_in(2) {
         spawn(mqtt::read_late(client("log-session"), kafka::TOPIC, &[kafka::TOPIC]));
     }
+
     if world.planted.is_none() && one_in(if is_sharded { 2 } else { 4 }) {
         spawn(transactions::produce(client("transactions")));
         for (index, subject) in (0..).zip(transactions::SUBJECTS) {
@@ -110,7 +115,7 @@ pub(crate) fn start(world: &World) {
     }
 }
 
-/// Starts the clients whose readers begin at the start of their logs, so that they show what a site has.
+/// Starts the clients whose readers begin at the start of their logs, to show what a cluster has.
 pub(crate) fn start_for_promotion(world: &World) {
     let client = |name: &str| Client::new(world, name);
     spawn(kafka::produce_idempotently(client("idempotent")));

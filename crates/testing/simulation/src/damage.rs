@@ -54,7 +54,10 @@ fn damage(world: &World, shard: ShardId, node: usize) -> Option<(Process, Arc<Jo
     let process = world.process(node)?;
     let (disk, journal) = process.replica(shard, |it| it.disk.clone().zip(it.journal.clone()))?;
     process.machine(|machine| machine.is_disk_faulty = true);
-    for name in files(&disk).iter().filter(|_| world.below(2) == 0) {
+    for name in &files(&disk) {
+        if world.below(2) != 0 {
+            continue;
+        }
         let length = disk.contents(name).map_or(0, |contents| contents.len());
         if disk.flip_bit(name, world.below(length.max(1)), 0) {
             world.count("flipped bits");

@@ -92,16 +92,22 @@ pub(crate) async fn inject_random(world: &World) {
 async fn inject(world: &World, fault: Fault) {
     world.activity.notify_waiters();
     sleep(world.millis(0..12)).await;
+
     // The replicas of shard 0 never move, and a planted fault shows only in the messages.
     let skipped = usize::from(matches!(fault, Fault::ReplicaMove) || world.planted.is_some());
     let shard = world.choose(&Vec::from_iter(world.shards().skip(skipped)));
-    let leader = world.leader(shard).filter(|_| world.below(3) > 0);
+    let mut leader = world.leader(shard);
+    // Two of three faults aim at the leader, and the others at a random node.
+    if leader.is_some() && world.below(3) == 0 {
+        leader = None;
+    }
     let storage = leader.unwrap_or_else(|| world.choose(&world.nodes_of(shard)));
     let any = leader.unwrap_or_else(|| world.below(NODES));
     let length = world.millis(20..world.choose(&[500, 3_000, 4_500, 6_500]));
     let target = Target { world, node: storage, length };
     world.note(format!("{fault:?} for {length:.2?} on node {any}, or {storage} of {shard:?}"));
     world.count("faults");
+
     let set =
         |node: usize, change: &dyn Fn(&mut Machine)| change(&mut world.state().machines[node]);
     match fault {
@@ -121,9 +127,13 @@ async fn inject(world: &World, fault: Fault) {
             set(any, &|machine| machine.is_paused = false);
         }
         Fault::Isolation | Fault::OneWayPartition => {
-            let pairs = (0..NODES).flat_map(|other| [(any, other), (other, any)]);
-            let pairs = pairs.filter(|_| matches!(fault, Fault::Isolation) || world.below(2) == 0);
-            let pairs: Vec<_> = pairs.collect();
+            let mut pairs = Vec::new();
+            for pair in (0..NODES).flat_map(|other| [(any, other), (other, any)]) {
+                if matches!(fault, Fault::Isolation) || world.below(2) == 0 {
+                    pairs.push(pair);
+                }
+            }
+
             world.state().partitions.extend(&pairs);
             sleep(length).await;
             world.state().partitions.retain(|pair| !pairs.contains(pair));
@@ -210,6 +220,7 @@ pub(crate) async fn forget_entries(world: &World) {
     if !wait_until(Duration::from_secs(5), is_complete).await {
         return;
     }
+
     let shard = world.choose(&Vec::from_iter(world.shards()));
     let Some(leader) = operator::leading_replica(world, shard) else { return };
     let mut followers = world.nodes_of(shard);
@@ -219,6 +230,7 @@ pub(crate) async fn forget_entries(world: &World) {
     let Some(journal) = world.state().machines[node].replicas[shard].journal.clone() else {
         return;
     };
+
     let older = world.state().machines[node].replicas[shard].disk.as_ref().map(|it| it.fork(0));
     let before = journal.state();
     let has_acknowledged_more = || {
@@ -227,6 +239,7 @@ pub(crate) async fn forget_entries(world: &World) {
     };
     world.activity.notify_waiters();
     let has_more = wait_until(Duration::from_secs(1), has_acknowledged_more).await;
+
     // A vote is never forgotten here.
     if has_more && journal.state().metadata == before.metadata {
         world.note(format!("node {node} forgets the entries of {shard:?} after {:?}", before.last));
@@ -234,6 +247,7 @@ pub(crate) async fn forget_entries(world: &World) {
         node::stop(world, node, CrashModel::Kill);
         world.state().machines[node].replicas[shard].disk = older;
         node::start(world, node);
+
         let last = leader.status().last;
         let has_them = || world.raft(shard, node).is_some_and(|it| it.status().applied >= last);
         if !wait_until(Duration::from_secs(20), has_them).await {
@@ -295,7 +309,10 @@ impl Target<'_> {
             world.state().machines[node].is_disk_faulty = true;
             for disk in self.disks(node) {
                 let names = disk.list("").unwrap_or_default();
-                for name in names.iter().filter(|_| world.below(2) == 0) {
+                for name in &names {
+                    if world.below(2) != 0 {
+                        continue;
+                    }
                     let length = disk.contents(name).map_or(0, |contents| contents.len());
                     disk.flip_bit(name, world.below(length.max(1)), 0);
                 }

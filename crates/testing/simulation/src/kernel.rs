@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{
-    BrokerHost, BrokerOptions, DefaultStream, OpenError, Protocols, TenantError, Tenants,
+    DefaultStream, KernelSlot, OpenError, Protocols, TenantError, TenantOptions, Tenants,
 };
 use broker_api::{Durability, Node, Protocol, Seed, ShardId};
 use consensus::simulation::sleep;
@@ -44,9 +44,9 @@ pub(crate) fn random_seed(world: &World) -> Seed {
     Seed(seed)
 }
 
-fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> BrokerOptions {
+fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOptions {
     let protocols = protocols();
-    BrokerOptions {
+    TenantOptions {
         node: node.into(),
         seed,
         default_stream: DefaultStream {
@@ -84,7 +84,7 @@ pub(crate) async fn supervise(
     process: Process,
     shard: ShardId,
     raft: Shard,
-    host: Arc<BrokerHost>,
+    slot: Arc<KernelSlot>,
     workers: WorkerSenders,
 ) {
     let world = &process.world;
@@ -107,7 +107,7 @@ pub(crate) async fn supervise(
         };
         let epoch = Some(leadership.epoch());
         let registry = Arc::<ServiceRegistry>::default();
-        let tenants = match open(&process, &host, leadership.engine(), registry.clone()).await {
+        let tenants = match open(&process, &slot, leadership.engine(), registry.clone()).await {
             Ok(tenants) => {
                 world.state().shards[shard].kernels += 1;
                 announce(Some(leadership.clone()));
@@ -117,8 +117,8 @@ pub(crate) async fn supervise(
                 world.note(format!("node {node} failed to open its kernel: {error}"));
                 sleep(world.millis(100..200)).await;
                 process.enter();
-                host.close();
-                release(&process, &host).await;
+                slot.close();
+                release(&process, &slot).await;
                 continue;
             }
             Err(error) => return world.fail(format!("node {node} cannot open a kernel: {error}")),
@@ -146,10 +146,10 @@ pub(crate) async fn supervise(
         process.wait_while_paused().await;
         sleep(world.millis(0..world.choose(&[5, 5, 200, 2_500]))).await;
         process.enter();
-        host.close();
+        slot.close();
         announce(None);
         drop(services);
-        release(&process, &host).await;
+        release(&process, &slot).await;
     }
 }
 
@@ -196,10 +196,10 @@ async fn perform(
     is_complete
 }
 
-async fn release(process: &Process, host: &BrokerHost) {
+async fn release(process: &Process, slot: &KernelSlot) {
     let is_released = || {
         process.enter();
-        host.release()
+        slot.release()
     };
     if !wait_until(Duration::from_secs(20), is_released).await {
         process.world.fail(format!("the closed kernel of node {} stays in use", process.node));
@@ -208,7 +208,7 @@ async fn release(process: &Process, host: &BrokerHost) {
 
 async fn open(
     process: &Process,
-    host: &Arc<BrokerHost>,
+    slot: &Arc<KernelSlot>,
     engine: Arc<dyn Engine>,
     services: Arc<ServiceRegistry>,
 ) -> Result<Arc<Tenants>, OpenError> {
@@ -216,12 +216,13 @@ async fn open(
     let seed = random_seed(world);
     let node = settings(world);
     let home = world.tenant_home;
-    let (host, turn_taking) =
-        (host.clone(), TurnTakingEngine::start(process, host.shard(), engine.clone()));
+    let slot = slot.clone();
+    let turn_taking = TurnTakingEngine::start(process, slot.shard(), engine.clone());
+
     let open = move || {
         let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.to_owned())));
         let options = Box::new(move || options(seed, node.clone(), services.clone()));
-        let tenants = host.open(Arc::new(turn_taking), ports, options)?;
+        let tenants = slot.open(Arc::new(turn_taking), ports, options)?;
         create_tenant(&tenants, home).map(|()| tenants)
     };
     blocking::run(process, &*engine, open).await
@@ -229,7 +230,11 @@ async fn open(
 
 /// Creates the clients' tenant on shard 0, if they have one of their own and it does not exist.
 fn create_tenant(tenants: &Tenants, home: Option<ShardId>) -> Result<(), OpenError> {
-    let Some(home) = home.filter(|_| tenants.shard() == ShardId::META) else { return Ok(()) };
+    let Some(home) = home else { return Ok(()) };
+    if tenants.shard() != ShardId::META {
+        return Ok(());
+    }
+
     match tenants.create_on(TENANT, home) {
         Ok(()) | Err(TenantError::Exists(_)) => Ok(()),
         Err(TenantError::Open(error)) => Err(error),

@@ -6,8 +6,9 @@
 //!
 //! ```text
 //! scenario   one run: start, faults, healing, and the final checks
-//! promotion  one run in which a standby site takes over
-//! sites      a standby site and its connections
+//! promotion  one run in which a standby cluster takes over
+//! standby_cluster
+//!            a standby cluster and its connections
 //! faults     the injected faults
 //! damage     flipped bits, and the check of their repair
 //! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
@@ -42,7 +43,7 @@ mod random;
 mod scenario;
 mod services;
 mod sink;
-mod sites;
+mod standby_cluster;
 mod tasks;
 mod worker;
 mod world;

@@ -39,7 +39,9 @@ fn pipe(
 ) -> Sender {
     let (sender, mut queue) = unbounded_channel();
     let route = [from, to].map(|process| process.map(|process| process.node));
-    let (world, mut random) = (world.clone(), Random::new(world.random().into()));
+    let world = world.clone();
+    let mut random = Random::new(world.random().into());
+
     spawn(async move {
         loop {
             let (sent, data) = queue.recv().await.unzip();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
+use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
 use broker_api::ShardId;
 use consensus::{ShardOptions, Timing, simulation};
 use driver::ExternalWorkers;
@@ -61,14 +61,14 @@ pub(crate) fn start(world: &World, node: usize) {
         (0..world.workers).map(|_| unbounded_channel()).unzip();
     let local = ExternalWorkers::new(world.workers).expect("file descriptors are available");
     let workers = WorkerSenders { senders: senders.into(), local };
-    let host = |shard| {
-        BrokerHost::new(Arc::new(ShardEvents(shard, workers.clone())), world.workers, shard)
+    let slot = |shard| {
+        KernelSlot::new(Arc::new(ShardEvents(shard, workers.clone())), world.workers, shard)
     };
-    let hosts: Vec<_> = world.shards().map(host).collect();
-    let local_clients = workers.local.local_clients(&hosts);
+    let slots: Vec<_> = world.shards().map(slot).collect();
+    let local_clients = workers.local.local_clients(&slots);
     let meta_clients = local_clients[0].clone();
     let running =
-        Running { id: process.id, workers: workers.clone(), hosts: hosts.clone(), local_clients };
+        Running { id: process.id, workers: workers.clone(), slots: slots.clone(), local_clients };
     process.machine(|machine| {
         machine.running = Some(running);
         machine.is_off = false;
@@ -77,7 +77,7 @@ pub(crate) fn start(world: &World, node: usize) {
     let dispatch = async move { meta_clients.run().await };
     process.spawn(tasks::run_in(process.clone(), workers.clone(), dispatch));
     for (index, events) in (0..).zip(receivers) {
-        process.spawn(Worker::new(&process, index, &hosts, workers.clone()).run(events));
+        process.spawn(Worker::new(&process, index, &slots, workers.clone()).run(events));
     }
     for shard in world.shards() {
         if process.replica(shard, |it| it.disk.is_some()) || world.nodes_of(shard).contains(&node) {
@@ -90,14 +90,14 @@ pub(crate) fn start(world: &World, node: usize) {
 pub(crate) fn start_replica(process: &Process, shard: ShardId) {
     let new_disk = SimFs::new(process.world.random());
     let disk = process.replica(shard, |replica| replica.disk.get_or_insert(new_disk).clone());
-    let (host, workers) = process.machine(|machine| {
+    let (slot, workers) = process.machine(|machine| {
         let running = machine.running.as_ref().expect("the process runs");
-        (running.hosts[usize::from(shard.0)].clone(), running.workers.clone())
+        (running.slots[usize::from(shard.0)].clone(), running.workers.clone())
     });
     let own = process.clone();
     process.spawn(async move {
         match start_raft(&own, shard, disk).await {
-            Ok(raft) => kernel::supervise(own, shard, raft, host, workers).await,
+            Ok(raft) => kernel::supervise(own, shard, raft, slot, workers).await,
             Err(_) if own.machine(|machine| machine.is_disk_faulty) => {
                 own.world.count("starts refused for damage");
             }

@@ -1,7 +1,8 @@
-//! One run with a standby site: it follows through faults, is promoted, and is followed by the old site.
+//! One run with a standby cluster: it follows through faults, is promoted, and is followed by the
+//! old cluster.
 //!
-//! The checked history has the writes of the old site, with only those acknowledgements that the promotion
-//! has promised to keep, and then all events of the new site.
+//! The checked history has the writes of the old cluster, with only those acknowledgements that the
+//! promotion has promised to keep, and then all events of the new cluster.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use history::Event;
 use storage_journal::sim::CrashModel;
 
 use crate::clock::{Reading, wait_until};
-use crate::sites::{STANDBYS, Site};
+use crate::standby_cluster::{STANDBYS, StandbyCluster};
 use crate::world::{NODES, World};
 use crate::{clients, faults, node, operator};
 
@@ -23,19 +24,19 @@ const LOSS_MAX: Duration = Duration::from_secs(5);
 pub(crate) async fn scenario(old: &World, seed: u64) {
     Reading::new(0).enter();
     found(old).await;
-    let site = Site::start(old);
+    let standby = StandbyCluster::start(old);
     for _ in 0..3 {
         sleep(old.millis(0..2_000)).await;
-        site.crash(old.below(STANDBYS.len()));
+        standby.crash(old.below(STANDBYS.len()));
         faults::inject_random(old).await;
     }
     old.state().is_healed = true;
     assert!(wait_until(STEP_LIMIT, || operator::is_complete(old)).await, "the cluster recovers");
-    await_following(&site).await;
+    await_following(&standby).await;
     sleep(old.millis(0..2_000)).await;
 
     let lost_at = elapsed();
-    site.state().is_cut_off = true;
+    standby.state().is_cut_off = true;
     if old.below(2) == 0 {
         (0..NODES).for_each(|node| node::stop(old, node, CrashModel::Power));
         old.count("lost sites");
@@ -43,28 +44,28 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
         old.count("sites that are cut off");
     }
     if old.below(2) == 0 {
-        site.crash(old.below(STANDBYS.len()));
+        standby.crash(old.below(STANDBYS.len()));
     }
     let status =
-        standby::promote(&site.network(), STANDBYS[0], true).await.expect("it has a point");
+        standby::promote(&standby.network(), STANDBYS[0], true).await.expect("it has a point");
     let kept_until = Duration::from_millis(status.complete_until_ms.unwrap_or(0) as u64);
     assert!(lost_at - kept_until <= LOSS_MAX, "the point is from {kept_until:?}, not {lost_at:?}");
     let new = old.successor(seed);
-    let disks = std::mem::take(&mut site.state().disks);
+    let disks = std::mem::take(&mut standby.state().disks);
     for (shard, disk) in disks {
         new.state().machines[usize::from(shard)].replicas[ShardId(shard)].disk = Some(disk);
     }
     found(&new).await;
 
-    site.state().is_cut_off = false;
+    standby.state().is_cut_off = false;
     for node in 0..NODES {
         node::start(old, node);
         let process = old.process(node).expect("it has just started");
-        site.primary_on(&process).stop_if_replaced(&STANDBYS.map(str::to_owned)).await;
+        standby.primary_on(&process).stop_if_replaced(&STANDBYS.map(str::to_owned)).await;
         assert!(!process.is_alive(), "a node of the old site keeps serving");
     }
-    site.stop();
-    let returned = Site::start(&new);
+    standby.stop();
+    let returned = StandbyCluster::start(&new);
     let (times, events) = finish(old, &new, kept_until).await;
     let is_copied = |shard| is_copied(&new, &returned, shard);
     for shard in new.shards() {
@@ -92,10 +93,10 @@ async fn found(world: &World) {
 }
 
 /// Waits until the standby has completed a round that has begun after this call.
-async fn await_following(site: &Site) {
+async fn await_following(standby: &StandbyCluster) {
     let began = elapsed();
     loop {
-        let status = standby::status(&site.network(), STANDBYS[0]).await.expect("the node runs");
+        let status = standby::status(&standby.network(), STANDBYS[0]).await.expect("the node runs");
         if status.complete_until_ms > Some(began.as_millis() as i64) {
             // The stored point is applied in this time.
             return sleep(Duration::from_millis(200)).await;
@@ -105,7 +106,7 @@ async fn await_following(site: &Site) {
     }
 }
 
-/// Lets the clients of the new site finish, and returns the joint history with its times.
+/// Lets the clients of the new cluster finish, and returns the joint history with its times.
 async fn finish(old: &World, new: &World, kept_until: Duration) -> (Vec<Duration>, Vec<Event>) {
     let timed = |world: &World| {
         let state = world.state();
@@ -138,9 +139,9 @@ async fn finish(old: &World, new: &World, kept_until: Duration) -> (Vec<Duration
 }
 
 /// Returns `true` if the standby has the state of a shard's leader.
-fn is_copied(world: &World, site: &Site, shard: ShardId) -> bool {
+fn is_copied(world: &World, standby: &StandbyCluster, shard: ShardId) -> bool {
     let leader = world.leader(shard).and_then(|node| world.process(node));
     let original = leader.and_then(|process| process.replica(shard, |it| it.journal.clone()));
-    let copy = site.state().journals.get(&shard.0).cloned();
+    let copy = standby.state().journals.get(&shard.0).cloned();
     original.zip(copy).is_some_and(|(original, copy)| original.digest() == copy.digest())
 }

@@ -57,7 +57,7 @@ pub fn run_services(seed: u64, planted: Option<PlantedFault>) -> Report {
     report(&world, || simulation::run(seed, scenario(&world, seed)))
 }
 
-/// Simulates the loss of a cluster and the promotion of its standby site on the calling thread.
+/// Simulates the loss of a cluster and the promotion of its standby cluster on the calling thread.
 pub fn run_promotion(seed: u64) -> Report {
     let world = World::new(seed, None);
     report(&world, || simulation::run(seed, promotion::scenario(&world, seed)))
@@ -69,12 +69,14 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     // The machines refer to the world, so they would never be freed.
     let machines = std::mem::take(&mut world.state().machines);
     drop(machines);
+
     let mut state = world.state();
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         state.failures.insert(0, format!("a task has panicked: {}", text.unwrap_or_default()));
     }
+
     let events = std::mem::take(&mut state.events);
     let mut counts = state.counts.clone();
     let is_ok = |event: &&Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
@@ -90,6 +92,7 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     counts.insert("seeds with several workers", u64::from(world.workers > 1));
     counts.insert("seeds with several data shards", u64::from(world.data_shards > 1));
     counts.insert("seeds with a named tenant", u64::from(world.tenant_home.is_some()));
+
     Report {
         violations: history::check(&events),
         history: state.times.iter().copied().zip(events).collect(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use broker::{ConnectionSink, RateLimit};
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId};
-use shard_client::{Host, Output};
+use shard_client::{Output, WorkerSink};
 
 use crate::world::{WorkerEvent, WorkerSenders};
 
@@ -76,7 +76,7 @@ impl ConnectionSink for Sink {
     fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
-impl Host for Sink {
+impl WorkerSink for Sink {
     fn reserve(&mut self) -> ConnId {
         if let Some(conn) = self.released.pop() {
             return ConnId { generation: conn.generation + 1, ..conn };

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{BrokerHost, ConnectionSink};
+use broker::{ConnectionSink, KernelSlot};
 use broker_api::{
     ConnId, Input, Node, Notice, Now, Outbox, Peer, Protocol, SYNC_SERVICE, Session, ShardId,
 };
@@ -15,8 +15,8 @@ use consensus::Leadership;
 use consensus::simulation::{elapsed, sleep};
 use leafnode::{Dialed, Leafnode};
 use shard_client::{
-    Client, Gateway, HandoverStep, Host, Output, ShardConnectionError, ShardConnectionId,
-    ShardRouter,
+    Client, Gateway, HandoverStep, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
+    WorkerSink,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
@@ -74,12 +74,12 @@ impl Worker {
     pub(crate) fn new(
         process: &Process,
         index: u16,
-        hosts: &[Arc<BrokerHost>],
+        slots: &[Arc<KernelSlot>],
         workers: WorkerSenders,
     ) -> Self {
-        let mut router = ShardRouter::new(index, hosts[0].dispatcher(index), Arc::default());
-        for (shard, host) in process.world.shards().zip(hosts).skip(1) {
-            router.add_shard(shard, host.dispatcher(index));
+        let mut router = ShardRouter::new(index, slots[0].dispatcher(index), Arc::default());
+        for (shard, slot) in process.world.shards().zip(slots).skip(1) {
+            router.add_shard(shard, slot.dispatcher(index));
         }
         Self {
             process: process.clone(),
@@ -150,6 +150,7 @@ impl Worker {
     fn handle(&mut self, event: WorkerEvent) {
         let now = self.now;
         let sink = &mut self.sink;
+
         match event {
             WorkerEvent::Accepted(stream, Port::ShardConnection(shard, node), socket) => {
                 self.shard_conns
@@ -359,14 +360,17 @@ impl Worker {
             }
             self.deliver_outputs();
         }
+
         for shard in self.process.world.shards() {
             let completed = self.router.gateway(shard).and_then(Gateway::completed_handover_step);
             self.handovers[shard].take_if(|(step, _)| completed == Some(*step));
         }
+
         let resumed = self.router.stats().failover.resumed;
         for _ in std::mem::replace(&mut self.resumed, resumed)..resumed {
             self.process.world.count("resumed connections");
         }
+
         for (shard_conn, socket) in self.shard_conns.values() {
             while let output @ [_, ..] = self.router.output(*shard_conn) {
                 let count = output.len();
@@ -377,6 +381,7 @@ impl Worker {
         for closed in self.router.take_closed() {
             self.shard_conns.retain(|_, (shard_conn, _)| *shard_conn != closed.shard_conn);
         }
+
         while let Some((shard, round)) = self.router.take_confirm() {
             let workers = self.workers.clone();
             let index = self.index;

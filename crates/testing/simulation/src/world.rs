@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use broker::{BrokerEvent, BrokerHost, TenantId};
+use broker::{BrokerEvent, KernelSlot, TenantId};
 use broker_api::{ConnId, CurrentTopology, Now, ShardId};
 use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep};
@@ -205,9 +205,9 @@ impl Process {
 pub(crate) struct Running {
     pub(crate) id: u64,
     pub(crate) workers: WorkerSenders,
-    /// The host of each shard, also of those that have no replica here.
-    pub(crate) hosts: Vec<Arc<BrokerHost>>,
-    /// The local clients of each host.
+    /// The slot of each shard, also of those that have no replica here.
+    pub(crate) slots: Vec<Arc<KernelSlot>>,
+    /// The local clients of each slot.
     pub(crate) local_clients: Vec<Arc<LocalClients>>,
 }
 
@@ -326,6 +326,7 @@ impl World {
         for (first, shard) in state.shards.0.iter_mut().enumerate() {
             shard.nodes = (first..first + REPLICAS).map(|node| node % NODES).collect();
         }
+
         let data_shards = match planted {
             None => DATA_SHARDS[(seed % DATA_SHARDS.len() as u64) as usize],
             Some(PlantedFault::LostRelayPosition) => 2,
@@ -344,6 +345,7 @@ impl World {
         };
         state.fast_node = (state.random.next_u64() % NODES as u64) as usize;
         let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(2));
+
         let state = Arc::new(Mutex::new(state));
         let topology = CurrentTopology::pending();
         Self {
@@ -368,7 +370,7 @@ impl World {
     pub(crate) fn successor(&self, seed: u64) -> Self {
         let world = Self::new(seed, self.planted);
         world.state().last_id = 1 << 30;
-        // The same random numbers would give both sites the same ids for transactional producers.
+        // The same random numbers would give both clusters equal ids for transactional producers.
         world.state().random = Random::new(self.random().into());
         world
     }

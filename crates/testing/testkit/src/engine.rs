@@ -8,9 +8,9 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 use storage::{
-    Bounds, CommitCallback, CursorState, Engine, EngineStats, IndexMemory, LogId, Offset,
-    ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredBytes, SubjectSpan,
-    SubmitError, Table, WriteBatch,
+    Bounds, CommitCallback, Engine, EngineStats, IndexMemory, LogId, Offset, ReadError, ReadLimits,
+    Reference, RetentionPolicy, StoredBatch, StoredBytes, StoredCursor, SubjectSpan, SubmitError,
+    Table, WriteBatch,
 };
 
 use crate::scheduler::run_until_idle;
@@ -146,7 +146,7 @@ impl Engine for FaultyEngine {
         fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn get(table: Table, key: &[u8]) -> Option<Bytes>;
-        fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
+        fn cursors(from: &[u8], limit: usize) -> Vec<StoredCursor>;
         fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
         fn stats() -> EngineStats;
         fn pending_bytes() -> u64;

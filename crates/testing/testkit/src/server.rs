@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use broker::{BrokerHost, BrokerOptions, Change, DefaultStream, Protocols, Tenants};
+use broker::{Change, DefaultStream, KernelSlot, Protocols, TenantOptions, Tenants};
 use broker_api::{Durability, Node, Now, Peer, Protocol, Seed, Session, ShardId};
 use driver::{
     BridgedPeer, ConnectionLimits, ListenerInfo, LocalClient, LocalClients, Outgoing, Settings,
@@ -33,7 +33,7 @@ pub struct Options {
     /// Whether clients must authenticate.
     pub requires_auth: bool,
     /// Changes the options of each tenant's broker.
-    pub configure: fn(&mut BrokerOptions),
+    pub configure: fn(&mut TenantOptions),
 }
 
 model::opaque_debug!(Options, node);
@@ -81,15 +81,15 @@ impl TestServer {
         let test_tasks = Tasks::of_test();
         let settings = driver_settings(&options);
         let (polls, queues) = driver::worker_queues(1).expect("file descriptors are available");
-        let host = BrokerHost::new(queues.clone(), 1, ShardId::META);
+        let slot = KernelSlot::new(queues.clone(), 1, ShardId::META);
 
         let engine = Arc::new(FaultyEngine::new(data.clone()));
         let services = Arc::<ServiceRegistry>::default();
-        let factory = broker_options(settings.clone(), services.clone(), options.configure);
-        let tenants = host.open(engine.clone(), Vec::new(), factory).expect("the brokers open");
+        let factory = tenant_options(settings.clone(), services.clone(), options.configure);
+        let tenants = slot.open(engine.clone(), Vec::new(), factory).expect("the brokers open");
 
-        let clients = LocalClients::new(&host, queues.clone());
-        let worker = SteppedWorker::new(settings, (polls, queues), host.dispatcher(0));
+        let clients = LocalClients::new(&slot, queues.clone());
+        let worker = SteppedWorker::new(settings, (polls, queues), slot.dispatcher(0));
         let worker = register(RefCell::new(worker));
 
         let tasks = Tasks::start();
@@ -258,15 +258,15 @@ fn driver_settings(options: &Options) -> Settings {
     }
 }
 
-fn broker_options(
+fn tenant_options(
     settings: Settings,
     services: Arc<ServiceRegistry>,
-    configure: fn(&mut BrokerOptions),
+    configure: fn(&mut TenantOptions),
 ) -> broker::OptionsFactory {
     Box::new(move || {
         let seed = unique_seed();
         let protocols = &settings.protocols;
-        let mut options = BrokerOptions {
+        let mut options = TenantOptions {
             node: settings.node.clone(),
             seed,
             default_stream: DefaultStream {

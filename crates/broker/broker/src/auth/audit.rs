@@ -94,7 +94,7 @@ struct AuditState {
 
 impl AuditState {
     /// Shortens a new event, and adds the id of a tenant that it only names.
-    fn complete(&self, event: &mut AuditEvent) {
+    fn truncate_and_set_tenant_id(&self, event: &mut AuditEvent) {
         event.truncate();
         if event.tenant_id == 0 {
             event.tenant_id = self.tenant_ids.get(&event.tenant).copied().unwrap_or(0);
@@ -172,30 +172,34 @@ impl AuditLog {
     /// then passes the event to [`Self::add`].
     pub(crate) fn prepare(&self, event: &mut AuditEvent) -> Op {
         let mut state = self.lock();
-        state.complete(event);
+        state.truncate_and_set_tenant_id(event);
         state.last += 1;
         event.number = state.last;
         event.row()
     }
 
-    /// Adds an event, or counts it as a repetition. Returns the events to write now.
+    /// Queues an event for writing, or counts it as a repetition of an earlier one. Returns the
+    /// batch that the caller must write now, if any. Each kind of event has its own section.
     pub(crate) fn add(&self, mut event: AuditEvent) -> Option<AuditBatch> {
         let mut state = self.lock();
-        state.complete(&mut event);
+        state.truncate_and_set_tenant_id(&mut event);
         let AuditState { last, sections, .. } = &mut *state;
         let kind = event.kind;
         let section = &mut sections[kind as usize];
 
-        if event.number == 0 {
-            if section.merge(&mut event) {
+        let needs_number = event.number == 0;
+        if needs_number {
+            let is_repetition = section.merge(&mut event);
+            if is_repetition {
                 return None;
             }
             *last += 1;
             event.number = *last;
             section.remember(event.clone());
         } else {
-            // The event has its number from `prepare`. A later change must not be merged into one
-            // that precedes it.
+            // `prepare` has already numbered this change. Stop merging repetitions into the
+            // previous change (the only one still open for that), because a later repetition would
+            // appear in the log before this event.
             section.close_oldest();
         }
 
@@ -283,7 +287,7 @@ impl AuditLog {
         let mut from = numbers.start;
         while found.len() < limit && from < numbers.end {
             let rows = engine.scan(table::AUDIT, &event_key(from), PAGE_ROWS);
-            // An empty page ends the scan.
+            // Assume that the scan ends here. Each event of the page sets `from` to continue it.
             from = numbers.end;
             for event in rows.into_iter().filter_map(|(key, value)| AuditEvent::read(&key, value)) {
                 from = event.number + 1;
@@ -448,8 +452,9 @@ impl Section {
         self.rows.retain(|_, rows| !rows.is_empty());
     }
 
-    /// Reduces the section's `count` rows to the limits. Each removal takes a row of the busiest
-    /// user in the busiest tenant, so that neither can displace the events of all others.
+    /// Adds removals to `ops` until the section, which has `count` rows, is within its limits. Each
+    /// removes the oldest row of the user with the most rows in the tenant with the most rows, so
+    /// that no user or tenant can displace the events of all others.
     fn trim_busiest(&mut self, mut count: u64, count_max: u64, ops: &mut Vec<Op>) {
         let is_over = |count, bytes| count > count_max || bytes > self.bytes_max;
         if !is_over(count, self.bytes) {

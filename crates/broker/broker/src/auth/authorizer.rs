@@ -212,7 +212,8 @@ impl AuthState {
         if let Some(replaced) = self.connections.insert(conn, auth) {
             self.uncount(conn, &replaced);
         }
-        // This comes last, because `uncount` would remove an equal expiry.
+        // Add the expiry after `uncount`, which would remove it again if the replaced entry expires
+        // at the same time.
         if let Some(expires_ms) = expires_ms {
             self.expiries.insert((expires_ms, conn));
         }
@@ -831,7 +832,8 @@ fn filter_inbox_route(state: &AuthState, owner: Option<&str>, route: &mut Route)
 
 /// Removes the receivers that have no permission for the subject. Offline sessions stay.
 fn filter_route(state: &AuthState, subject: &Subject, route: &mut Route) {
-    // The connections of a user share their permissions, which then need only one check.
+    // Remember the last result, because the connections of a user share one `Permissions` value,
+    // which then needs only one check.
     let mut last: Option<(&Arc<Permissions>, bool)> = None;
     let mut allowed = |conn| {
         let permissions = state.permissions(conn);

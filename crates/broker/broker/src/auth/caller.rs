@@ -30,8 +30,8 @@ pub struct CallerInfo {
 
 impl CallerInfo {
     /// Encodes the identity for storage, so that work can continue after a restart with
-    /// [`crate::Broker::restore_caller`]. The scope and the expiry of a credential are not stored, so
-    /// the service must also authorize the work when it accepts it.
+    /// [`crate::TenantBroker::restore_caller`]. The scope and the expiry of a credential are not
+    /// stored, so the service must also authorize the work when it accepts it.
     pub fn encode(&self) -> Bytes {
         self.principal().encode(&self.permissions)
     }

@@ -221,7 +221,8 @@ impl Creators {
             checked: None,
         });
         usage.routes += 1;
-        if usage.routes == 1 {
+        let is_new_creator = usage.routes == 1;
+        if is_new_creator {
             self.memory += creator_memory(&usage.creator.row);
         }
         if !self.by_key.contains_key(&key) {

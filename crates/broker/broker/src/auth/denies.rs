@@ -14,9 +14,7 @@ use model::filter::Filter;
 use model::record::{Address, Exchange};
 use security::{Action, Permissions, ResourceKind, Symbol};
 
-use super::permissions::{
-    RequiredPermission, describe_permission, grant_name, resource_of, symbols,
-};
+use super::permissions::{describe_permission, grant_name, resource_of, symbols};
 use crate::routing::bindings::{declared_name, exchange_named};
 use crate::routing::groups::shared_queue_filter;
 
@@ -51,11 +49,12 @@ pub(crate) fn restricts_bindings(permissions: &Permissions) -> bool {
 /// Fails if a grant denies the permission.
 pub(crate) fn check_name(
     permissions: &Permissions,
-    required: RequiredPermission<'_>,
+    action: Action,
+    kind: ResourceKind,
+    name: &[u8],
 ) -> Result<(), String> {
-    let (action, kind, name) = required;
     let is_denied = permissions.denies(action, kind, &grant_name(kind, name));
-    if is_denied { Err(describe_permission(required)) } else { Ok(()) }
+    if is_denied { Err(describe_permission(action, kind, name)) } else { Ok(()) }
 }
 
 /// Describes a grant that denies `action` on a subject that the filter may match.
@@ -86,7 +85,7 @@ pub(crate) fn check_filter(
 }
 
 fn describe_filter(action: Action, filter: &Filter) -> String {
-    describe_permission((action, ResourceKind::Subject, filter.to_string().as_bytes()))
+    describe_permission(action, ResourceKind::Subject, filter.to_string().as_bytes())
 }
 
 /// Checks a subscription, which is denied if it can receive nothing. A member of the group with the
@@ -105,7 +104,7 @@ pub(crate) fn check_subscription(
     if let Some(group) = group {
         check_filter(permissions, Action::Consume, filter)?;
         return match shared_queue_filter(group) {
-            Some(_) => check_name(permissions, (Action::Consume, ResourceKind::Queue, group)),
+            Some(_) => check_name(permissions, Action::Consume, ResourceKind::Queue, group),
             None => Ok(()),
         };
     }
@@ -121,7 +120,7 @@ pub(crate) fn check_queue(
     action: Action,
     queue: &Bytes,
 ) -> Result<(), String> {
-    check_name(permissions, (action, ResourceKind::Queue, queue))?;
+    check_name(permissions, action, ResourceKind::Queue, queue)?;
     if !permissions.has_any_deny(ResourceKind::Subject) {
         return Ok(());
     }
@@ -146,7 +145,7 @@ pub(crate) fn check_address(
 ) -> Result<(), String> {
     match (address, resource_of(address)) {
         (Address::Queue(name), _) => check_queue(permissions, action, name),
-        (Address::Subject(..), Some((kind, name))) => check_name(permissions, (action, kind, name)),
+        (Address::Subject(..), Some((kind, name))) => check_name(permissions, action, kind, name),
         (Address::Subject(..), None) => Ok(()),
     }
 }
@@ -157,7 +156,7 @@ pub(crate) fn check_message(permissions: &Permissions, message: &Message) -> Res
     check_address(permissions, Action::Consume, &message.address)?;
     let subject = message.subject().map(|subject| subject.as_bytes());
     if let Some(birth) = subject.and_then(model::system_subjects::birth_of) {
-        check_name(permissions, (Action::Consume, ResourceKind::Subject, birth))?;
+        check_name(permissions, Action::Consume, ResourceKind::Subject, birth)?;
     }
     check_deaths(permissions, message)
 }
@@ -191,7 +190,7 @@ pub(crate) fn check_routing_key_in(
     if !permissions.denies_key(Action::Publish, name, key) {
         return Ok(());
     }
-    let required = describe_permission((Action::Publish, ResourceKind::Exchange, name));
+    let required = describe_permission(Action::Publish, ResourceKind::Exchange, name);
     Err(format!("{required} with the key {subject}"))
 }
 
@@ -205,7 +204,7 @@ pub(crate) fn check_binding_key(
     if !permissions.denies_key(Action::Consume, name, || symbols(filter)) {
         return Ok(());
     }
-    let required = describe_permission((Action::Consume, ResourceKind::Exchange, name));
+    let required = describe_permission(Action::Consume, ResourceKind::Exchange, name);
     Err(format!("{required} with the key {filter}"))
 }
 
@@ -228,7 +227,7 @@ pub(crate) fn check_exchange(
     filter: &Filter,
 ) -> Result<(), String> {
     match declared_name(exchange) {
-        Some(name) => check_name(permissions, (action, ResourceKind::Exchange, name)),
+        Some(name) => check_name(permissions, action, ResourceKind::Exchange, name),
         None => check_filter(permissions, action, filter),
     }
 }
@@ -260,12 +259,13 @@ pub(crate) fn check_exchange_sources(
     permissions: &Permissions,
     exchange: &[u8],
 ) -> Result<(), String> {
-    check_name(permissions, (Action::Consume, ResourceKind::Exchange, exchange))?;
+    check_name(permissions, Action::Consume, ResourceKind::Exchange, exchange)?;
     check_upstream(catalog, permissions, BindTarget::Exchange(Bytes::copy_from_slice(exchange)))
 }
 
-/// Checks the consumption of the exchanges that lead to `target`. It fails if they are too many to
-/// check, because a message does not record the exchanges that it has passed.
+/// Fails if the client is denied consuming from any exchange that leads to `target` through
+/// bindings. It also fails if there are too many bindings to follow: the check cannot be left to
+/// delivery, because a message does not record the exchanges that it has passed.
 fn check_upstream(
     catalog: &Catalog,
     permissions: &Permissions,
@@ -289,7 +289,7 @@ fn check_upstream(
             if let Some(name) = declared_name(source)
                 && visited.insert(source)
             {
-                check_name(permissions, (Action::Consume, ResourceKind::Exchange, name))?;
+                check_name(permissions, Action::Consume, ResourceKind::Exchange, name)?;
                 next.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));
             }
         }

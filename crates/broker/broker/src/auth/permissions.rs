@@ -7,6 +7,8 @@ use broker_api::{Limit, RequestError};
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange};
+use model::render;
+use model::subject::{INBOX, Subject};
 use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 
 use super::denies::{check_queue, check_subscription};
@@ -16,10 +18,6 @@ use crate::routing::groups::{queue_label, shared_queue_filter};
 /// Each of these permissions on a stream implies the permission to describe it.
 pub(crate) const STREAM_ACTIONS: [Action; 5] =
     [Action::Consume, Action::Publish, Action::Alter, Action::Delete, Action::Purge];
-
-/// An action and the resource that it applies to. It is used for the decision and for the audit
-/// log.
-pub(crate) type RequiredPermission<'a> = (Action, ResourceKind, &'a [u8]);
 
 /// Decides whether a client can use a filter that also matches subjects that are denied to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +93,8 @@ pub(crate) fn check_matching_cost(
     const KINDS: [ResourceKind; 4] =
         [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue, ResourceKind::Exchange];
 
-    if tenant.is_empty() {
+    let is_default_tenant = tenant.is_empty();
+    if is_default_tenant {
         return Ok(());
     }
     let MatchedBytes { names, filters } = matched();
@@ -105,9 +104,9 @@ pub(crate) fn check_matching_cost(
 
     let steps_per_byte: usize =
         KINDS.into_iter().map(|kind| permissions.steps_per_byte(kind)).sum();
-    let of_patterns = steps_per_byte.saturating_mul(names + filters);
-    let of_filters = permissions.steps_per_filter_byte().saturating_mul(filters);
-    if of_patterns.saturating_add(of_filters) > STEPS_MAX {
+    let pattern_steps = steps_per_byte.saturating_mul(names + filters);
+    let filter_steps = permissions.steps_per_filter_byte().saturating_mul(filters);
+    if pattern_steps.saturating_add(filter_steps) > STEPS_MAX {
         return Err(RequestError::Limit(Limit::PermissionStepsPerRequest));
     }
     Ok(())
@@ -141,7 +140,7 @@ pub(crate) fn grant_name(kind: ResourceKind, name: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Formats a required permission in the syntax of grants.
-pub(crate) fn describe_permission((action, kind, name): RequiredPermission<'_>) -> String {
+pub(crate) fn describe_permission(action: Action, kind: ResourceKind, name: &[u8]) -> String {
     let name = grant_name(kind, name);
     format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(&name))
 }
@@ -196,7 +195,9 @@ pub(crate) fn describe_address(to: &Address) -> String {
     )
 }
 
-/// Converts a filter to the symbols that the grant matcher uses.
+/// Converts a filter to the symbols that the grant matcher uses. `Symbol::One` is one token. `Any`
+/// and `Rest` are zero or more tokens: `Any` at the start, and `Rest` elsewhere, where it includes
+/// the separator before each token.
 pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
     let mut symbols = Vec::new();
     let mut first = true;
@@ -208,7 +209,8 @@ pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
 
         match token {
             FilterToken::TailZero | FilterToken::AnyZero if first => {
-                // If this wildcard matches nothing, the next token has no separator before it.
+                // Leave `first` set, so that the next token gets no separator: this wildcard can
+                // match nothing, and the subject then begins with that token.
                 symbols.push(Symbol::Any);
                 continue;
             }
@@ -222,4 +224,22 @@ pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
         first = false;
     }
     symbols
+}
+
+/// Checks that the permissions allow publishing to an address.
+pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> Result<(), String> {
+    match resource_of(to) {
+        Some((kind, name))
+            if is_reserved(kind, name) || !permissions.allows(Action::Publish, kind, name) =>
+        {
+            Err(describe_permission(Action::Publish, kind, name))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns the reply inbox that a queue name stands for.
+pub(crate) fn inbox_named(name: &[u8]) -> Option<Subject> {
+    let has_prefix = name.strip_prefix(INBOX)?.starts_with(b".");
+    if has_prefix { render::queue_name::parse(name).ok() } else { None }
 }

@@ -104,11 +104,12 @@ pub(crate) fn refresh_policy<'a>(
                     return None;
                 }
             }
-            // A user that was created and deleted since the last refresh is not in the policy.
+            // The remaining arms handle deleted rows. Ignore the error for an unknown user, who was
+            // created and deleted since the last refresh.
             (USER, None) => _ = policy.remove_user(name),
             (DELETED_USER, None) => policy.set_deleted_user(name, None),
             (ROLE, None) => {
-                // The removal also clears the quota, which a built-in role can still have.
+                // Restore the quota that the removal clears, because a built-in role keeps it.
                 let grantee = Grantee::Role(name.to_owned());
                 let quota = policy.quota_of(&grantee);
                 policy.remove_role(name).ok()?;
@@ -170,6 +171,7 @@ pub(crate) fn redact_policy_row(
             Credential::Token { name, .. } => format!("token {name:?}"),
             Credential::AccessKey { key, .. } => format!("access key {key}"),
         };
+        // Report the omission only for existing users, and not for deleted ones.
         if key.starts_with(&[USER]) {
             omitted.insert(format!("user {name}: {secret}"));
         }
@@ -177,7 +179,8 @@ pub(crate) fn redact_policy_row(
     });
 
     if was_local && credentials.is_empty() {
-        // No password matches this hash. Without it, an external login could take over the user.
+        // Leave the user a hash that no password matches, because an external login could take over
+        // a user who has no local credential.
         credentials.push(Credential::Password { hash: "!".to_owned() });
     }
     Some(User { name, tenant, roles, grants, credentials, enabled }.encode().into())

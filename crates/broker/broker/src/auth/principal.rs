@@ -45,6 +45,10 @@ impl Principal {
         self.encode_as(&self.client, self.address, self.identity.scope.as_deref())
     }
 
+    /// Encodes the identity with the given client id, address and scope. After the fixed fields,
+    /// each text begins with a tag: `r` for a role, `g` for a grant, `a` for the address, `S` for
+    /// the start of a scope, and `s` for a role in it. An anonymous client without an id is an
+    /// empty row.
     fn encode_as(&self, client: &[u8], address: Option<IpAddr>, scope: Option<&[String]>) -> Bytes {
         // The tenant is implied by where the row is stored.
         let Identity { user, roles, grants, builtin, .. } = &*self.identity;

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use broker_api::{SecureRandom, TenantSettings};
 use catalog::Catalog;
 
-use super::Broker;
-use super::handle::BrokerHandle;
-use super::state::BrokerState;
+use super::TenantBroker;
+use super::handle::TenantHandle;
+use super::state::TenantState;
 use crate::auth::creators::Creators;
 use crate::cleanup::CleanupQueue;
 use crate::connections::ConnectionStates;
 use crate::consumers::SharedConsumers;
 use crate::context::timers::Timers;
 use crate::coordinators::Coordinators;
-use crate::event::{EventKind, TimerEvent};
+use crate::event::{EventAfterRevocation, EventKind, TimerEvent};
 use crate::limits::blocked::BlockedPublishes;
 use crate::limits::connect_rate::ConnectRateLimiter;
 use crate::limits::owners::ResourceOwners;
@@ -34,7 +34,7 @@ use crate::routing::groups::SubscriptionGroups;
 use crate::sessions::Sessions;
 use crate::sharding::relay::Relays;
 use crate::sharding::relay::confirmations::Confirmations;
-use crate::streams::checkpoints::Checkpoints;
+use crate::streams::bookmarks::Bookmarks;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::compaction::Compactor;
 use crate::streams::expiry::RecordExpiry;
@@ -83,7 +83,7 @@ pub(crate) struct Admission<'a> {
     pub(super) memory: StateMemory,
 }
 
-impl BrokerState {
+impl TenantState {
     /// Measures the components for an admission.
     pub(crate) fn admission(&self) -> Admission<'_> {
         let mut memory = StateMemory::default();
@@ -151,7 +151,7 @@ handler! {
         relays: Relays,
         confirmations: Confirmations<EventKind>,
     }
-    relay_handler from BrokerState, QueueHandler<'_>, StreamHandler<'_>, SessionHandler<'_>
+    relay_handler from TenantState, QueueHandler<'_>, StreamHandler<'_>, SessionHandler<'_>
 }
 
 handler! {
@@ -163,7 +163,7 @@ handler! {
         commits: CommitOffsets,
         timers: Timers<TimerEvent>,
     }
-    cursor_handler from BrokerState, QueueHandler<'_>
+    cursor_handler from TenantState, QueueHandler<'_>
 }
 
 handler! {
@@ -173,9 +173,9 @@ handler! {
         sessions: Sessions,
         retained: RetainedDeliveries,
         confirmations: Confirmations<EventKind>,
-        after_revocations: VecDeque<(u64, u16, EventKind)>,
+        after_revocations: VecDeque<EventAfterRevocation>,
     }
-    confirmation_handler from BrokerState, StreamHandler<'_>, SessionHandler<'_>
+    confirmation_handler from TenantState, StreamHandler<'_>, SessionHandler<'_>
 }
 
 handler! {
@@ -192,7 +192,7 @@ handler! {
         timers: Timers<TimerEvent>,
         random: u64,
     }
-    delivery_handler from BrokerState, TopologyHandler<'_>
+    delivery_handler from TenantState, TopologyHandler<'_>
 }
 
 handler! {
@@ -205,7 +205,7 @@ handler! {
         timers: Timers<TimerEvent>,
         secrets: SecureRandom,
     }
-    consumer_handler from BrokerState
+    consumer_handler from TenantState
 }
 
 handler! {
@@ -221,7 +221,7 @@ handler! {
         timers: Timers<TimerEvent>,
         random: u64,
     }
-    transaction_handler from BrokerState, StreamHandler<'_>
+    transaction_handler from TenantState, StreamHandler<'_>
 }
 
 handler! {
@@ -243,7 +243,7 @@ handler! {
         policies: ResourcePolicies,
         timers: Timers<TimerEvent>,
     }
-    queue_handler from BrokerState, TopologyHandler<'_>, SessionHandler<'_>
+    queue_handler from TenantState, TopologyHandler<'_>, SessionHandler<'_>
 }
 
 handler! {
@@ -255,13 +255,13 @@ handler! {
         consumers: SharedConsumers,
         retained: RetainedDeliveries,
         coordinators: Coordinators,
-        checkpoints: Checkpoints,
+        bookmarks: Bookmarks,
         commits: CommitOffsets,
         tail_readers: TailReaders,
         transactions: OpenTransactions,
         relays: Relays,
         confirmations: Confirmations<EventKind>,
-        after_revocations: VecDeque<(u64, u16, EventKind)>,
+        after_revocations: VecDeque<EventAfterRevocation>,
         expiry: RecordExpiry,
         compactor: Compactor,
         pins: PinLimiter,
@@ -270,7 +270,7 @@ handler! {
         timers: Timers<TimerEvent>,
         random: u64,
     }
-    stream_handler from BrokerState, TopologyHandler<'_>
+    stream_handler from TenantState, TopologyHandler<'_>
 }
 
 handler! {
@@ -286,13 +286,13 @@ handler! {
         reorder: ReorderBuffers<PendingPublish>,
         groups: SubscriptionGroups,
         bindings: BindingIds,
-        checkpoints: Checkpoints,
+        bookmarks: Bookmarks,
         commits: CommitOffsets,
         tail_readers: TailReaders,
         transactions: OpenTransactions,
         relays: Relays,
         confirmations: Confirmations<EventKind>,
-        after_revocations: VecDeque<(u64, u16, EventKind)>,
+        after_revocations: VecDeque<EventAfterRevocation>,
         expiry: RecordExpiry,
         compactor: Compactor,
         pins: PinLimiter,
@@ -304,7 +304,7 @@ handler! {
         timers: Timers<TimerEvent>,
         random: u64,
     }
-    topology_handler from BrokerState
+    topology_handler from TenantState
 }
 
 handler! {
@@ -323,7 +323,7 @@ handler! {
         tail_readers: TailReaders,
         relays: Relays,
         confirmations: Confirmations<EventKind>,
-        after_revocations: VecDeque<(u64, u16, EventKind)>,
+        after_revocations: VecDeque<EventAfterRevocation>,
         pins: PinLimiter,
         cleanup: CleanupQueue,
         owners: ResourceOwners,
@@ -334,18 +334,18 @@ handler! {
         timers: Timers<TimerEvent>,
         random: u64,
     }
-    session_handler from BrokerState
+    session_handler from TenantState
 }
 
 /// Checks permissions against the catalog. It has no access to the state of a worker.
 pub(crate) struct PermissionHandler<'a> {
-    pub(super) broker: &'a Arc<Broker>,
+    pub(super) broker: &'a Arc<TenantBroker>,
 }
 
 /// Reads partitions for clients, sessions and relays. It takes the state lock before and after each
 /// read, because no read of storage may hold that lock. It has no access to the state of a worker.
 pub(crate) struct ReadHandler<'a> {
-    pub(super) broker: &'a Arc<Broker>,
+    pub(super) broker: &'a Arc<TenantBroker>,
 }
 
 impl ReadHandler<'_> {
@@ -354,7 +354,7 @@ impl ReadHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     pub(crate) fn permission_handler(&self) -> PermissionHandler<'_> {
         PermissionHandler { broker: &self.broker }
     }

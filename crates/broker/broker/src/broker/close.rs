@@ -7,24 +7,24 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use super::Broker;
-use super::handle::BrokerHandle;
+use super::TenantBroker;
+use super::handle::TenantHandle;
 use crate::event::EventSender;
 
 /// A closed broker whose memory has not been released yet.
 ///
 /// It holds the last reference, so that no worker spends time on freeing the state.
 #[derive(Debug)]
-pub(crate) struct ClosedBroker {
-    broker: Option<Arc<Broker>>,
+pub(crate) struct ClosedTenant {
+    broker: Option<Arc<TenantBroker>>,
     /// Every write, read and authentication in flight holds the sender, to post its completion.
     events: Weak<dyn EventSender>,
 }
 
-impl ClosedBroker {
+impl ClosedTenant {
     /// Stops a broker from handling requests, events and timers. The caller must make the workers
     /// end its connections.
-    pub(crate) fn close(broker: Arc<Broker>) -> Self {
+    pub(crate) fn close(broker: Arc<TenantBroker>) -> Self {
         broker.shared.closed.store(true, Ordering::Relaxed);
         Self { events: Arc::downgrade(&broker.shared.events), broker: Some(broker) }
     }
@@ -37,7 +37,7 @@ impl ClosedBroker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns `true` if the broker was closed.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {

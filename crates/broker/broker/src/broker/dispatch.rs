@@ -10,18 +10,16 @@ use broker_api::{
     WriteRequest,
 };
 
-use super::handle::BrokerHandle;
+use super::handle::TenantHandle;
 use super::handlers::access::admission::{Lifetime, account_request};
 use super::handlers::access::audit::record_queue;
 use super::handlers::access::authorize::reject_denied;
-use super::state::BrokerState;
+use super::state::TenantState;
 use crate::auth::AuthEvent;
 use crate::broker::borrow::{QueueHandler, SessionHandler, TopologyHandler};
 use crate::broker::handlers::client_events::{describe_consumer, report_subscription};
-use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::broker::handlers::session::leaf_link::announce_interest;
 use crate::broker::handlers::session::subscribe::limit_subscription;
-use crate::broker::handlers::session::will::has_will;
 use crate::context::Context;
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::sink::ConnectionSink;
@@ -36,8 +34,9 @@ use crate::queues::clients::CONSUMER_BYTES;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::request_context::RequestContext;
 use crate::retained::RetainedEvent;
-use crate::sessions::SessionEvent;
+use crate::sessions::{SessionEvent, has_will};
 use crate::sharding::shards::HAS_SHARDS;
+use crate::streams::registry::is_stream_queue;
 use crate::streams::{StreamEvent, StreamTimer};
 
 /// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
@@ -61,7 +60,7 @@ fn pop_publish(requests: &mut RequestQueue) -> Publish {
     publish
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
     /// event.
     pub fn request(
@@ -81,7 +80,8 @@ impl BrokerHandle {
         let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
         let reply_to = ReplyTo { conn, request_id };
         cx.requester = Some(conn);
-        // The last requests of a closing connection are not suspended, and must keep their order.
+        // Finish an unsubscribe that still waits for a broadcast, so that this request cannot
+        // overtake it. Only a closing connection sends requests during that wait.
         self.finish_unsubscribe(cx, conn);
 
         if cx.shared.shards.is_distributed() {
@@ -104,8 +104,8 @@ impl BrokerHandle {
         self.execute(cx, reply_to, request);
     }
 
-    /// Executes a run of the publishes at the front of a queue, as [`Self::request`] would. They share
-    /// one context, and neighbors with one destination share the authorization and the route.
+    /// Executes a run of consecutive publishes from the front of `requests`, as [`Self::request`]
+    /// would. Neighbors with the same destination share the authorization and the route.
     ///
     /// The run is empty if the broker is closed. It ends before a publish that may have to move to
     /// another shard.
@@ -125,12 +125,13 @@ impl BrokerHandle {
         cx.requester = Some(conn);
         self.finish_unsubscribe(cx, conn);
 
-        // This is set if an earlier authorization covers the next publish.
+        // `route` carries over to the next publish if that has the same destination, which then
+        // needs no new authorization. `prepare` sets it, except for a delayed message.
         let mut route = None;
         let mut epoch = cx.shared.router.epoch();
         let is_distributed = cx.shared.shards.is_distributed();
         for _ in 0..RUN_MAX {
-            // The run ends with the queue, or at a request of another kind.
+            // Stop if no request is left, or if the next one is not a publish.
             let [(request_id, request @ Request::Publish(_)), rest @ ..] =
                 requests.as_mut_slices().0
             else {
@@ -141,22 +142,21 @@ impl BrokerHandle {
             }
 
             let reply_to = ReplyTo { conn, request_id: *request_id };
-            // A new binding can lead to a queue that the publisher is denied.
+            // Authorize again after a routing change: a new binding can lead to a denied queue.
             if epoch != cx.shared.router.epoch() {
                 route = None;
                 epoch = cx.shared.router.epoch();
             }
-            if route.is_none()
-                && let Err(error) = self.authorize(cx, conn, request)
-            {
+            let is_authorized = route.is_some();
+            if !is_authorized && let Err(error) = self.authorize(cx, conn, request) {
                 reject_denied(cx, reply_to, request, error);
                 requests.pop_front();
                 continue;
             }
 
             let Request::Publish(publish) = request else { unreachable!("this is a publish") };
-            // The target of a reply alias is resolved by each authorization, and used only once.
-            let covers_next = match rest.first() {
+            // Never share the authorization of a reply alias, whose target is used only once.
+            let next_shares_route = match rest.first() {
                 Some((_, Request::Publish(next))) => {
                     cx.reply_target.is_none() && publish.has_same_destination(next)
                 }
@@ -172,7 +172,7 @@ impl BrokerHandle {
             }
             self.publish_derived(cx);
 
-            if !covers_next {
+            if !next_shares_route {
                 route = None;
             }
             if cx.sink.should_yield(conn) {
@@ -184,7 +184,8 @@ impl BrokerHandle {
     /// Executes an authorized request.
     #[inline(always)]
     fn execute(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, request: Request) {
-        // A settlement needs no order with the publishes, because it can overtake queued writes.
+        // Submit the batched publishes first, so that this request cannot overtake them. A publish
+        // can join the batch instead, and a settlement is allowed to overtake it.
         if !matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_))) {
             self.submit_batch(cx.sink);
         }
@@ -221,7 +222,7 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'a>,
         reply_to: ReplyTo,
-        execute: impl FnOnce(&mut BrokerState, &mut RequestContext<'a>),
+        execute: impl FnOnce(&mut TenantState, &mut RequestContext<'a>),
     ) {
         let mut state = self.broker.lock();
         let before = state.admission().memory.total(cx);
@@ -251,7 +252,7 @@ impl BrokerHandle {
             WriteRequest::Purge(purge) => self.purge_stream(cx, reply_to, purge),
             WriteRequest::FindPartition(find) => self.find_partition(cx, reply_to, find),
             WriteRequest::FindQueues(publish) => self.find_queues(cx, reply_to, *publish),
-            WriteRequest::ReadCheckpoint(read) => self.read_checkpoint(cx, reply_to, &read),
+            WriteRequest::ReadBookmark(read) => self.read_bookmark(cx, reply_to, &read),
         }
     }
 
@@ -284,7 +285,8 @@ impl BrokerHandle {
         request: SessionRequest,
     ) {
         match request {
-            // Acknowledgements are on the message path and add no state.
+            // Skip the memory accounting of `with_state`, because acknowledgements are frequent and
+            // add no state.
             SessionRequest::Settle(settle) => {
                 self.broker.lock().delivery_handler().settle(cx, reply_to, settle);
                 self.run_deferred(cx);
@@ -299,7 +301,8 @@ impl BrokerHandle {
                 self.run_deferred(cx);
             }
             SessionRequest::Detach(detach) => {
-                // The session's next connection can be reported before this one closes.
+                // Record the reason now, because the session's next connection can be reported
+                // before this one closes.
                 if detach.discard_will {
                     cx.shared.presence.set_reason(reply_to.conn, DisconnectReason::Normal);
                 }
@@ -317,8 +320,8 @@ impl BrokerHandle {
                     state.session_handler().subscribe(cx, reply_to, subscribe)
                 });
             }
-            // The request waits for the broadcasts in progress, which can still reach the
-            // subscription.
+            // Delay the unsubscribe while broadcasts are in progress, because they were published
+            // earlier and must still reach the subscription.
             SessionRequest::Unsubscribe(number)
                 if cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0 =>
             {
@@ -420,7 +423,8 @@ impl BrokerHandle {
             EventKind::Confirmed { reply_to, reply, retained } => {
                 broker.lock().confirmation_handler().confirm(cx, reply_to, reply, retained)
             }
-            // A stream or a view can have begun to capture the subjects of direct routes.
+            // Reply only after outdated direct routes are revoked, because a new stream or view
+            // can have begun to capture their subjects.
             EventKind::Reply {
                 reply_to,
                 reply: reply @ (Reply::Declared(_) | Reply::Streams(_)),
@@ -472,14 +476,7 @@ impl BrokerHandle {
             EventKind::Move(event) => self.on_move_event(cx, event),
             EventKind::Relay(event) => self.on_relay_event(cx, event),
             EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
-            EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {
-                let state = &mut *broker.lock();
-                state.deadlines.on_written(cx, &mut state.timers, &stored, failed);
-            }
-            EventKind::Deadline(DeadlineEvent::Removed { removed }) => {
-                broker.lock().on_deadlines_removed(cx, removed);
-                self.publish_wills(cx);
-            }
+            EventKind::Deadline(event) => self.on_deadline_event(cx, event),
             EventKind::Limit(LimitEvent::CheckStorageHealth) => broker.lock().check_resources(cx),
             EventKind::Presence(PresenceEvent::Write) => {
                 let is_last = false;
@@ -500,6 +497,20 @@ impl BrokerHandle {
         self.publish_derived(cx);
     }
 
+    /// Handles the completed write or removal of stored deadlines.
+    fn on_deadline_event(&mut self, cx: &mut RequestContext<'_>, event: DeadlineEvent) {
+        match event {
+            DeadlineEvent::Written { stored, failed } => {
+                let state = &mut *self.broker.lock();
+                state.deadlines.on_written(cx, &mut state.timers, &stored, failed);
+            }
+            DeadlineEvent::Removed { removed } => {
+                self.broker.lock().on_deadlines_removed(cx, removed);
+                self.publish_wills(cx);
+            }
+        }
+    }
+
     /// Cleans up after a closed connection: requeues its unacknowledged messages and deletes its
     /// exclusive resources.
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
@@ -518,7 +529,8 @@ impl BrokerHandle {
 
         let mut state = broker.lock();
         if has_will(&state.connections, &state.sessions, conn) {
-            // The will keeps its place among the client's messages, as after a detach request.
+            // Detach the session as if the client had asked for it, so that its will is published
+            // after its earlier messages. That call takes the lock itself.
             drop(state);
             self.detach_in_order(&mut cx, ReplyTo::silent(conn), DetachSession::default());
             state = broker.lock();
@@ -608,7 +620,8 @@ impl BrokerHandle {
         for fired in 1.. {
             let Some(due) = broker.lock().timers.take(cx.now.instant) else { break };
             if fired == TIMERS_PER_ITERATION {
-                // Paused timers return nothing, so the loop ends after this one.
+                // Pause the timers until the posted event resumes them. `take` then returns `None`,
+                // which ends the loop after this timer.
                 broker.lock().timers.set_paused(true);
                 cx.shared.post(cx.worker, EventKind::ResumeTimers);
             }
@@ -741,7 +754,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TenantState {
     fn stream_request(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -816,7 +829,8 @@ impl TopologyHandler<'_> {
                     Ok(()) => self.queue_handler().consume(cx, reply_to, consume),
                     Err(error) => cx.reject(reply_to, error),
                 }
-                // The event describes the consumer, so it is reported only if that exists now.
+                // If the request has failed to create a consumer, `describe` finds none, and no
+                // event is reported.
                 let describe = || describe_consumer(self.queues, conn, number);
                 report_subscription(cx, conn, ClientEventKind::Subscribed, describe);
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use broker_api::ConnId;
 use hashbrown::{HashMap, HashSet};
 
-use super::Broker;
+use super::TenantBroker;
 use crate::auth::authorizer::PermissionCache;
 use crate::context::sink::ReplyTo;
 use crate::publish::batch::PublishBatch;
@@ -20,14 +20,14 @@ use crate::sharding::moves::ParkedRequest;
 /// A reference to the broker whose count only one worker changes.
 #[derive(Debug, derive_more::Deref)]
 #[repr(align(64))]
-pub(crate) struct LocalBroker(pub(crate) Arc<Broker>);
+pub(crate) struct WorkerReference(pub(crate) Arc<TenantBroker>);
 
 /// One worker's handle to the broker, with its route and permission caches.
 #[derive(Debug)]
-pub struct BrokerHandle {
-    pub(crate) broker: Arc<Broker>,
+pub struct TenantHandle {
+    pub(crate) broker: Arc<TenantBroker>,
     /// The same broker, for the clone that each request needs.
-    pub(crate) local: Arc<LocalBroker>,
+    pub(crate) local: Arc<WorkerReference>,
     pub(crate) worker: u16,
     pub(crate) routes: RouteCache,
     pub(crate) permissions: PermissionCache,

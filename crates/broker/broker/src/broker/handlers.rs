@@ -1,13 +1,14 @@
 //! Handlers coordinate components. They have no state of their own.
 //!
 //! The types of [`super::borrow`] borrow the components that their methods need. A method of
-//! `BrokerState` concerns all components. A method of `BrokerHandle` uses the state of one worker,
+//! `TenantState` concerns all components. A method of `TenantHandle` uses the state of one worker,
 //! and takes the state lock as briefly as it can.
 //!
 //! The handlers are grouped by the subject of their requests: [`publish`], [`stream`], [`queue`],
 //! [`session`], [`consumer`], [`access`] and [`sharding`]. The other modules serve all groups.
 
 pub(crate) mod access;
+pub(crate) mod capture;
 pub(crate) mod cleanup;
 pub(crate) mod client_events;
 pub(crate) mod consumer;

@@ -53,7 +53,7 @@ impl DefaultStream {
 }
 
 /// The options for opening a broker.
-pub struct BrokerOptions {
+pub struct TenantOptions {
     /// The node's identity and limits.
     pub node: CurrentNode,
     /// The secret seed from which the broker derives all random values.
@@ -92,4 +92,4 @@ pub struct BrokerOptions {
     pub now: Now,
 }
 
-model::opaque_debug!(BrokerOptions, default_stream);
+model::opaque_debug!(TenantOptions, default_stream);

@@ -12,11 +12,11 @@ use catalog::{Catalog, Stream};
 use storage::{Engine, LogId, Op, WriteMode};
 
 use super::handlers::maintenance::SWEEP_INTERVAL;
-use super::options::{BrokerOptions, DefaultStream};
-use super::state::BrokerState;
+use super::options::{DefaultStream, TenantOptions};
+use super::state::TenantState;
 use crate::auth::audit::{AuditLog, details};
+use crate::broker::handlers::capture::register_capture;
 use crate::broker::handlers::publish::record_rules::complete_retention;
-use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
@@ -35,7 +35,7 @@ use crate::routing::groups::is_deleted_when_unused;
 use crate::routing::router::SubjectRouter;
 use crate::routing::target::target_stream_of;
 use crate::shared::SharedState;
-use crate::streams::checkpoints;
+use crate::streams::bookmarks;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
@@ -63,7 +63,7 @@ pub(super) fn delays_writes(catalog: &Catalog) -> bool {
     buffer.is_some_and(|buffer| buffer.options.flush_interval_ms > 0)
 }
 
-impl BrokerState {
+impl TenantState {
     /// Restores all components from the catalog and the tables, and adds the built-in exchanges.
     pub(super) fn restore(
         &mut self,
@@ -78,46 +78,37 @@ impl BrokerState {
         for stream in self.catalog.streams().filter(|stream| !stream.internal) {
             shared.scopes.add_partitions(&stream.logs);
         }
-        for builtin in builtins {
-            if let Declare::Exchange(exchange) = builtin {
-                self.catalog.add_exchange(
-                    ExchangeDeclaration { builtin: true, ..exchange },
-                    &mut Vec::new(),
-                );
-            }
-        }
+        self.add_builtin_exchanges(builtins);
 
-        let shutdown = CleanShutdown::take(&**engine);
-        let has_gap = shutdown.is_none() && delays_writes(&self.catalog);
+        // An edge site delays the writes to its buffer, so a crash can lose some. Record a possible
+        // gap unless the last shutdown was clean.
+        let clean_shutdown = CleanShutdown::take(&**engine);
+        let has_gap = clean_shutdown.is_none() && delays_writes(&self.catalog);
         shared.has_sync_gap.store(has_gap, Ordering::Relaxed);
 
         self.policies = ResourcePolicies::restore(&**engine)?;
         self.settings = crate::tenant_settings::restore(&**engine)?;
-        let limited_streams = self.restore_queues(cx, shutdown.as_ref());
+        let limited_streams = self.restore_queues(cx, clean_shutdown.as_ref());
 
         // These steps collect the removal of the rows that are no longer needed.
-        let mut orphans = Vec::new();
+        let mut orphan_removals = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
-            self.restore_sessions(cx, router, &mut orphans)
+            self.restore_sessions(cx, router, &mut orphan_removals)
         })?;
-        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
-        orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
-        let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphans)?;
+        orphan_removals.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
+        orphan_removals.extend(bookmarks::remove_volatile(&**engine, &self.catalog));
+        let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphan_removals)?;
+        // A queue can still be owed records of a removed binding that another shard has not sent
+        // yet. Keep the relay from that shard running until they have arrived.
         for (log, end) in self.queues.restore_former_bindings(&**engine)? {
             self.relays.ends.entry(log).and_modify(|relay| relay.restore_withheld(end));
         }
-        for ops in orphans.chunks(SCAN_PAGE_ROWS) {
+        for ops in orphan_removals.chunks(SCAN_PAGE_ROWS) {
             write_at_start(&**engine, ops.to_vec())?;
         }
 
-        // A crash can separate the change of a policy from that of the retention.
-        for queue in limited_streams {
-            let ops = self.stream_handler().apply_stream_limits(cx, &queue.name, queue.options());
-            if !ops.is_empty() {
-                write_at_start(&**engine, ops)?;
-            }
-        }
+        self.reapply_stream_limits(cx, limited_streams)?;
 
         self.delete_unused_shared_queues(shared, now);
         self.restore_authorization(cx)?;
@@ -131,12 +122,42 @@ impl BrokerState {
         self.coordinators.restore(&**engine);
         self.transaction_handler().restore_remote_transactions(&remote_transactions);
         self.transaction_handler().restore_transactions(cx);
-        if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
-            let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
-            self.producers = ProducerIds::from(i64::from_be_bytes(next));
+        if let Some(next_producer_id) = engine.get(table::NODE, PRODUCER_KEY) {
+            let next_producer_id =
+                next_producer_id[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
+            self.producers = ProducerIds::from(i64::from_be_bytes(next_producer_id));
         }
 
         self.timers.add(now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
+        Ok(())
+    }
+
+    /// Adds the built-in exchanges to the catalog without storing them.
+    fn add_builtin_exchanges(&mut self, builtins: Vec<Declare>) {
+        for builtin in builtins {
+            if let Declare::Exchange(exchange) = builtin {
+                self.catalog.add_exchange(
+                    ExchangeDeclaration { builtin: true, ..exchange },
+                    &mut Vec::new(),
+                );
+            }
+        }
+    }
+
+    /// Applies the limits of policies to the stream queues again, because a crash can have
+    /// happened after a policy was stored and before the retention was.
+    fn reapply_stream_limits(
+        &mut self,
+        cx: &RequestContext<'_>,
+        limited_streams: Vec<QueueDeclaration>,
+    ) -> Result<(), OpenError> {
+        let engine = &cx.shared.engine;
+        for queue in limited_streams {
+            let ops = self.stream_handler().apply_stream_limits(cx, &queue.name, queue.options());
+            if !ops.is_empty() {
+                write_at_start(&**engine, ops)?;
+            }
+        }
         Ok(())
     }
 
@@ -179,7 +200,8 @@ impl BrokerState {
             }
         }
 
-        // Dead letters are assigned to workers, which do not exist yet.
+        // Queues that have overflowed or were deleted can still owe dead letters. Leave those to a
+        // timer, because they are assigned to workers, which do not exist yet.
         if self.queues.has_restored_overflow()
             || !shared.engine.scan(table::DELETED_QUEUES, &[], 1).is_empty()
         {
@@ -216,6 +238,7 @@ impl BrokerState {
         }
 
         self.measure_memory();
+        // Each call measures some of the sessions. Repeat it until all are measured.
         while self.sessions.sweep() {}
         self.admission().account_memory(&cx);
         shared.resources.measure_index(&*shared.engine);
@@ -267,22 +290,24 @@ impl BrokerState {
             reason,
         };
 
+        // Compare the configured options with those of the last start, which this row stores.
         let engine = &*cx.shared.engine;
         let key = Bytes::from([CONFIGURED_OPTIONS_PREFIX, &declaration.name[..]].concat());
-        let previous: Option<StreamOptions> =
+        let previous_options: Option<StreamOptions> =
             engine.get(table::NODE, &key).and_then(|row| catalog::row::decode(row).ok());
-        let has_new_options = previous.unwrap_or_default() != declaration.options;
+        let has_new_options = previous_options.unwrap_or_default() != declaration.options;
 
-        let mut is_applied = true;
+        let mut has_all_settings = true;
         let mut ops = Vec::new();
         if let Some(stream) = self.catalog.stream(&declaration.name).cloned() {
             check_filters(&stream, declaration)?;
 
+            // This call only validates the retention, so the completed copy is discarded.
             complete_retention(&self.coordinators, &mut declaration.retention.clone())
                 .map_err(|reason| fail(reason.to_string()))?;
             check_durability(&stream, declaration.durability)?;
             let wanted = configured_stream(&stream, declaration, has_new_options);
-            is_applied = self.reconfigure_stream(cx, &stream, &wanted, &mut ops);
+            has_all_settings = self.reconfigure_stream(cx, &stream, &wanted, &mut ops);
         } else {
             self.stream_handler()
                 .create_stream(cx, declaration, &mut ops)
@@ -293,7 +318,7 @@ impl BrokerState {
         }
 
         // The row lets the next start see whether the configured options have changed.
-        if has_new_options && is_applied {
+        if has_new_options && has_all_settings {
             let value = catalog::row::encode(&declaration.options);
             write_at_start(engine, vec![Op::Put { table: table::NODE, key, value }])?;
         }
@@ -337,7 +362,8 @@ impl BrokerState {
         ignored.is_empty()
     }
 
-    /// Returns a stream with those of the wanted settings that it can get.
+    /// Returns `old` with as many of the settings of `wanted` as an existing stream may change to.
+    /// The result is not stored.
     fn closest_allowed(
         &mut self,
         cx: &RequestContext<'_>,
@@ -354,12 +380,15 @@ impl BrokerState {
             options.consumption = old.options.consumption;
             retention.keep_unread = old.retention.keep_unread;
         }
-        let only_policy =
+        let only_consumption =
             StreamOptions { consumption: options.consumption, ..(*old.options).clone() };
 
-        // If the stream rejects the options as a whole, the retention policy is tried alone.
-        for options in [options, only_policy] {
-            if options == *old.options && retention.keep_unread == old.retention.keep_unread {
+        // Try all options first. If the stream rejects them, try to change only the retention
+        // policy, which consists of `consumption` and `keep_unread`.
+        for options in [options, only_consumption] {
+            let is_unchanged =
+                options == *old.options && retention.keep_unread == old.retention.keep_unread;
+            if is_unchanged {
                 break;
             }
             let alter = Alter {
@@ -378,7 +407,8 @@ impl BrokerState {
             }
         }
 
-        // This setting changes only together with the retention policy.
+        // The options stay as they are, so apply only the retention limits. `keep_unread` stays
+        // too, because it changes only as a part of the retention policy.
         retention.keep_unread = old.retention.keep_unread;
         Stream { retention, ..old.clone() }
     }
@@ -389,7 +419,7 @@ impl BrokerState {
             router.set_capture(stream.logs[0], target_stream_of(stream));
         }
         for view in self.catalog.filter_views() {
-            router.set_view_filter(view, true);
+            router.add_view_filter(view);
         }
         for exchange in self.catalog.exchanges_after(b"") {
             let exchange = self.policies.exchange(&shared.protocols.0, exchange);
@@ -419,7 +449,8 @@ impl BrokerState {
         let mut rows = Vec::new();
         sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
         scheduler.restore(cx, timers);
-        // If a write fails, the delay of these wills starts again after the next crash.
+        // Do not wait for the rows of the wills. A failed write only makes their delay start again
+        // after the next crash.
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));
 
@@ -508,8 +539,9 @@ fn check_filters(stream: &Stream, declaration: &StreamDeclaration) -> Result<(),
         return Ok(());
     }
 
-    // A client that updates a stream must not be able to prevent the next start.
-    if *stream.options != declaration.options {
+    // Only warn after a client's update, which must not be able to prevent the next start.
+    let is_updated_by_client = *stream.options != declaration.options;
+    if is_updated_by_client {
         tracing::warn!(
             "a client has changed the subjects of stream {:?}, so its configured filters \
              are ignored; update them in the configuration",
@@ -551,7 +583,7 @@ fn write_at_start(engine: &dyn Engine, mut ops: Vec<Op>) -> Result<(), OpenError
 pub(super) fn audit_log(
     engine: &Arc<dyn Engine>,
     catalog: &mut Catalog,
-    options: &BrokerOptions,
+    options: &TenantOptions,
 ) -> Result<AuditLog, OpenError> {
     let name = model::system_subjects::AUDIT_STREAM.as_bytes();
     let retention = options.audit.retention();
@@ -585,7 +617,8 @@ pub(super) fn default_stream(
     let stored = catalog.stream(DEFAULT_STREAM).map(|stream| stream.retention.clone());
     let mut retention = stored.unwrap_or_else(|| wanted.clone());
 
-    // The row has the age limit followed by the size limit. `u64::MAX` stands for no limit.
+    // The row has the limits that were configured at the last start: 8 bytes for the age, then 8
+    // for the size. `u64::MAX` stands for no limit. Without a row, both count as changed.
     let old_row = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
     let max_age = wanted.max_age_ms.unwrap_or(u64::MAX).to_be_bytes();
     let max_bytes = wanted.max_bytes.unwrap_or(u64::MAX).to_be_bytes();
@@ -671,12 +704,14 @@ pub(super) fn system_stream(
 
     check_durability(&stream, wanted.durability)?;
     stream.retention = wanted.retention;
-    if known.as_ref() != Some(&stream) {
+    let is_new_or_changed = known.as_ref() != Some(&stream);
+    if is_new_or_changed {
         catalog.add_stream(stream.clone(), &mut changes);
         ops.extend(catalog_ops(changes));
     }
 
-    reconcile_log_policies(&**engine, &stream, |_| true, &mut ops);
+    let is_local = |_: LogId| true;
+    reconcile_log_policies(&**engine, &stream, is_local, &mut ops);
     if !ops.is_empty() {
         write_at_start(&**engine, ops)?;
     }

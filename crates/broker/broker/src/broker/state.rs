@@ -20,7 +20,7 @@ use crate::consumers::SharedConsumers;
 use crate::context::durable_timers::DurableTimers;
 use crate::context::timers::Timers;
 use crate::coordinators::Coordinators;
-use crate::event::{EventKind, TimerEvent};
+use crate::event::{EventAfterRevocation, EventKind, TimerEvent};
 use crate::id_archive::IdArchive;
 use crate::limits::blocked::BlockedPublishes;
 use crate::limits::connect_rate::ConnectRateLimiter;
@@ -41,7 +41,7 @@ use crate::sessions::Sessions;
 use crate::sharding::moves::Moves;
 use crate::sharding::relay::Relays;
 use crate::sharding::relay::confirmations::Confirmations;
-use crate::streams::checkpoints::Checkpoints;
+use crate::streams::bookmarks::Bookmarks;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::compaction::Compactor;
 use crate::streams::delayed_fetch::DelayedFetches;
@@ -52,7 +52,7 @@ use crate::streams::tail::TailReaders;
 use crate::streams::transactions::OpenTransactions;
 
 /// The mutable state of a broker, protected by one lock.
-pub(crate) struct BrokerState {
+pub(crate) struct TenantState {
     pub(super) catalog: Catalog,
     pub(super) connections: ConnectionStates,
     pub(super) sessions: Sessions,
@@ -66,7 +66,7 @@ pub(crate) struct BrokerState {
     pub(super) groups: SubscriptionGroups,
     pub(super) bindings: BindingIds,
     pub(super) exclusive: ExclusiveFilters,
-    pub(super) checkpoints: Checkpoints,
+    pub(super) bookmarks: Bookmarks,
     pub(super) commits: CommitOffsets,
     pub(super) fetches: DelayedFetches,
     pub(super) tail_readers: TailReaders,
@@ -75,9 +75,8 @@ pub(crate) struct BrokerState {
     pub(super) relays: Relays,
     pub(super) moves: Moves,
     pub(super) confirmations: Confirmations<EventKind>,
-    /// The events that complete requests once the direct routes up to a revocation are closed, each
-    /// with its worker.
-    pub(super) after_revocations: VecDeque<(u64, u16, EventKind)>,
+    /// The events that complete requests once the direct routes up to a revocation are closed.
+    pub(super) after_revocations: VecDeque<EventAfterRevocation>,
     pub(super) retention: AgeRetention,
     pub(super) expiry: RecordExpiry,
     pub(super) compactor: Compactor,
@@ -103,7 +102,7 @@ pub(crate) struct BrokerState {
     pub(super) blocked_reason: Option<BlockedReason>,
 }
 
-impl BrokerState {
+impl TenantState {
     /// Creates a state with the given components and no connections or sessions.
     pub(crate) fn new(
         catalog: Catalog,
@@ -128,7 +127,7 @@ impl BrokerState {
             groups: SubscriptionGroups::default(),
             bindings: BindingIds::default(),
             exclusive: ExclusiveFilters::default(),
-            checkpoints: Checkpoints::default(),
+            bookmarks: Bookmarks::default(),
             commits: CommitOffsets::default(),
             fetches: DelayedFetches::new(partitions.clone()),
             tail_readers: TailReaders::new(partitions.clone()),

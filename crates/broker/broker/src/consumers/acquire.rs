@@ -68,7 +68,8 @@ impl Acquisition {
         let mut output = AcquisitionRead { first: bounds.first, ..AcquisitionRead::default() };
         let mut budget = self.request.max_bytes.clamp(1, 2 * READ_BYTES);
 
-        // One batch can contain several redeliveries, and new records after them.
+        // The batches that were read so far cover the offsets below this one. They are not read
+        // again, either for a later redelivery or for new records.
         let mut batches_end = 0;
         for &offset in &self.redeliveries {
             if is_withheld(offset, &bounds, self.isolation) {
@@ -88,23 +89,33 @@ impl Acquisition {
                     output.batches.push(batch);
                 }
             }
-            if offset >= batches_end || offset < bounds.first {
+
+            // If no batch covers the offset even now, its record no longer exists.
+            let is_removed = offset >= batches_end || offset < bounds.first;
+            if is_removed {
                 output.removed.push(offset);
             }
         }
 
         let from = self.next.max(batches_end);
         if self.new_records > 0 && budget > 0 && from < end {
-            let average_bytes =
-                usize::try_from(bounds.bytes / bounds.records.max(1) + 1).unwrap_or(budget);
-            let max_bytes = budget.min(average_bytes.saturating_mul(self.new_records));
+            let max_bytes = self.estimate_new_bytes(&bounds, budget);
             let new_batches = self.read_batches(storage, from, end, max_bytes)?;
             if new_batches.is_empty() {
+                // No record is left before `end`, so the consumer can skip to there.
                 output.skips_to = end;
             }
             output.batches.extend(new_batches);
         }
         Ok(output)
+    }
+
+    /// Estimates the size of the planned new records, up to `budget` bytes.
+    #[inline]
+    fn estimate_new_bytes(&self, bounds: &Bounds, budget: usize) -> usize {
+        let average_bytes =
+            usize::try_from(bounds.bytes / bounds.records.max(1) + 1).unwrap_or(budget);
+        budget.min(average_bytes.saturating_mul(self.new_records))
     }
 
     /// Reads at `from`, or at the nearest offset between the start of the log and `end`.
@@ -141,6 +152,37 @@ fn add_to_ranges(ranges: &mut Vec<AcquiredRange>, offset: u64, deliveries: u32) 
     }
 }
 
+/// The records that an acquisition has taken so far.
+#[derive(Default)]
+struct Taken {
+    count: usize,
+    /// The lowest [`Consumer::throttled_records`] among them, or `None` if none is throttled.
+    throttle: Option<usize>,
+}
+
+impl Taken {
+    /// Returns `true` if a record with this throttle can be added. Throttled and unthrottled
+    /// records never share an acquisition, and the lowest throttle limits its size.
+    #[inline]
+    fn allows(&self, record_throttle: Option<usize>, request: Acquire) -> bool {
+        let fits_throttle = match (self.throttle, record_throttle) {
+            (None, None) => true,
+            (None, Some(_)) => self.count == 0 && !request.has_others,
+            (Some(_), None) => false,
+            (Some(lowest), Some(record_max)) => self.count < record_max.min(lowest),
+        };
+        fits_throttle && self.count < ACQUIRED_MAX
+    }
+
+    #[inline]
+    fn add_record(&mut self, record_throttle: Option<usize>) {
+        self.count += 1;
+        if let Some(record_max) = record_throttle {
+            self.throttle = Some(self.throttle.unwrap_or(record_max).min(record_max));
+        }
+    }
+}
+
 impl Consumer {
     /// Returns the maximum number of records in an acquisition that has a record's delivery with
     /// this number, or `None` if the delivery is not throttled.
@@ -163,75 +205,14 @@ impl Consumer {
             && self.pause_ms(cx.now().unix_ms) == 0
     }
 
-    /// Marks the available records of a read as delivered.
+    /// Takes the available records of a read, and updates the ack floor and the statistics.
     fn take(&mut self, cx: &impl Context, plan: &Acquisition, read: AcquisitionRead) -> Acquired {
-        let request = plan.request;
-        let holder = Holder::of(plan.reply_to.conn, plan.request.member);
         let clock_ms = cx.engine().clock_ms();
         let earlier_deliveries = self.first_deliveries;
+        let (acquired, count) = self.mark_acquired(plan, read, self.pending_room(cx), clock_ms);
+        self.ack_floor.offset = self.acks.first().map_or(self.position.next, |(first, _)| first);
 
-        let mut acquired = Acquired::default();
-        let mut count = 0;
-        let mut room = self.pending_room(cx);
-        let mut next = self.position.next.max(read.first);
-        // The lowest value of `throttled_records` among the records that were taken.
-        let mut throttle: Option<usize> = None;
-        let mut is_full = false;
-        for batch in read.batches {
-            let count_before_batch = count;
-            for offset in batch.base..=batch.last {
-                let is_new = offset >= next;
-                if !is_new && !self.acks.is_ready(offset) {
-                    continue;
-                }
-
-                // Throttled records never share an acquisition with other records.
-                let deliveries = if is_new { 1 } else { self.acks.next_delivery(offset) };
-                let record_throttle = self.throttled_records(deliveries);
-                let fits_throttle = match (throttle, record_throttle) {
-                    (None, None) => true,
-                    (None, Some(_)) => count == 0 && !request.has_others,
-                    (Some(_), None) => false,
-                    (Some(lowest), Some(record_max)) => count < record_max.min(lowest),
-                };
-                let completes_batch = request.completes_batch && count > count_before_batch;
-                let is_wanted = count < request.records as usize || completes_batch;
-                if !fits_throttle || !is_wanted || count >= ACQUIRED_MAX || (is_new && room == 0) {
-                    is_full = true;
-                    break;
-                }
-
-                if let Some(record_max) = record_throttle {
-                    throttle = Some(throttle.unwrap_or(record_max).min(record_max));
-                }
-                if is_new {
-                    next = offset + 1;
-                    room -= 1;
-                    self.first_deliveries += 1;
-                }
-                count += 1;
-                self.sequence += 1;
-                let deadline_ms = self.ack_deadline(clock_ms, deliveries);
-                self.acks.deliver(offset, self.sequence, deadline_ms, holder);
-                add_to_ranges(&mut acquired.ranges, offset, deliveries);
-            }
-
-            if count > count_before_batch {
-                acquired.batches.push(batch.bytes);
-            }
-            if is_full {
-                break;
-            }
-        }
-        acquired.is_alone = throttle.is_some();
-
-        if !is_full {
-            next = next.max(read.skips_to);
-        }
-        debug_assert!(next >= self.position.next, "an acquisition never moves the position back");
-        self.position = ReadPosition::new(next, 0);
-        self.ack_floor.offset = self.acks.first().map_or(next, |(first, _)| first);
-
+        // Remember the number of new records, from which `throttled_records` starts to halve.
         if let Ok(new_records @ 1..) = u32::try_from(self.first_deliveries - earlier_deliveries) {
             self.acquired_together = new_records;
         }
@@ -241,6 +222,80 @@ impl Consumer {
             add(&cx.counters().deliveries, count);
         }
         acquired
+    }
+
+    /// Marks records as delivered until one does not fit, and moves the position past the new
+    /// ones. Returns the records and their number.
+    #[inline]
+    fn mark_acquired(
+        &mut self,
+        plan: &Acquisition,
+        read: AcquisitionRead,
+        mut room_for_new: usize,
+        clock_ms: i64,
+    ) -> (Acquired, usize) {
+        let request = plan.request;
+        let holder = Holder::of(plan.reply_to.conn, request.member);
+
+        let mut acquired = Acquired::default();
+        let mut taken = Taken::default();
+        let mut next_new_offset = self.position.next.max(read.first);
+        let mut has_left_records = false;
+        for batch in read.batches {
+            let mut is_batch_used = false;
+            for offset in batch.base..=batch.last {
+                let is_new = offset >= next_new_offset;
+                let (deliveries, has_room) = if is_new {
+                    (1, room_for_new > 0)
+                } else if self.acks.is_ready(offset) {
+                    // A redelivery is already pending, so it needs no further room.
+                    (self.acks.next_delivery(offset), true)
+                } else {
+                    continue;
+                };
+
+                // A record near its delivery limit restricts how many records can accompany it (the
+                // throttle). A request can ask to exceed its count in order to finish a batch.
+                let throttle = self.throttled_records(deliveries);
+                let completes_batch = request.completes_batch && is_batch_used;
+                let is_wanted = taken.count < request.records as usize || completes_batch;
+                if !is_wanted || !has_room || !taken.allows(throttle, request) {
+                    has_left_records = true;
+                    break;
+                }
+
+                taken.add_record(throttle);
+                is_batch_used = true;
+                if is_new {
+                    next_new_offset = offset + 1;
+                    room_for_new -= 1;
+                    self.first_deliveries += 1;
+                }
+                self.sequence += 1;
+                let deadline_ms = self.ack_deadline(clock_ms, deliveries);
+                self.acks.deliver(offset, self.sequence, deadline_ms, holder);
+                add_to_ranges(&mut acquired.ranges, offset, deliveries);
+            }
+
+            if is_batch_used {
+                acquired.batches.push(batch.bytes);
+            }
+            if has_left_records {
+                break;
+            }
+        }
+        acquired.is_alone = taken.throttle.is_some();
+
+        // If no record was left behind, also pass the offsets that the read has found empty.
+        if !has_left_records {
+            next_new_offset = next_new_offset.max(read.skips_to);
+        }
+        debug_assert!(
+            next_new_offset >= self.position.next,
+            "an acquisition never moves the position back"
+        );
+        self.position = ReadPosition::new(next_new_offset, 0);
+        (acquired, taken.count)
     }
 }
 
@@ -255,11 +310,12 @@ impl SharedConsumers {
         request: Acquire,
     ) -> Result<Acquisition, RequestError> {
         let consumer = self.map.get(&id).ok_or(ConsumerError::NotFound)?;
+        let delivers_last_per_subject = consumer.position.next < consumer.position.snapshot_end;
         if consumer.push_config().is_some()
             || consumer.selection.is_filtered()
             || consumer.config.is_ordered_by_key
             || consumer.config.ack_policy != AckPolicy::Explicit
-            || consumer.position.next < consumer.position.snapshot_end
+            || delivers_last_per_subject
         {
             return Err(ConsumerError::WrongSelection.into());
         }
@@ -288,7 +344,8 @@ impl SharedConsumers {
         plan: &Acquisition,
         read: AcquisitionRead,
     ) -> Acquired {
-        // The consumer can have been deleted, paused, reset or reconfigured during the read.
+        // Take nothing if the consumer was deleted, paused, reset or reconfigured during the read.
+        // A reset allocates the filters again, so their pointers are compared.
         let Some(consumer) = self.map.get_mut(&plan.id) else { return Acquired::default() };
         let is_plan_current = consumer.can_acquire(cx)
             && Arc::ptr_eq(&consumer.selection.filters, &plan.filters)
@@ -329,6 +386,7 @@ impl SharedConsumers {
         let log = consumer.log();
         let mut effects = Effects { is_changed: true, ..Effects::default() };
         let mut are_all_current = true;
+        // If clients wait for records, run a delivery round, because settling can make room.
         let mut needs_round = !consumer.waiters.is_empty() || consumer.has_demand();
         for RangeOutcome { range, outcome } in outcomes {
             for offset in range.first..=range.last {
@@ -396,7 +454,8 @@ impl SharedConsumers {
         Ok(())
     }
 
-    /// Ends the waits that are over, or all of them if a record is available.
+    /// Replies to the requests that wait for a record to acquire: to all of them if one is
+    /// available, and otherwise to those whose time is up.
     pub(super) fn answer_waiters(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
@@ -406,7 +465,7 @@ impl SharedConsumers {
             return;
         }
 
-        // The registration precedes the check, so no record can be missed.
+        // Register for new records before checking the log, so that none is missed in between.
         self.set_awaits_records(cx, id, true);
         let Some(consumer) = self.map.get_mut(&id) else {
             debug_assert!(false, "a registration removes no consumer");
@@ -417,11 +476,12 @@ impl SharedConsumers {
         let isolation = isolation_of(&consumer.config);
         let has_new =
             bounds.is_some_and(|bounds| consumer.position.next < readable_end(&bounds, isolation));
-        let has_ready = consumer.acks.ready().next().is_some_and(|offset| {
+        let has_redelivery = consumer.acks.ready().next().is_some_and(|offset| {
             bounds.is_none_or(|bounds| !is_withheld(offset, &bounds, isolation))
         });
-        let is_available = consumer.pause_ms(cx.now().unix_ms) == 0
-            && (has_ready || (has_new && consumer.pending_room(cx) > 0));
+        let is_running = consumer.pause_ms(cx.now().unix_ms) == 0;
+        let is_available =
+            is_running && (has_redelivery || (has_new && consumer.pending_room(cx) > 0));
 
         let clock_ms = cx.engine().clock_ms();
         let is_over = |(_, until_ms): &mut (ReplyTo, i64)| is_available || *until_ms <= clock_ms;

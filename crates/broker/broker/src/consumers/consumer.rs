@@ -248,29 +248,34 @@ impl Consumer {
 
     /// Returns the engine time at which the consumer is deleted if nothing happens.
     pub(super) fn inactive_at(&self, clock_ms: i64, unix_ms: i64) -> i64 {
-        /// The interval at which the inboxes of waiting requests are checked, at least.
+        /// The shortest interval between two checks of the inboxes of waiting requests.
         const CHECK_MIN_MS: u64 = 1_000;
 
-        let Some(limit) = self.config.inactive_ms else { return NEVER };
+        let Some(max_inactive_ms) = self.config.inactive_ms else { return NEVER };
+        // A push consumer has a binding while it has a subscriber, which keeps it active.
         if self.binding.is_some() {
             return NEVER;
         }
+        // With waiting requests, return the time to check that their inboxes still have
+        // subscribers.
         if !self.pulls.is_empty() {
-            return add_ms(self.active_ms, limit.max(CHECK_MIN_MS));
+            return add_ms(self.active_ms, max_inactive_ms.max(CHECK_MIN_MS));
         }
 
+        // A paused consumer is idle only from the end of the pause, converted here to engine time.
         let mut idle_from_ms = self.active_ms;
         if let Some(until_ms) = self.config.paused_until_ms {
             let resume_ms = clock_ms.saturating_add(until_ms.saturating_sub(unix_ms));
             idle_from_ms = idle_from_ms.max(resume_ms);
         }
-        // A client that pulls can process its records for the whole acknowledgement wait.
+        // A pull consumer is idle only after its last acknowledgement deadline, because its client
+        // can be processing records until then.
         if let Some((_, latest_ms)) = self.acks.deadlines()
             && self.push_config().is_none()
         {
             idle_from_ms = idle_from_ms.max(latest_ms);
         }
-        add_ms(idle_from_ms, limit)
+        add_ms(idle_from_ms, max_inactive_ms)
     }
 
     /// Returns the engine time at which the consumer next needs a round.
@@ -293,6 +298,7 @@ impl Consumer {
         use DeliveryMode::{Pull, Push};
 
         let old = &self.config;
+        // The delivery subject cannot change while a subscriber is bound to it.
         if let (Push(old), Push(new)) = (&old.mode, &new.mode)
             && old.to != new.to
             && self.binding.is_some()
@@ -344,8 +350,10 @@ impl Consumer {
         old
     }
 
-    /// Returns the receivers of a push consumer. It has none while a grant denies its creator the
-    /// subject (ADR 38), or while the subject is another user's inbox and no grant allows it.
+    /// Returns the receivers of a push consumer, or `None` for a pull consumer.
+    ///
+    /// The receivers are empty while a grant denies the creator the subject (ADR 38), or while the
+    /// subject is another user's inbox and no grant allows it.
     pub(super) fn subscribers(&mut self, lookup: &ReceiverLookup<'_>) -> Option<Receivers> {
         let DeliveryMode::Push(push) = &self.config.mode else { return None };
 
@@ -361,7 +369,7 @@ impl Consumer {
             return Some(Receivers::denied());
         }
 
-        // The owner of an inbox can change without a change of the policy.
+        // Check the inbox every time, because its owner can change while the policy does not.
         let authorizer = lookup.authorizer;
         let creator = self.creator.as_deref();
         if authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) {
@@ -443,6 +451,8 @@ impl Consumer {
         }
         self.active_ms = clock_ms;
 
+        // `Retry` and `InProgress` only move the deadline and return. The other outcomes settle the
+        // record below, and can produce an advisory, which is an event for monitoring.
         let record = self.acks.get(offset);
         let advisory_kind = match ack.outcome {
             AckOutcome::Retry(delay_ms) => {
@@ -512,7 +522,7 @@ impl Consumer {
         let lowest_allowed = match self.config.start {
             ConsumerStart::First => 0,
             ConsumerStart::Offset(start) => start,
-            // The offset that the time stood for is not kept.
+            // The offset that the time stood for is not kept, so only a move forward is allowed.
             ConsumerStart::Time(_) => current,
             // A consumer with such a start cannot be reset to a chosen offset.
             ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => u64::MAX,
@@ -526,7 +536,8 @@ impl Consumer {
             self.acks.remove(held);
         }
 
-        // A new selection makes the result of a running read obsolete.
+        // Rebuild the unchanged selection in order to discard the result of a running read. A
+        // result is accepted only if it points to the same allocation of the filters.
         self.selection = Selection::new(self.log(), &self.config.filters);
         self.position = ReadPosition::new(next, self.position.snapshot_end);
         self.ack_floor = ConsumerProgress { sequence: 0, offset: next, active_ms: None };
@@ -621,20 +632,20 @@ impl Consumer {
 /// Estimates the memory of an idle consumer in bytes, with its entries in the indexes.
 pub(crate) fn consumer_memory(name: &ConsumerName, config: &ConsumerConfig) -> usize {
     /// The entry of a timer, and the share of the partition's state.
-    const SHARED: usize = 512;
+    const OVERHEAD_BYTES: usize = 512;
 
-    let of_filter = |filter: &Filter| {
+    let filter_bytes = |filter: &Filter| {
         2 * size_of::<Filter>()
             + filter.memory()
             + 2 * FilterIndex::<ConsumerId>::memory_bound(filter)
     };
-    let of_mode = match &config.mode {
+    let mode_bytes = match &config.mode {
         DeliveryMode::Pull(pull) => {
             pull.groups.iter().map(|group| size_of_val(group) + heap_bytes(group.len())).sum()
         }
         DeliveryMode::Push(push) => {
             let group = heap_bytes(push.group.as_ref().map_or(0, |group| group.len()));
-            SHARED / 2 + heap_bytes(push.to.subject.as_bytes().len()) + group
+            OVERHEAD_BYTES / 2 + heap_bytes(push.to.subject.as_bytes().len()) + group
         }
     };
 
@@ -645,7 +656,7 @@ pub(crate) fn consumer_memory(name: &ConsumerName, config: &ConsumerConfig) -> u
         + heap_bytes(name.name.len())
         + heap_bytes(size_of_val(&config.ack_wait_ms[..]))
         + heap_bytes(config.metadata.len())
-        + config.filters.iter().map(of_filter).sum::<usize>()
-        + of_mode
-        + SHARED
+        + config.filters.iter().map(filter_bytes).sum::<usize>()
+        + mode_bytes
+        + OVERHEAD_BYTES
 }

@@ -44,15 +44,17 @@ pub(crate) struct PendingPut {
 
 impl PendingPut {
     /// Checks the sizes, and copies all bytes so that they do not reference a read buffer.
+    /// A pull consumer also forgets its creator, unless it is temporary.
     pub(crate) fn prepare(&mut self) -> Result<(), RequestError> {
         let name = &mut self.name;
         let config = &mut self.config;
+        // The creator of a temporary consumer can use it without a grant for its group.
         let keeps_creator = is_temporary(config);
         let groups = match &mut config.mode {
-            DeliveryMode::Pull(pull) if !(1..=WAITING_PULLS_MAX).contains(&pull.max_waiting) => {
-                return Err(RequestError::Limit(Limit::WaitingPullRequestsPerConsumer));
-            }
             DeliveryMode::Pull(pull) => {
+                if !(1..=WAITING_PULLS_MAX).contains(&pull.max_waiting) {
+                    return Err(RequestError::Limit(Limit::WaitingPullRequestsPerConsumer));
+                }
                 if !keeps_creator {
                     self.creator = None;
                 }
@@ -132,7 +134,8 @@ impl Description {
 }
 
 impl SharedConsumers {
-    /// Checks a put against the existing consumers and the rules of its stream.
+    /// Checks a request to create or update a consumer (a put) against the existing consumers and
+    /// the rules of its stream.
     pub(crate) fn check_put(
         &self,
         put: &mut PendingPut,
@@ -211,7 +214,7 @@ impl SharedConsumers {
         let mut ops = Vec::new();
         if consumer.config.is_stored {
             ops.push(rows::config_op(id, &consumer));
-            // A consumer without a position row is restored at offset 0.
+            // Omit the position row at offset 0, where a consumer without one is restored anyway.
             let has_position = consumer.position.next.max(consumer.position.snapshot_end) > 0;
             if has_position {
                 ops.push(rows::position_op(id, &consumer));
@@ -220,9 +223,11 @@ impl SharedConsumers {
 
         let skipped = 0..consumer.position.next;
         self.insert(id, Box::new(consumer), rules);
-        write_config(cx, ops, put.reply_to, id, None);
+        let replaced_config = None;
+        write_config(cx, ops, put.reply_to, id, replaced_config);
 
-        // The records before the consumer's start may have waited for their first reader.
+        // Scan the records before the consumer's start again. Those that the stream has kept only
+        // because they had no reader can now be removed.
         if rules.keeps_unread {
             self.by_log.entry(put.log).and_modify(|partition| partition.queue_scan(skipped));
             self.schedule_scan(cx, put.log);
@@ -265,7 +270,8 @@ impl SharedConsumers {
         let has_new_filters = consumer.config.filters != config.filters;
         let held = if has_new_filters { HeldRecords::Release } else { HeldRecords::Keep };
 
-        // Concurrent writes must find the filters while the consumer is not in the index.
+        // The consumer leaves the indexes for a moment. Keep its filters there under a placeholder
+        // id, so that a concurrent write does not discard records as unwanted.
         let interested = self.by_log.get(&consumer.log())?.interested.clone();
         let filters = consumer.selection.filters.clone();
         let placeholder = ConsumerId(u64::MAX);
@@ -281,7 +287,8 @@ impl SharedConsumers {
         Some(before)
     }
 
-    /// Handles the result of a configuration write. Returns `true` if the reply needs a description.
+    /// Handles the result of a configuration write. Returns `true` if the caller must still reply
+    /// with a description of the consumer, and `false` if the reply has been sent.
     ///
     /// `before` is the configuration that an update has replaced, or `None` after a creation. A
     /// failed write undoes the update or the creation.
@@ -294,29 +301,32 @@ impl SharedConsumers {
         before: Option<Box<ConsumerConfig>>,
         error: Option<SubmitError>,
     ) -> bool {
-        match (before, error) {
-            (Some(_), None) => return true,
-            (Some(before), Some(error)) => {
+        if let Some(error) = error {
+            if let Some(before) = before {
                 self.replace_config(cx, id, *before);
-                cx.reject(reply_to, write_error(&error));
-            }
-            (None, Some(error)) => {
+            } else {
+                // The consumer's rows were not stored, so discard the operations that remove them.
                 self.remove(cx, timers, id, &mut Vec::new());
-                cx.reject(reply_to, write_error(&error));
             }
-            (None, None) => {
-                // If the consumer was deleted during the write, the description reports that.
-                let Some(consumer) = self.map.get_mut(&id) else { return true };
-                consumer.phase = Phase::Idle;
-                consumer.active_ms = cx.engine().clock_ms();
-
-                // Nothing was delivered yet, so the backlog is the one of the start position.
-                let page = ConsumerPage { total: 1, consumers: vec![consumer.status(cx.shard())] };
-                cx.reply(reply_to, Reply::Consumers(page));
-                self.announce(id, AdvisoryKind::Created);
-                self.wake(cx, id);
-            }
+            cx.reject(reply_to, write_error(&error));
+            return false;
         }
+
+        let is_update = before.is_some();
+        if is_update {
+            return true;
+        }
+
+        // Start the new consumer. If it was deleted during the write, the description reports that.
+        let Some(consumer) = self.map.get_mut(&id) else { return true };
+        consumer.phase = Phase::Idle;
+        consumer.active_ms = cx.engine().clock_ms();
+
+        // Reply without counting the backlog again, because nothing was delivered yet.
+        let page = ConsumerPage { total: 1, consumers: vec![consumer.status(cx.shard())] };
+        cx.reply(reply_to, Reply::Consumers(page));
+        self.announce(id, AdvisoryKind::Created);
+        self.wake(cx, id);
         false
     }
 
@@ -375,6 +385,7 @@ impl SharedConsumers {
         partition.interested.write().remove(&consumer.selection.filters, id);
         let rules = partition.rules;
         if held == HeldRecords::Release && partition.has_interest_retention() {
+            // Scan the consumer's unsettled records again, to remove those that no other needs.
             partition.queue_scan(consumer.floor()..partition.scanned_to);
             self.schedule_scan(cx, consumer.log());
         }
@@ -459,6 +470,7 @@ impl SharedConsumers {
     ) {
         let rules = StreamRules::of(stream);
         for (number, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
+            // Only interest retention needs a state for a partition without consumers.
             let needs_scan = rules.consumption == Consumption::Interest && cx.serves(log);
             if !needs_scan && !self.by_log.contains_key(&log) {
                 continue;
@@ -466,7 +478,8 @@ impl SharedConsumers {
 
             let partition = self.by_log.entry(log).or_default();
             let before = std::mem::replace(&mut partition.rules, rules);
-            // The first scan covers the whole log, so it completes removals that a crash has lost.
+            // Start a scan for records that no consumer needs. The first one covers the whole log,
+            // so it also repeats the removals that a crash has lost.
             if partition.has_interest_retention() && !partition.is_scanning {
                 partition.is_scanning = true;
                 timers.schedule(cx, cx.now().instant, ConsumerTimer::Scan(log));
@@ -499,7 +512,8 @@ impl SharedConsumers {
         };
         let has_interest = partition.has_interest_retention();
 
-        // Concurrent writes can still hold the former index, which must stay complete for them.
+        // Build a new index of the filters instead of clearing the old one, because concurrent
+        // writes can still be reading that.
         partition.interested = Default::default();
         partition.acked_by_sessions = None;
         for id in ids {
@@ -536,7 +550,8 @@ impl SharedConsumers {
             let was_stopped = consumer.is_stopped();
             consumer.partitions = partitions;
             if consumer.is_stopped() && !was_stopped {
-                // The round binds the subscriber again, and sends it the reason.
+                // Unbind the subscriber, so that the next round sees it as new and sends the
+                // reason.
                 consumer.binding = None;
                 consumer.active_ms = cx.engine().clock_ms();
                 stopped += 1;
@@ -582,21 +597,23 @@ impl SharedConsumers {
         outputs: Vec<ReadOutput>,
     ) -> Reply {
         let mut consumers = Vec::new();
-        let checked_pulls = CHECKED_PULLS_MAX.div_ceil(description.plans.len().max(1));
-        for (count, output) in description.plans.into_iter().zip(outputs) {
-            let PlannedCount { id, first_deliveries, plan } = count;
+        let pulls_to_check_per_consumer =
+            CHECKED_PULLS_MAX.div_ceil(description.plans.len().max(1));
+        for (planned, output) in description.plans.into_iter().zip(outputs) {
+            let PlannedCount { id, first_deliveries, plan } = planned;
             // The consumer can have been deleted during the read.
             let Some(consumer) = self.map.get_mut(&id) else { continue };
 
-            // The count includes the records that were delivered since the plan was made, and
-            // omits those in or after an open transaction.
-            let delivered = consumer.first_deliveries - first_deliveries;
+            // Correct the count of the read: subtract the records that were delivered since the
+            // plan, and add those in or after an open transaction, which the read cannot see.
+            let delivered_since_plan = consumer.first_deliveries - first_deliveries;
             let unstable = cx.engine().bounds(consumer.log()).map_or(0, |bounds| {
                 unstable_backlog(&bounds, plan.isolation, consumer.position.next)
             });
-            let backlog = output.position.backlog().saturating_sub(delivered) + unstable;
+            let backlog = output.position.backlog().saturating_sub(delivered_since_plan) + unstable;
 
-            // The consumer keeps the new count, unless it has moved or a round is about to move it.
+            // Save the new count, which is part of the position, in the consumer. Skip that if the
+            // position has changed since the plan, or if a running round is about to change it.
             if consumer.is_current(&output)
                 && consumer.position.next == plan.position.next
                 && !matches!(consumer.phase, Phase::Reading { .. })
@@ -606,7 +623,7 @@ impl SharedConsumers {
             let mut effects = Effects::default();
             output.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
 
-            consumer.drop_abandoned_pulls(lookup, checked_pulls);
+            consumer.drop_abandoned_pulls(lookup, pulls_to_check_per_consumer);
             let is_bound = consumer.subscribers(lookup).is_some_and(|found| found.has_interest());
             consumers.push(broker_api::ConsumerStatus {
                 backlog,
@@ -620,6 +637,7 @@ impl SharedConsumers {
             }
         }
 
+        // Only a listing has a total. Without one, the request has named a single consumer.
         match description.total {
             None if consumers.is_empty() => Reply::Error(ConsumerError::NotFound.into()),
             total => Reply::Consumers(ConsumerPage { total: total.unwrap_or(1), consumers }),

@@ -46,7 +46,8 @@ impl Requesters {
         true
     }
 
-    /// Describes the requesters and the subscribers of a push consumer.
+    /// Lists the connected clients of a consumer: those that have asked for records, and the
+    /// `subscribers` of a push consumer. `acks` provides their counts of unacknowledged records.
     pub(super) fn describe(
         &self,
         subscribers: Vec<ConnId>,
@@ -55,6 +56,7 @@ impl Requesters {
     ) -> Vec<Member> {
         let unacked_by_holder = acks.and_then(PendingAcks::count_by_holder);
         let pulling = self.0.iter().map(|client| (client.conn, client.token, Some(client.records)));
+        // A subscriber has neither a member token nor a prefetch count.
         let subscribed = subscribers.into_iter().map(|conn| (conn, 0, None));
 
         let mut members = Vec::new();

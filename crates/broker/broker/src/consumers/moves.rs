@@ -30,9 +30,11 @@ impl SharedConsumers {
         // A partition without consumers usually has no state.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
 
-        // This is the last write here, so it waits neither for a scan nor for the write in flight.
+        // Put everything into one last write, because this shard makes no later one: the replies
+        // that wait for a scan, and the changes of the write in flight.
         partition.confirmations.append(&mut partition.during_scan);
         partition.confirmations.append(&mut partition.before_scan);
+        // `repeat_write` only marks those changes as unwritten, and `write` submits them.
         self.repeat_write(log);
         self.write(cx, log);
 

@@ -159,7 +159,8 @@ impl PartitionConsumers {
         }
     }
 
-    /// Marks those records of a run for removal that interest retention no longer keeps.
+    /// Applies interest retention to a run, which is a range of records with the same subject. It
+    /// marks those for removal that every matching consumer and session has finished with.
     pub(super) fn release_unneeded(
         &mut self,
         consumers: &ConsumerMap,
@@ -192,7 +193,9 @@ impl PartitionConsumers {
             unneeded = ranges::intersect(&unneeded, acked);
         }
 
-        // The cursor of a session also passes the subjects that it does not read.
+        // A stream that keeps unread records removes none until their subject has a durable reader.
+        // Ask the router whether a session is one. Its acknowledged offsets do not show that,
+        // because its cursor also passes the subjects that it does not read.
         let has_session =
             || self.acked_by_sessions.is_some() && router.read().has_durable_session(subject);
         let awaits_first_reader = self.rules.keeps_unread && !has_durable_reader && !has_session();

@@ -10,6 +10,7 @@ use storage::{LogId, Op, SubmitError, WriteMode};
 use super::partition::normalized;
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, StreamRules, rows};
 use crate::context::EventContext;
+use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{OpenError, TableScanner, table, write_error};
 use crate::context::timers::Timers;
@@ -44,15 +45,18 @@ impl SharedConsumers {
             debug_assert!(false, "the partition of an existing consumer has a state");
             return;
         };
-        // The scan frees the space of the acknowledged records, which must precede the reply.
+        // On a stream with interest retention and a limit, hold the reply until a scan has removed
+        // the acknowledged records, so that their space is free when the client gets it.
         if partition.has_limited_interest() && partition.is_scanning {
             partition.before_scan.push(reply_to);
             return;
         }
 
         partition.confirmations.push(reply_to);
-        // The acknowledgements that arrive until the event is handled share one write.
-        if partition.confirmations.len() == 1 && partition.writing.is_none() {
+        // Only the first confirmation posts the event, so that those that follow share its write.
+        // If a write is in flight, `on_written` starts the next one instead.
+        let is_first = partition.confirmations.len() == 1;
+        if is_first && partition.writing.is_none() {
             cx.post(cx.worker(), ConsumerEvent::Write(log));
         }
     }
@@ -122,6 +126,7 @@ impl SharedConsumers {
         }
         partition.writing = Some(written);
 
+        // The write must be durable only if a client waits for its confirmation.
         let confirmations = std::mem::take(&mut partition.confirmations);
         let mode = if confirmations.is_empty() { WriteMode::Async } else { WriteMode::Durable };
         cx.submit(ops, mode, cx.worker(), move |result| {
@@ -129,7 +134,8 @@ impl SharedConsumers {
         });
     }
 
-    /// Handles the result of [`Self::write`].
+    /// Replies to the clients that have waited for a write of the consumers' state, and starts or
+    /// schedules the next write if changes remain.
     pub(crate) fn on_written(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
@@ -142,6 +148,7 @@ impl SharedConsumers {
             cx.reply(reply_to, error.map_or(Reply::Done, |error| Reply::Error(write_error(error))));
         }
         if error.is_some() {
+            // Mark the changes as unwritten, so that the next write includes them.
             self.repeat_write(log);
         }
 
@@ -149,14 +156,15 @@ impl SharedConsumers {
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         partition.writing = None;
         if !partition.confirmations.is_empty() {
-            // Clients wait for the next write, so it does not wait for a flush.
+            // Clients wait for confirmations, so write again now instead of at the next flush.
             self.write(cx, log);
             return;
         }
 
         if partition.has_changes() {
             self.changed_logs.insert(log);
-            // After other errors the maintenance tick retries, to avoid a busy loop.
+            // Write again soon after a success or a busy engine. Leave other errors to the
+            // maintenance tick, to avoid a busy loop.
             if error.is_none_or(|error| *error == SubmitError::Busy) {
                 timers.flush_soon(cx);
             }
@@ -217,7 +225,8 @@ impl SharedConsumers {
         configs: &mut dyn Iterator<Item = (Bytes, Bytes)>,
         states: &mut dyn Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Vec<Op>, OpenError> {
-        let mut owners = BTreeSet::new();
+        // The consumers whose partitions still exist. The rows of all others are orphans.
+        let mut valid_ids = BTreeSet::new();
         let mut orphans = Vec::new();
         let clock_ms = cx.engine().clock_ms();
         for (key, row) in configs {
@@ -231,27 +240,18 @@ impl SharedConsumers {
                 orphans.push(Op::Remove { table: table::CONSUMERS, key });
                 continue;
             };
-            owners.insert(id);
+            valid_ids.insert(id);
             if cx.serves(consumer.log()) {
                 self.insert(id, Box::new(consumer), StreamRules::of(stream));
             }
         }
 
-        for (key, row) in states {
-            let corrupt = || OpenError::Row(table::CONSUMER_STATE);
-            let (id, is_page) = rows::parse_state_key(&key).ok_or_else(corrupt)?;
-            self.last_id = self.last_id.max(id.0);
-            if !owners.contains(&id) {
-                orphans.push(Op::Remove { table: table::CONSUMER_STATE, key });
-            } else if let Some(consumer) = self.map.get_mut(&id) {
-                rows::read_state(consumer, row, is_page).map_err(|_| corrupt())?;
-            }
-        }
+        self.load_states(states, &valid_ids, &mut orphans)?;
 
-        for id in owners {
+        for id in valid_ids {
             // The consumers of partitions that this shard does not serve were not inserted.
             let Some(consumer) = self.map.get(&id) else { continue };
-            // A consumer in memory has rows only while its partition moves.
+            // Remove the rows of an in-memory consumer, which only served to move it here.
             if !consumer.config.is_stored {
                 rows::remove_ops(id, consumer, &mut orphans);
             }
@@ -259,5 +259,26 @@ impl SharedConsumers {
             self.arm_timer(cx, timers, id);
         }
         Ok(orphans)
+    }
+
+    /// Applies the state rows to the restored consumers. Adds the removal of each row whose
+    /// consumer is not in `valid_ids` to `orphans`.
+    fn load_states(
+        &mut self,
+        states: &mut dyn Iterator<Item = (Bytes, Bytes)>,
+        valid_ids: &BTreeSet<ConsumerId>,
+        orphans: &mut Vec<Op>,
+    ) -> Result<(), OpenError> {
+        for (key, row) in states {
+            let corrupt = || OpenError::Row(table::CONSUMER_STATE);
+            let (id, is_page) = rows::parse_state_key(&key).ok_or_else(corrupt)?;
+            self.last_id = self.last_id.max(id.0);
+            if !valid_ids.contains(&id) {
+                orphans.push(Op::Remove { table: table::CONSUMER_STATE, key });
+            } else if let Some(consumer) = self.map.get_mut(&id) {
+                rows::read_state(consumer, row, is_page).map_err(|_| corrupt())?;
+            }
+        }
+        Ok(())
     }
 }

@@ -37,6 +37,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Copies the figures from which the progress of a consumer is computed.
     pub(super) fn of(id: ConsumerId, consumer: &Consumer) -> Self {
         let position = &consumer.position;
         let selection = &consumer.selection;

@@ -77,7 +77,10 @@ pub(crate) fn pull_memory(request: &PullRequest) -> usize {
 
 /// Checks a pull request against the limits and the selection rule of its consumer.
 pub(super) fn check_pull(config: &PullConfig, request: &PullRequest) -> Result<(), ConsumerError> {
-    let exceeded = |max: Option<u64>, value: Option<u64>| max.filter(|max| value > Some(*max));
+    // Returns the maximum if the value exceeds it.
+    let exceeded = |max: Option<u64>, value: Option<u64>| {
+        max.filter(|max| value.is_some_and(|value| value > *max))
+    };
     if let Some(max) = exceeded(config.max_records, Some(request.records)) {
         return Err(ConsumerError::PullRecords(max));
     }

@@ -2,6 +2,9 @@
 //!
 //! A consumer keeps no records between reads, so it never delivers a record that was removed
 //! earlier. It keeps the size of its backlog, which is corrected when the log has changed.
+//!
+//! A snapshot is the list of each subject's newest record, which a `LastPerSubject` consumer
+//! delivers first. `Storage::admit` fails if a search is too large to run on a worker.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -288,6 +291,24 @@ impl ReadPosition {
         }
     }
 
+    /// Drops the offsets of removed records from the snapshot, if the log has had removals.
+    #[inline]
+    fn prune_snapshot(
+        &mut self,
+        storage: Storage<'_>,
+        log: LogId,
+        bounds: &Bounds,
+    ) -> Result<(), ReadError> {
+        if let Some((offsets, checked_removals)) = &self.snapshot
+            && *checked_removals != removals(bounds)
+        {
+            let removed = storage.removed_among(log, self.snapshot_rest())?;
+            let kept = offsets.iter().filter(|offset| removed.binary_search(offset).is_err());
+            self.snapshot = Some((kept.copied().collect(), removals(bounds)));
+        }
+        Ok(())
+    }
+
     fn snapshot_rest(&self) -> &[u64] {
         let Some((offsets, _)) = &self.snapshot else { return &[] };
         &offsets[offsets.partition_point(|offset| *offset < self.next)..]
@@ -369,36 +390,67 @@ impl ReadPlan {
 
         let mut removed = storage.removed_among(log, &self.suspects)?;
         let mut budget = READ_BYTES;
-        let (redeliveries, handled) =
-            self.load(storage, &bounds, &self.redeliveries, &mut budget)?;
-        for offset in &self.redeliveries[..handled] {
-            if redeliveries.binary_search_by_key(offset, |(loaded, _)| *loaded).is_err() {
-                removed.push(*offset);
-            }
-        }
+        let redeliveries = self.load_redeliveries(storage, &bounds, &mut budget, &mut removed)?;
 
         // If the budget ends early, the next read starts at the first offset that is left.
-        let (wanted, searched_to) = self.wanted(storage, &bounds, &position)?;
+        let (wanted, searched_to) = self.next_offsets(storage, &bounds, &position)?;
         let (records, handled) = self.load(storage, &bounds, &wanted, &mut budget)?;
         position.next = wanted.get(handled).copied().unwrap_or(searched_to);
         debug_assert!(position.next >= from, "a read never moves the position back");
 
-        // The creation of a consumer waits only briefly for the object store.
-        let mut count_backlog =
-            || self.update_backlog(storage, &mut position, from, &wanted[..handled], &bounds);
-        if self.start.is_none() {
-            count_backlog()?;
-        } else if let Err(error) = storage::limit_remote_wait(OPTIONAL_READ_WAIT, count_backlog) {
-            let ReadError::Unreadable(_) = error else { return Err(error) };
-            // A new consumer reports an upper bound. It covers no offsets, so a round counts again.
-            let end = position.next.max(position.snapshot_end);
-            let matching = storage.count_all(log, end..bounds.end.max(end))?;
-            position.count = Some(BacklogCount { end, matching, is_dense: false, removals: 0 });
+        let passed = &wanted[..handled];
+        let is_new_consumer = self.start.is_some();
+        if is_new_consumer {
+            self.count_first_backlog(storage, &mut position, from, passed, &bounds)?;
+        } else {
+            self.update_backlog(storage, &mut position, from, passed, &bounds)?;
         }
 
         let filters = self.selection.filters.clone();
-        let is_exact = records.len() == handled;
+        let is_exact = records.len() == passed.len();
         Ok(ReadOutput { filters, position, redeliveries, records, removed, is_exact })
+    }
+
+    /// Loads the redeliveries that fit the budget. Adds those without a record to `removed`.
+    #[inline]
+    fn load_redeliveries(
+        &self,
+        storage: Storage<'_>,
+        bounds: &Bounds,
+        budget: &mut usize,
+        removed: &mut Vec<u64>,
+    ) -> Result<OffsetMessages, ReadError> {
+        let (messages, handled) = self.load(storage, bounds, &self.redeliveries, budget)?;
+        for offset in &self.redeliveries[..handled] {
+            if messages.binary_search_by_key(offset, |(loaded, _)| *loaded).is_err() {
+                removed.push(*offset);
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Like [`Self::update_backlog`], for a new consumer. Its creation waits only briefly for the
+    /// object store, and then uses the number of all records as an upper bound.
+    fn count_first_backlog(
+        &self,
+        storage: Storage<'_>,
+        position: &mut ReadPosition,
+        from: u64,
+        passed: &[u64],
+        bounds: &Bounds,
+    ) -> Result<(), ReadError> {
+        let counted = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
+            self.update_backlog(storage, position, from, passed, bounds)
+        });
+        if !matches!(counted, Err(ReadError::Unreadable(_))) {
+            return counted;
+        }
+
+        // Let the counted range end where it starts, so that the next read replaces the estimate.
+        let start = position.next.max(position.snapshot_end);
+        let matching = storage.count_all(self.selection.log, start..bounds.end.max(start))?;
+        position.count = Some(BacklogCount { end: start, matching, is_dense: false, removals: 0 });
+        Ok(())
     }
 
     /// Finds the position at which a new consumer starts.
@@ -427,7 +479,8 @@ impl ReadPlan {
             ConsumerStart::LastPerSubject => {
                 let offsets = selection.newest(storage, 0..bounds.end)?;
                 let next = offsets.first().copied().unwrap_or(bounds.end);
-                // No snapshot is needed if each subject has one record.
+                // Keep the snapshot only if older records of a subject lie between its offsets.
+                // Otherwise reading everything from `next` on gives the same records.
                 if selection.count(storage, next..bounds.end)? > offsets.len() as u64 {
                     let snapshot = Some((offsets.into(), removals(bounds)));
                     return Ok(ReadPosition { snapshot, ..ReadPosition::new(next, bounds.end) });
@@ -435,11 +488,12 @@ impl ReadPlan {
                 next
             }
         };
-        Ok(ReadPosition::new(next, 0))
+        let snapshot_end = 0;
+        Ok(ReadPosition::new(next, snapshot_end))
     }
 
     /// Returns the offsets of the next new records, and the offset at which to continue after them.
-    fn wanted(
+    fn next_offsets(
         &self,
         storage: Storage<'_>,
         bounds: &Bounds,
@@ -454,11 +508,12 @@ impl ReadPlan {
         let (wanted, end): (Vec<u64>, u64) = if from < position.snapshot_end {
             (position.snapshot_rest().iter().take(limit).copied().collect(), position.snapshot_end)
         } else if !self.selection.is_filtered && from >= bounds.contiguous_from {
+            // The log has no gaps here and every record matches, so no search is needed.
             ((from..bounds.end).take(limit).collect(), bounds.end)
         } else {
-            // A range that was counted as empty need not be searched.
-            let known = position.count.filter(|count| count.matching == 0);
-            let from = known.map_or(from, |count| count.end.max(from));
+            // If the last backlog count found no match, start the search where that count ended.
+            let count_without_match = position.count.filter(|count| count.matching == 0);
+            let from = count_without_match.map_or(from, |count| count.end.max(from));
             (self.selection.offsets(storage, from..bounds.end, limit)?, bounds.end)
         };
 
@@ -483,31 +538,33 @@ impl ReadPlan {
             && let Some(&from) = rest.first()
         {
             // One read covers the leading offsets that are close to each other.
-            let last_near =
+            let last_near_index =
                 rest.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
-            let span = rest[last_near] + 1 - from;
+            let span = rest[last_near_index] + 1 - from;
             let max_bytes =
                 usize::try_from(span * average_bytes).unwrap_or(usize::MAX).min(*budget);
             let limits = ReadLimits { max_bytes, include_pinned: false };
             let batches = match read_available(storage.engine, self.selection.log, from, limits) {
-                // An unsynced end of the log can be lost while the consumer's state survives.
+                // Treat offsets beyond the end as removed. A crash can lose the unsynced end of
+                // the log while the consumer's state survives.
                 Err(ReadError::OutOfRange { end, .. }) if from > end => Vec::new(),
                 read => read?,
             };
 
             let records = usize::try_from(span).unwrap_or(usize::MAX);
-            let step =
+            let decoded =
                 storage.batches.decode(&batches, from, StepLimits { records, bytes: *budget });
 
-            // Each step handles at least one offset, and an empty read handles all that are left.
-            let next = step.next.map_or(u64::MAX, |next| next.max(from + 1));
-            let (handled, later) = rest.split_at(rest.partition_point(|offset| *offset < next));
+            // Each read handles at least one offset, and an empty read handles all that are left.
+            let decoded_end = decoded.next.map_or(u64::MAX, |next| next.max(from + 1));
+            let (handled, later) =
+                rest.split_at(rest.partition_point(|offset| *offset < decoded_end));
             let is_wanted = |(offset, message): &(u64, Arc<Message>)| {
                 handled.binary_search(offset).is_ok() && !message.record.is_expired(self.unix_ms)
             };
-            messages.extend(step.messages.into_iter().filter(is_wanted));
+            messages.extend(decoded.messages.into_iter().filter(is_wanted));
             rest = later;
-            *budget = budget.saturating_sub(step.bytes);
+            *budget = budget.saturating_sub(decoded.bytes);
         }
         Ok((messages, offsets.len() - rest.len()))
     }
@@ -524,35 +581,37 @@ impl ReadPlan {
     ) -> Result<(), ReadError> {
         let log = self.selection.log;
         let bounds = storage.bounds(log)?;
-        if let Some((offsets, checked)) = &position.snapshot
-            && *checked != removals(&bounds)
-        {
-            let removed = storage.removed_among(log, position.snapshot_rest())?;
-            let kept = offsets.iter().filter(|offset| removed.binary_search(offset).is_err());
-            position.snapshot = Some((kept.copied().collect(), removals(&bounds)));
-        }
+        position.prune_snapshot(storage, log, &bounds)?;
 
-        // The count covers the records after the snapshot. Reuse the part that is still ahead.
-        let counted_from = from.max(position.snapshot_end);
-        let start = position.next.max(position.snapshot_end);
-        let empty = BacklogCount { end: start, matching: 0, is_dense: true, removals: 0 };
-        let known = match position.count.filter(|count| count.end > start) {
-            // No counted record can have been removed.
-            Some(count)
-                if count.removals == removals(&bounds)
-                    || bounds.contiguous_from <= counted_from
-                    || count.matching == 0 =>
-            {
-                let passed = passed.iter().filter(|offset| **offset >= counted_from).count();
-                BacklogCount { matching: count.matching.saturating_sub(passed as u64), ..count }
-            }
-            Some(count) if count.is_dense => {
-                BacklogCount { matching: storage.count_all(log, start..count.end)?, ..count }
-            }
-            Some(_) | None => empty,
+        // A count covers only the records after the snapshot.
+        let old_start = from.max(position.snapshot_end);
+        let new_start = position.next.max(position.snapshot_end);
+        // A count still holds if the log has removed nothing since, has no gaps in the counted
+        // range, or had no matching record to lose.
+        let has_lost_no_record = |count: BacklogCount| {
+            count.removals == removals(&bounds)
+                || bounds.contiguous_from <= old_start
+                || count.matching == 0
         };
 
-        let count = self.count_to_end(storage, known, bounds)?;
+        // Reuse the part of the earlier count that is still ahead, or else start with an empty one.
+        let reused_count = match position.count.filter(|count| count.end > new_start) {
+            Some(count) if has_lost_no_record(count) => {
+                let passed = passed.iter().filter(|offset| **offset >= old_start).count();
+                BacklogCount { matching: count.matching.saturating_sub(passed as u64), ..count }
+            }
+            // Every record of the range matches, so count those that remain without the filters.
+            Some(count) if count.is_dense => {
+                BacklogCount { matching: storage.count_all(log, new_start..count.end)?, ..count }
+            }
+            // There is no earlier count, or removals have made it unreliable.
+            Some(_) | None => {
+                BacklogCount { end: new_start, matching: 0, is_dense: true, removals: 0 }
+            }
+        };
+
+        let count = self.count_to_end(storage, reused_count, bounds)?;
+        // Store the removals from before the read, so that the next read notices any since then.
         position.count = Some(BacklogCount { removals: removals(before), ..count });
         Ok(())
     }
@@ -570,7 +629,8 @@ impl ReadPlan {
         let log = self.selection.log;
         for _ in 0..ATTEMPTS {
             let range = count.end..bounds.end.max(count.end);
-            let records = match range.is_empty() || bounds.contiguous_from <= range.start {
+            let has_no_gaps = range.is_empty() || bounds.contiguous_from <= range.start;
+            let records = match has_no_gaps {
                 true => range.end - range.start,
                 false => storage.count_all(log, range.clone())?,
             };
@@ -582,8 +642,9 @@ impl ReadPlan {
             count.end = range.end;
             count.matching += matching;
 
-            // A record that replaces an uncounted one is appended in the same commit. Reading the
-            // end again keeps the backlog from being reported as empty in between.
+            // If nothing was found and the log has grown, count the new part too. A concurrent
+            // commit can have replaced a matching record by a newer one, and the backlog must not
+            // appear empty because of that.
             bounds = storage.bounds(log)?;
             if count.matching > 0 || bounds.end <= count.end {
                 break;
@@ -615,7 +676,8 @@ impl SubjectScan {
         ConsumerEvent::Scanned(self.log, self.ranges, read)
     }
 
-    /// Reads subjects until a limit on runs, bytes or reads is reached.
+    /// Reads the subjects of the records in the ranges, as runs of offsets with the same subject.
+    /// It stops at a limit on runs, bytes or reads, and returns the unread ranges in `rest`.
     pub(crate) fn run(&self, storage: Storage<'_>) -> Result<ScannedSubjects, ReadError> {
         let bounds = storage.bounds(self.log)?;
         let average = bounds.bytes / bounds.records.max(1) + 1;

@@ -46,7 +46,6 @@ pub(crate) fn check_consumer(
     config: &ConsumerConfig,
     is_creator: bool,
 ) -> Result<(), String> {
-    let group = (action, ResourceKind::Group, &consumer.name[..]);
     let has_limits_retention = || {
         let stream = catalog.stream(&consumer.stream);
         stream.is_none_or(|stream| stream.options.consumption == Consumption::Limits)
@@ -54,7 +53,9 @@ pub(crate) fn check_consumer(
     match permissions.decide(action, ResourceKind::Group, &consumer.name[..]) {
         Decision::Allowed => {}
         Decision::NoMatch if is_creator && is_temporary(config) && has_limits_retention() => {}
-        Decision::NoMatch | Decision::Denied => return Err(describe_permission(group)),
+        Decision::NoMatch | Decision::Denied => {
+            return Err(describe_permission(action, ResourceKind::Group, &consumer.name));
+        }
     }
 
     let stream = broker_api::StreamRef::Name(consumer.stream.clone());
@@ -75,23 +76,24 @@ pub(crate) fn check_inbox(
         return Err(format!("deliver to the internal subject {}", inbox.subject));
     };
     if crate::auth::permissions::is_reserved(kind, name) {
-        return Err(describe_permission((Action::Publish, kind, name)));
+        return Err(describe_permission(Action::Publish, kind, name));
     }
 
-    // The users of a NATS account often have inboxes with a prefix of their own.
-    let is_own_prefix =
+    // An explicit permission to consume the subject makes it count as the user's inbox, because
+    // the users of a NATS account often have inboxes with a prefix of their own.
+    let can_consume_explicitly =
         || permissions.is_explicit() && permissions.allows(Action::Consume, kind, name);
     let counts_as_inbox = match permissions.decide(Action::Publish, kind, name) {
         Decision::Allowed => return Ok(()),
-        Decision::NoMatch => is_inbox(&address) || is_own_prefix(),
-        // Such a user can receive in its inbox even if it cannot publish to inboxes.
-        Decision::Denied => is_inbox(&address) && is_own_prefix(),
+        Decision::NoMatch => is_inbox(&address) || can_consume_explicitly(),
+        // A user who must not publish to inboxes can still receive in its own.
+        Decision::Denied => is_inbox(&address) && can_consume_explicitly(),
     };
 
     if counts_as_inbox && !authorizer.is_foreign_inbox_address(client, &address) {
         Ok(())
     } else {
-        Err(describe_permission((Action::Publish, kind, name)))
+        Err(describe_permission(Action::Publish, kind, name))
     }
 }
 
@@ -191,38 +193,55 @@ impl ReceiverLookup<'_> {
         let is_denied = route.live.len() + route.groups.len() < unfiltered;
         let mut receivers = Receivers { is_denied, ..Receivers::default() };
 
-        // Each plain subscriber is a set of its own, and each subscription group is one set.
+        // A record goes to one receiver of each set. Each plain subscriber is a set of its own, and
+        // each subscription group is one set.
         let plain = route.live.into_iter().map(|live| vec![(live.conn, live.matched)]);
         let groups = route.groups.iter().map(|group| {
             group.members.iter().map(|member| (member.conn, Matched::One(member.number))).collect()
         });
         for members in plain.chain(groups) {
-            let mut set = Vec::new();
-            for (conn, matched) in members {
-                if !self.can_consume(consumer, conn) {
-                    receivers.is_denied = true;
-                    continue;
-                }
-
-                let is_ready = self.connections.is_ready(conn);
-                let is_member = push.is_none_or(|push| self.starts_push(push, conn, &matched));
-                if is_member && is_ready {
-                    receivers.is_ready = true;
-                } else if is_member {
-                    receivers.paused.push(conn);
-                }
-                set.push(Receiver { conn, matched, is_ready, is_member });
-            }
-
-            // A paused subscriber is chosen only if its whole set is paused.
-            if set.iter().any(|member| member.is_ready) {
-                set.retain(|member| member.is_ready);
-            }
-            if !set.is_empty() {
-                receivers.sets.push(set);
-            }
+            self.add_receiver_set(consumer, push, members, &mut receivers);
         }
         receivers
+    }
+
+    /// Adds the `subscribers` that may use the consumer to `receivers` as one set, and notes who is
+    /// denied, ready or paused.
+    #[inline]
+    fn add_receiver_set(
+        &self,
+        consumer: &Consumer,
+        push: Option<&PushConfig>,
+        subscribers: Vec<(ConnId, Matched)>,
+        receivers: &mut Receivers,
+    ) {
+        let mut set = Vec::new();
+        for (conn, matched) in subscribers {
+            if !self.can_consume(consumer, conn) {
+                receivers.is_denied = true;
+                continue;
+            }
+
+            let is_ready = self.connections.is_ready(conn);
+            // Only a member makes the consumer deliver. For a push consumer, it must name the
+            // subject and the group. Other subscribers only observe.
+            let is_member = push.is_none_or(|push| self.starts_push(push, conn, &matched));
+            // One member that can take output is enough for the consumer to deliver.
+            if is_member && is_ready {
+                receivers.is_ready = true;
+            } else if is_member {
+                receivers.paused.push(conn);
+            }
+            set.push(Receiver { conn, matched, is_ready, is_member });
+        }
+
+        // A paused subscriber is chosen only if its whole set is paused.
+        if set.iter().any(|receiver| receiver.is_ready) {
+            set.retain(|receiver| receiver.is_ready);
+        }
+        if !set.is_empty() {
+            receivers.sets.push(set);
+        }
     }
 
     /// Returns `true` if a connection has permission to receive the records of a consumer.

@@ -57,9 +57,16 @@ impl Consumer {
             return RecordState::Exhausted.into();
         }
 
+        self.infer_passed_status(offset, timestamp_ms)
+    }
+
+    /// Returns the status of a record that the consumer has passed and no longer tracks.
+    fn infer_passed_status(&self, offset: u64, timestamp_ms: i64) -> RecordStatus {
         // The record was either consumed or lies before the consumer's start. That offset is not
         // kept unless it was configured, so it is inferred from the time and the delivery count.
         let is_older = timestamp_ms < self.created_ms;
+        // `sequence` counts all deliveries. If the consumer is more offsets past the record than
+        // that, it cannot have delivered them all, which suggests that it started later.
         let has_too_few_deliveries = self.position.next - offset > self.sequence;
         RecordStatus::from(match self.config.start {
             ConsumerStart::Offset(start) if offset < start => RecordState::Skipped,

@@ -199,9 +199,10 @@ impl SharedConsumers {
             }
         }
 
-        // A consumer that was at its pending limit can have room now.
+        // Also wake a consumer that was at its pending limit (saturated), as it can have room now.
         if !needs_round && !self.saturated.is_empty() {
-            needs_round = self.saturated.remove(&id);
+            let was_saturated = self.saturated.remove(&id);
+            needs_round = was_saturated;
         }
         if needs_round {
             self.wake(cx, id);
@@ -230,7 +231,8 @@ impl SharedConsumers {
         let mut effects = Effects::default();
         consumer.reset(offset, &mut effects)?;
 
-        // A work queue keeps the skipped records, because they were not acknowledged.
+        // Release the skipped records only under interest retention. A work queue keeps them,
+        // because they were not acknowledged.
         if self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention()) {
             effects.release(floor..consumer.position.next);
         }
@@ -290,7 +292,7 @@ impl SharedConsumers {
         self.saturated.remove(&id);
         self.apply(cx, timers, id, effects);
 
-        // The registration precedes the read, so no record can be missed.
+        // Register for new records before the read runs, so that none is missed in between.
         self.set_awaits_records(cx, id, is_reading);
         self.answer_waiters(cx, id);
 
@@ -316,6 +318,7 @@ impl SharedConsumers {
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let was_woken = consumer.phase == Phase::Reading { again: true };
         let Ok(output) = read else {
+            // Retry later, and then repeat the check for removed records that this read has missed.
             consumer.phase = Phase::Idle;
             consumer.checked_removals = REMOVALS_UNCHECKED;
             timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer::Wake(id));
@@ -324,7 +327,7 @@ impl SharedConsumers {
         };
 
         let mut round = new_round(cx, lookup, secrets);
-        let has_more = consumer.finish_round(&mut round, output);
+        let can_deliver_more = consumer.finish_round(&mut round, output);
         consumer.phase = Phase::Idle;
         let effects = round.effects;
         let last_worker = round.last_worker;
@@ -333,20 +336,21 @@ impl SharedConsumers {
         consumer.acks.shrink();
 
         let has_demand = consumer.has_demand() || !consumer.waiters.is_empty();
+        // Note that the consumer is at its pending limit, so that an acknowledgement wakes it.
         if has_demand && consumer.pending_room(cx) == 0 {
             self.saturated.insert(id);
         }
 
-        if has_more
+        if can_deliver_more
             && let Some(worker) = last_worker
             && worker != cx.worker()
         {
-            // The next round starts through the receiver's worker, which can then pause the
-            // connection before more is sent.
+            // Start the next round by an event to the receiver's worker. That worker then handles
+            // these deliveries first, and can pause the connection before more is sent.
             consumer.phase = Phase::Scheduled;
             cx.sink().flush();
             cx.post(worker, ConsumerEvent::Delivered(id, log));
-        } else if has_more || was_woken {
+        } else if can_deliver_more || was_woken {
             self.wake(cx, id);
         }
 
@@ -382,7 +386,7 @@ impl SharedConsumers {
         }
         consumer.awaits_records = awaits;
 
-        let needed_subjects = partition.needs_subjects();
+        let was_scanning_subjects = partition.needs_subjects();
         match (awaits, consumer.selection.is_filtered()) {
             (true, true) => partition.waiting_filtered.insert(filters, id),
             (false, true) => partition.waiting_filtered.remove(filters, id),
@@ -390,8 +394,9 @@ impl SharedConsumers {
             (false, false) => drop(partition.waiting.remove(&id)),
         }
 
-        // Scans start at the end of the log, because the consumer's own read covers the rest.
-        if !needed_subjects && partition.needs_subjects() {
+        // If this registration starts the scans of subjects, begin them at the end of the log. The
+        // consumer's own read covers the earlier records.
+        if !was_scanning_subjects && partition.needs_subjects() {
             partition.scanned_to = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
         }
         self.update_partition(log);
@@ -438,14 +443,15 @@ impl SharedConsumers {
             }
         };
 
-        // The first session can have subscribed since the last sweep. Further ones start at the end.
+        // Look for sessions if none is known, because the first can have subscribed since the last
+        // sweep. Further sessions need no lookup, because they start at the end of the log.
         if partition.rules.keeps_unread && partition.acked_by_sessions.is_none() {
             partition.set_acked_by_sessions(cx.engine().acked_offsets(log));
         }
 
         let mut woken = Vec::new();
         for (run, subject) in runs {
-            // A match leaves the index at once, so that later runs do not find it again.
+            // Remove each matching consumer from the index at once, so that it is woken only once.
             let woken_before = woken.len();
             partition.waiting_filtered.matches(&subject, |id| woken.push(id));
             for id in &woken[woken_before..] {
@@ -461,6 +467,7 @@ impl SharedConsumers {
             }
         }
 
+        // Schedule another scan for the ranges that this one did not reach, and for new records.
         rest.into_iter().for_each(|range| partition.queue_scan(range));
         partition.is_scanning = false;
         let has_grown =
@@ -475,7 +482,9 @@ impl SharedConsumers {
         woken.into_iter().for_each(|id| self.wake(cx, id));
     }
 
-    /// Applies the effects of an operation on a consumer.
+    /// Does the work that an operation on a consumer has collected in `effects`. It schedules the
+    /// write of the changed state and the removal of released records, queues the advisories, and
+    /// updates the consumer's memory account and timer.
     pub(super) fn apply(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -498,24 +507,25 @@ impl SharedConsumers {
         };
 
         // Only the first change since the last write has to schedule a flush.
-        let mut must_write = false;
+        let mut must_schedule_flush = false;
         if effects.is_changed && is_stored {
-            must_write = partition.changed.insert(id);
+            must_schedule_flush = partition.changed.insert(id);
         }
-        match partition.rules.consumption {
-            _ if effects.released.is_empty() => {}
-            Consumption::Limits => {}
-            Consumption::WorkQueue => {
-                must_write |= partition.removable.is_empty();
-                partition.removable.extend(effects.released);
-            }
-            Consumption::Interest => {
-                // Other consumers can still need these records, which the scan finds out.
-                effects.released.into_iter().for_each(|range| partition.queue_scan(range));
-                self.schedule_scan(cx, log);
+        if !effects.released.is_empty() {
+            match partition.rules.consumption {
+                Consumption::Limits => {}
+                Consumption::WorkQueue => {
+                    must_schedule_flush |= partition.removable.is_empty();
+                    partition.removable.extend(effects.released);
+                }
+                Consumption::Interest => {
+                    // Other consumers can still need these records, which the scan finds out.
+                    effects.released.into_iter().for_each(|range| partition.queue_scan(range));
+                    self.schedule_scan(cx, log);
+                }
             }
         }
-        if must_write {
+        if must_schedule_flush {
             self.changed_logs.insert(log);
             timers.flush_soon(cx);
         }
@@ -562,7 +572,8 @@ impl SharedConsumers {
         if let Some((armed, _)) = consumer.timer {
             timers.cancel(armed);
         }
-        // A timer that is due at once would fire again in the same iteration, before the round.
+        // Wait at least 1 ms, because a timer that is due at once would fire again in the same
+        // iteration of the event loop, before the round has run.
         let wait_ms = due_ms.saturating_sub(clock_ms).clamp(1, WAIT_MAX_MS);
         let at = cx.now().instant + Duration::from_millis(wait_ms.unsigned_abs());
         consumer.timer = Some((timers.schedule(cx, at, ConsumerTimer::Wake(id)), due_ms));

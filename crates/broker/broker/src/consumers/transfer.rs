@@ -47,8 +47,10 @@ impl SharedConsumers {
         let floor = consumer.floor();
         let bounds = cx.engine().bounds(log).ok_or(RequestError::NotFound)?;
         let end = readable_end(&bounds, isolation_of(&consumer.config));
+        // Limit the imported position to the readable end, or to the current position if higher.
         let next = state.next.min(end.max(consumer.position.next));
 
+        // Forget all deliveries. `reset` needs no offset, because the position is replaced next.
         let mut effects = Effects::default();
         consumer.reset(None, &mut effects)?;
         consumer.position = ReadPosition::new(next, state.snapshot_end.min(end));
@@ -61,7 +63,8 @@ impl SharedConsumers {
         let delivered = state.unsettled.iter().filter(|record| record.offset < next.min(end));
         delivered.for_each(|record| consumer.acks.import(record));
 
-        // A work queue keeps the skipped records, because they were not acknowledged.
+        // Release the skipped records only under interest retention. A work queue keeps them,
+        // because they were not acknowledged.
         let has_interest =
             self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention());
         if has_interest && floor < next {

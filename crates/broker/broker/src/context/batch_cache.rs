@@ -81,15 +81,16 @@ impl BatchCache {
             }
 
             if let Some(records) = self.open(&stored.bytes, &mut opened_bytes) {
-                let trusted = batch::is_broker_built(&stored.bytes);
-                // A narrowed batch has further records, which are not part of the read.
+                let built_by = batch::BuiltBy::of(&stored.bytes);
+                // Stop at `stored.last`, because the bytes can hold records beyond the read.
                 let views = records.starting_at(from).map(|(_, view)| view);
                 for view in views.take_while(|view| view.offset <= stored.last) {
-                    if message_bytes > 0 && is_full(step.messages.len(), message_bytes) {
+                    let has_decoded_any = message_bytes > 0;
+                    if has_decoded_any && is_full(step.messages.len(), message_bytes) {
                         step.next = Some(view.offset);
                         break 'batches;
                     }
-                    let Some(message) = message_of(stored, &view, trusted) else { continue };
+                    let Some(message) = message_of(stored, &view, built_by) else { continue };
                     message_bytes += MESSAGE_BYTES + message.record.size();
                     step.messages.push((view.offset, message));
                 }
@@ -97,6 +98,7 @@ impl BatchCache {
             step.next = Some(stored.last + 1);
         }
 
+        // Report the largest of the three sizes as the cost of the step.
         let read_bytes: usize = batches.iter().map(|stored| stored.bytes.len()).sum();
         step.bytes = read_bytes.max(opened_bytes).max(message_bytes);
         step
@@ -125,7 +127,8 @@ impl BatchCache {
 
     /// Returns the records of a batch. If they are not cached, their size is added to `opened`.
     fn open(&self, stored: &Bytes, opened: &mut usize) -> Option<Arc<IndexedRecords>> {
-        // Only large batches are cached, and a compressed one can be large when it is opened.
+        // Search the cache only for a batch that can be large, because it holds no others. Any
+        // compressed batch can be large once it is decompressed.
         let is_compressed = batch::is_compressed(stored);
         if (is_compressed || stored.len() >= LARGE_BYTES)
             && let Some(records) = find(&mut self.lock(), stored)
@@ -138,11 +141,20 @@ impl BatchCache {
         if records.memory() < LARGE_BYTES {
             return Some(records);
         }
+        Some(self.insert_or_find(stored, records, is_compressed))
+    }
 
+    /// Caches the records of a batch, and evicts the oldest entries to make room. If another worker
+    /// has cached the batch meanwhile, returns its copy instead.
+    fn insert_or_find(
+        &self,
+        stored: &Bytes,
+        records: Arc<IndexedRecords>,
+        is_compressed: bool,
+    ) -> Arc<IndexedRecords> {
         let mut entries = self.lock();
-        // Another worker may have added the batch meanwhile.
-        if let Some(records) = find(&mut entries, stored) {
-            return Some(records);
+        if let Some(cached) = find(&mut entries, stored) {
+            return cached;
         }
 
         let memory = records.memory() + if is_compressed { stored.len() } else { 0 };
@@ -159,7 +171,7 @@ impl BatchCache {
         let entry =
             Entry { stored: stored.clone(), records: records.clone(), memory, is_used: true };
         entries.push_back(entry);
-        Some(records)
+        records
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {

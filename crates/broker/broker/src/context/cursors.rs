@@ -11,8 +11,8 @@ pub(crate) fn cursor_floors(engine: &dyn Engine, cursor: &[u8]) -> BTreeMap<LogI
     loop {
         let page = engine.cursors(cursor, limit).into_iter();
         let own: BTreeMap<_, _> = page
-            .filter(|(name, ..)| *name == cursor)
-            .map(|(_, log, state)| (log, state.floor))
+            .filter(|stored| stored.name == cursor)
+            .map(|stored| (stored.log, stored.state.floor))
             .collect();
         if own.len() < limit {
             return own;

@@ -166,17 +166,20 @@ impl DurableTimers {
         if let Some(timer) = self.timer.take() {
             timers.cancel(timer);
         }
+        // Wait until the rows of the previous page are removed, or they would be read again.
         if self.removing {
             return None;
         }
 
         let clock = cx.engine().clock_ms();
         let mut due = DueDeadlines::default();
+        // The rows are sorted by time, so read from the first one until one is not due yet.
         for (key, _) in cx.engine().scan(table::DEADLINES, &[], PAGE) {
             // A row with a malformed key is removed without firing.
             if let Some(deadline) = Deadline::read(&key) {
                 if deadline.at_ms > clock {
-                    if due.removals.is_empty() {
+                    let is_none_due = due.removals.is_empty();
+                    if is_none_due {
                         self.arm_timer(cx, timers, deadline.at_ms);
                     }
                     break;

@@ -100,8 +100,10 @@ impl Lookup {
         }
     }
 
+    /// Performs the lookup. The value is a timestamp for `TimestampAt`, and otherwise an offset.
     fn run(&self, engine: &dyn Engine, log: LogId) -> Result<Answer, ReadError> {
-        // The version is the engine time for `OlderThan`, and the end offset for `NewestBatch`.
+        // The version identifies the state for which the answer holds: the engine time for
+        // `OlderThan`, and the end offset for `NewestBatch`.
         let version = self.version(engine, log);
         let value = match self {
             Self::OlderThan(age_ms) => {
@@ -109,7 +111,7 @@ impl Lookup {
                 Some(engine.appended_since(log, oldest)?)
             }
             Self::NewestBatch => {
-                // The newest batch can be the marker of a transaction.
+                // Include transaction markers in the read, because the newest batch can be one.
                 let last = version.saturating_sub(1);
                 let batches =
                     engine.read_isolated(log, last, 1, Isolation::CommittedWithMarkers)?;

@@ -8,6 +8,7 @@ pub(crate) use broker_api::{detach, detached, detached_address};
 use bytes::Bytes;
 use model::record::{Address, Exchange, Properties, Record};
 use model::subject::Subject;
+use storage::batch::BuiltBy;
 use storage::{StoredBatch, batch};
 
 /// Returns the exchange and subject under which a stored message is matched to subscriptions. This
@@ -44,18 +45,18 @@ pub(crate) fn stream_ref_memory(stream: &StreamRef) -> usize {
 /// slices of `tail`.
 pub(crate) fn record_of(subject: &Subject, timestamp_ms: i64, tail: Bytes) -> Option<Record> {
     let view = batch::record(0, timestamp_ms, tail).ok()?;
-    Some(storage::record::decode(subject, &view, true).1)
+    Some(storage::record::decode(subject, &view, BuiltBy::Broker).1)
 }
 
-/// Builds the message of a record in a batch. `trusted` says whether the broker built the batch.
+/// Builds the message of a record in a batch.
 pub(crate) fn message_of(
     stored: &StoredBatch,
     view: &batch::RecordView,
-    trusted: bool,
+    built_by: BuiltBy,
 ) -> Option<Arc<Message>> {
     // A batch has a subject for each offset, also for the offsets of its deleted records.
     let index = usize::try_from(view.offset.checked_sub(stored.base)?).ok()?;
-    let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, trusted);
+    let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, built_by);
     Some(Arc::new(Message::new(address, record, None)))
 }
 

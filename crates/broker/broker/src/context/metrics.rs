@@ -207,8 +207,8 @@ counters! {
 }
 
 impl BrokerStats {
-    /// Returns the figures of a host that the home of its tenant does not count too. The home has
-    /// those of [`Counters::of_traffic`], the streams, the subscriptions and the transactions.
+    /// Clears the figures of a host shard that the tenant's home shard also counts, so that a sum
+    /// has them once: [`Counters::of_traffic`], streams, subscriptions and transactions.
     pub(crate) fn of_host(self) -> Self {
         Self {
             messages_in: 0,

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use storage::batch::{self, RecordView};
+use storage::batch::{self, BuiltBy, EncodedRecord, RecordView};
 use storage::{
     Append, Body, Engine, LogId, Op, ReadError, ReadLimits, RetentionPolicy, StoredRecord,
     WriteMode,
@@ -16,12 +16,12 @@ use storage::{
 
 /// The messages that wait in the scheduler.
 pub(crate) const DELAYED: LogId = LogId((1 << 40) - 1);
-/// The values of the checkpoints that are not kept in memory.
-pub(crate) const CHECKPOINT_VALUES: LogId = LogId((1 << 40) - 2);
+/// The values of the bookmarks that are not kept in memory.
+pub(crate) const BOOKMARK_VALUES: LogId = LogId((1 << 40) - 2);
 /// The pages of archived transactional ids (ADR 103).
 pub(crate) const ID_PAGES: LogId = LogId((1 << 40) - 3);
 /// The logs of a tenant that belong to no stream or queue.
-pub const RESERVED_LOGS: [LogId; 3] = [DELAYED, CHECKPOINT_VALUES, ID_PAGES];
+pub const RESERVED_LOGS: [LogId; 3] = [DELAYED, BOOKMARK_VALUES, ID_PAGES];
 
 /// Returns the operation that creates a log, unless it exists.
 pub(crate) fn create_op(engine: &dyn Engine, log: LogId) -> Option<Op> {
@@ -37,8 +37,12 @@ pub(crate) fn append_op(log: LogId, key: Bytes, value: Bytes) -> Op {
 
 /// Returns the append of keys and values as a batch of their own.
 pub(crate) fn append_batch_op(log: LogId, records: impl Iterator<Item = (Bytes, Bytes)>) -> Op {
-    let records = (0..).zip(records).map(|(offset, (key, value))| (offset, 0, encode(key, value)));
-    let bytes = batch::build(records, true);
+    let records = (0..).zip(records).map(|(offset, (key, value))| EncodedRecord {
+        offset,
+        timestamp_ms: 0,
+        tail: encode(key, value),
+    });
+    let bytes = batch::build(records, BuiltBy::Broker);
     append(log, Body::Batch { bytes, subject: Subject::NONE, producer: None })
 }
 
@@ -66,7 +70,7 @@ pub(crate) fn read(
                 let Some(stored) = batches.first() else { break };
                 records = batch::records(&stored.bytes)
                     .map_err(|error| ReadError::Unreadable(error.to_string()))?;
-                // A batch can still have the deleted records below the start of the log.
+                // Filter by `from`, because a batch can still hold records below the log's start.
                 records.retain(|record| (from..offsets.end).contains(&record.offset));
                 from = stored.last + 1;
             }

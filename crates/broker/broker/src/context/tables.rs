@@ -73,11 +73,11 @@ tables! {
     CONSUMERS = "consumers", None;
     /// Their positions and unsettled records: key = log id, consumer id, optional page.
     CONSUMER_STATE = "consumer_state", None;
-    /// The checkpoints of writers: key = log id, a key chosen by the writer.
-    CHECKPOINTS = storage::CHECKPOINTS_TABLE, None;
-    /// The offset after each checkpoint value that is on disk: key = that of the checkpoint.
-    CHECKPOINT_ENDS = "checkpoint_ends", None;
-    /// Compaction checkpoints: key = log id.
+    /// The bookmarks of writers: key = log id, a key chosen by the writer.
+    BOOKMARKS = storage::BOOKMARKS_TABLE, None;
+    /// The offset after each bookmark value that is on disk: key = that of the bookmark.
+    BOOKMARK_ENDS = "checkpoint_ends", None;
+    /// The cleaner states of compaction: key = log id.
     COMPACTION = "compaction", None;
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
     RELAY = "relay", None;

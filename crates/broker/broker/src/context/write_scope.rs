@@ -9,13 +9,13 @@ use std::sync::{PoisonError, RwLock};
 use hashbrown::HashSet;
 use storage::{LogId, Op, Table};
 
-use super::reserved_logs::{CHECKPOINT_VALUES, DELAYED};
+use super::reserved_logs::{BOOKMARK_VALUES, DELAYED};
 use super::tables::table;
 
 /// The tables whose rows belong to a partition. Their keys start with the log id, in big endian.
 const PARTITION_TABLES: &[Table] = &[
-    table::CHECKPOINTS,
-    table::CHECKPOINT_ENDS,
+    table::BOOKMARKS,
+    table::BOOKMARK_ENDS,
     table::COMPACTION,
     table::CONSUMERS,
     table::CONSUMER_STATE,
@@ -34,7 +34,8 @@ enum WriteScope {
 }
 
 /// The kinds of writes that can cover several scopes. They are atomic on a single node, and a
-/// cluster must relay each kind between shards. A new kind needs an entry in ADR 47.
+/// cluster must relay each kind between shards. A new kind needs an entry in
+/// `docs/internals/shards.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrossScopeWrite {
     /// An append to one partition, with references in queues to it or to a copy in the spool.
@@ -44,7 +45,7 @@ pub(crate) enum CrossScopeWrite {
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
     DeadLetter,
-    /// Several appends to one partition with its checkpoint, their references and spool copies.
+    /// Several appends to one partition with its bookmark, their references and spool copies.
     Records,
     /// Appends to any partitions, with their references, delayed messages and settlements (ADR 80).
     AtomicPublish,
@@ -57,13 +58,14 @@ pub(crate) enum CrossScopeWrite {
 impl CrossScopeWrite {
     /// Returns `true` if a write of this kind can consist of these operations.
     fn allows(self, ops: &[Op], is_partition: impl Fn(LogId) -> bool) -> bool {
-        let is_of_publish = |op: &Op| can_accompany_publish(op, &is_partition);
-        // Each shard has this log for the checkpoints of its own partitions.
-        let is_checkpoint_value = |op: &Op| log_of(op) == Some(CHECKPOINT_VALUES);
+        let accompanies_publish = |op: &Op| can_accompany_publish(op, &is_partition);
+        // The log of bookmark values is allowed where other logs are not, because each shard has
+        // its own for the bookmarks of its partitions.
+        let is_bookmark_value = |op: &Op| log_of(op) == Some(BOOKMARK_VALUES);
 
         match (self, ops) {
             (Self::Catalog, _) => {
-                ops.iter().all(|op| !changes_records(op) || is_checkpoint_value(op))
+                ops.iter().all(|op| !changes_records(op) || is_bookmark_value(op))
             }
             (Self::AtomicPublish, _) => ops.iter().all(|op| {
                 matches!(
@@ -79,15 +81,15 @@ impl CrossScopeWrite {
             (Self::Publish, [Op::Append(append), rest @ ..]) => {
                 let deletes_in_log =
                     |op: &Op| matches!(op, Op::Delete { log, .. } if *log == append.log);
-                rest.iter().all(|op| is_of_publish(op) || deletes_in_log(op))
+                rest.iter().all(|op| accompanies_publish(op) || deletes_in_log(op))
             }
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
-                rest.iter().all(|op| matches!(op, Op::Settle { .. }) || is_of_publish(op))
+                rest.iter().all(|op| matches!(op, Op::Settle { .. }) || accompanies_publish(op))
             }
-            (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => rest
-                .iter()
-                .all(|op| log_of(op) == Some(*log) || is_of_publish(op) || is_checkpoint_value(op)),
-            (Self::Release, [Op::Cursor { .. }, rest @ ..]) => rest.iter().all(is_of_publish),
+            (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => rest.iter().all(|op| {
+                log_of(op) == Some(*log) || accompanies_publish(op) || is_bookmark_value(op)
+            }),
+            (Self::Release, [Op::Cursor { .. }, rest @ ..]) => rest.iter().all(accompanies_publish),
             (
                 Self::QueueReferences
                 | Self::Publish
@@ -205,13 +207,17 @@ pub(crate) fn log_of(op: &Op) -> Option<LogId> {
         | Op::NoteSkipped { log, .. }
         | Op::Import { log, .. }
         | Op::PutEnd { log, .. } => Some(*log),
-        // The name of a session's cursor is the session id.
-        Op::Cursor { name, log, .. } => (name.len() != size_of::<u64>()).then_some(*log),
+        Op::Cursor { name, log, .. } => {
+            // A session's cursor belongs to the tenant. Its name is the 8-byte session id.
+            let is_of_session = name.len() == size_of::<u64>();
+            if is_of_session { None } else { Some(*log) }
+        }
         Op::Settle { .. } | Op::UpdateRefs { .. } | Op::UseReserve | Op::CountRemovals(_) => None,
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
             if !PARTITION_TABLES.contains(table) {
                 return None;
             }
+            // The keys of these tables start with the id of the partition's log.
             Some(LogId(u64::from_be_bytes(*key.first_chunk()?)))
         }
     }

@@ -109,7 +109,8 @@ pub(crate) struct Rewrite {
 }
 
 impl Rewrite {
-    /// Adds as many of the ascending ids as belong to [`STEP_PAGES`] pages.
+    /// Prepares a rewrite that merges `ids`, which must be ascending, into their pages. It stops
+    /// after [`STEP_PAGES`] pages. The result's `added` lists the ids that were merged.
     pub(super) fn adding(
         engine: &dyn Engine,
         mut ids: Vec<IdleId>,
@@ -120,7 +121,8 @@ impl Rewrite {
         while rewrite.old.len() < STEP_PAGES
             && let Some(first) = ids.get(done)
         {
-            // Without a page, all remaining ids go into a new last page.
+            // Find the page of the next id. `ids[done..end]` are all the ids that belong to it.
+            // If there is no such page, all remaining ids go into a new last page.
             let page = Page::of(engine, &first.id);
             let stored = page.as_ref().map_or(Ok(Vec::new()), |page| page.read(engine))?;
             let end = ids.partition_point(|idle| {
@@ -154,7 +156,8 @@ impl Rewrite {
         Ok(rewrite)
     }
 
-    /// Replaces a page by pages of similar sizes. The last of them inherits its key.
+    /// Replaces the page `old` by pages of similar sizes that hold the unexpired `ids`. Each new
+    /// page is keyed by its highest id, except the last one, which inherits the key of `old`.
     fn replace(&mut self, old: Option<Page>, mut ids: Vec<IdleId>, expired_until_ms: i64) {
         ids.retain(|idle| idle.updated_ms > expired_until_ms);
         let size = |idle: &IdleId| idle.id.len() + idle.row.len();

@@ -41,7 +41,7 @@ pub(crate) struct ResourceOwners {
     by_key: HashMap<Bytes, (Arc<str>, bool)>,
     counts: HashMap<(OwnedKind, Arc<str>), u64>,
     /// The numbers of streams and of queues over all users.
-    all: [u64; 2],
+    tenant_counts: [u64; 2],
     /// Users whose streams have reached their storage quota.
     over_quota: HashSet<Arc<str>>,
     /// The streams whose kind of storage has reached the limit for the tenant.
@@ -67,7 +67,7 @@ impl ResourceOwners {
 
     fn add(&mut self, kind: OwnedKind, key: Bytes, user: Arc<str>, stored: bool) {
         *self.counts.entry((kind, user.clone())).or_default() += 1;
-        self.all[kind as usize] += 1;
+        self.tenant_counts[kind as usize] += 1;
         self.by_key.insert(key, (user, stored));
     }
 
@@ -83,7 +83,8 @@ impl ResourceOwners {
         let Some(user) = authorizer.user(conn) else { return Ok(()) };
         let quota = authorizer.quota(conn);
 
-        // The new stream would capture subjects and then reject other users' messages to them.
+        // A user over its storage quota gets no new stream, because that would capture subjects and
+        // then reject other users' messages to them.
         if kind == OwnedKind::Stream && self.over_quota.contains(&user) {
             return Err(RequestError::OverQuota);
         }
@@ -102,7 +103,8 @@ impl ResourceOwners {
             OwnedKind::Stream => (tenant_quota.streams, Limit::StreamsPerTenant),
             OwnedKind::Queue => (tenant_quota.queues, Limit::QueuesPerTenant),
         };
-        if tenant_max.is_some_and(|max| self.all[kind as usize] >= max) {
+        let tenant_count = self.tenant_counts[kind as usize];
+        if tenant_max.is_some_and(|max| tenant_count >= max) {
             return Err(RequestError::Limit(tenant_limit));
         }
         Ok(())
@@ -118,11 +120,13 @@ impl ResourceOwners {
     ) -> bool {
         let of_streams = self.counts.keys().filter(|(kind, _)| *kind == OwnedKind::Stream);
         let mut free_bytes = authorizer.stored_bytes(of_streams.map(|(_, user)| user));
-        if free_bytes.is_empty() && self.over_quota.is_empty() {
+        let has_quotas = !free_bytes.is_empty();
+        if !has_quotas && self.over_quota.is_empty() {
             return false;
         }
 
-        // Each user starts with the whole quota. The keys of streams start with `s`.
+        // `free_bytes` starts as each user's whole quota. Subtract the sizes of the user's streams,
+        // whose keys start with `s`.
         for (key, (user, _)) in &self.by_key {
             if let Some(free) = free_bytes.get_mut(user)
                 && let Some(name) = key.strip_prefix(b"s")
@@ -213,7 +217,7 @@ impl ResourceOwners {
         let key = kind.key(name);
         // The resources of the server and of anonymous clients have no entry.
         let Some((user, stored)) = self.by_key.remove(&key) else { return };
-        self.all[kind as usize] -= 1;
+        self.tenant_counts[kind as usize] -= 1;
         let count_key = (kind, user);
         if let Some(count) = self.counts.get_mut(&count_key) {
             *count -= 1;

@@ -170,6 +170,12 @@ impl ResourceMonitor {
 
     /// Updates the state from the engine's reported health and the memory level.
     pub(crate) fn update_health(&self, reported: Health) {
+        self.update_storage_health(reported);
+        self.update_low_memory();
+    }
+
+    /// Adopts a worse health at once. Only a full disk can recover, not a failed engine.
+    fn update_storage_health(&self, reported: Health) {
         let reported = match reported {
             Health::Good => HEALTH_GOOD,
             Health::Full => HEALTH_FULL,
@@ -186,7 +192,9 @@ impl ResourceMonitor {
                 self.health.store(HEALTH_GOOD, Ordering::Relaxed);
             }
         }
+    }
 
+    fn update_low_memory(&self) {
         // Between the two levels the flag keeps its value, so that it does not change constantly.
         let level = self.budget.pressure();
         if level >= PressureLevel::RejectPublishes {

@@ -1,7 +1,7 @@
 //! The unpin scan: releases the expired records of a log that no durable session needs.
 //!
 //! ```text
-//!  lowest ack floor ----------- at ------------ upper: the start offset
+//!  lowest ack floor ------ next_offset -------- upper: the start offset
 //!       | only needed records   |  not yet scanned  |
 //! ```
 //!
@@ -34,7 +34,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::shared_router::SharedRouter;
 use crate::sessions::Sessions;
@@ -50,7 +50,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause between two steps when the backlog is much larger than the scan threshold.
 const SHORT_STEP_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of subjects plus matching sessions that a scan caches.
-const REMEMBERED_MAX: usize = 1 << 20;
+const CACHED_ENTRIES_MAX: usize = 1 << 20;
 /// Maximum number of sessions that one step looks up.
 const STEP_SESSIONS: usize = 1 << 16;
 /// The limit for all sessions of a log together, as a multiple of the per-session limit.
@@ -62,7 +62,7 @@ const BACKLOGS_MAX: usize = 1_024;
 /// The start of a scan visits all sessions, so it pauses for a millisecond per this many.
 const SESSIONS_PER_PAUSE_MS: u64 = 500;
 /// Fixed-point units per byte. This exceeds the number of sessions that need one record.
-const PARTS: u64 = 1 << 20;
+const SHARE_SCALE: u64 = 1 << 20;
 
 /// The unpin scans of all logs. One scan is active at a time.
 #[derive(Debug, Default)]
@@ -169,7 +169,7 @@ impl RecordTotals {
     fn add(&mut self, bytes: u64, awaiting: usize) {
         self.records += 1;
         self.bytes += bytes;
-        self.share = self.share.saturating_add(bytes * PARTS / awaiting.max(1) as u64);
+        self.share = self.share.saturating_add(bytes * SHARE_SCALE / awaiting.max(1) as u64);
     }
 
     fn since(self, before: Self) -> Self {
@@ -195,7 +195,7 @@ impl RecordTotals {
 pub(crate) struct UnpinScan {
     log: LogId,
     /// The offset of the next record to examine.
-    at: u64,
+    next_offset: u64,
     upper: u64,
     /// The start time of the scan, in Unix milliseconds.
     began_ms: i64,
@@ -205,13 +205,13 @@ pub(crate) struct UnpinScan {
     /// The sessions whose ack floor is below `upper`.
     positions: HashMap<SessionId, SessionPosition>,
     /// The unacknowledged deliveries of those sessions, as offset and session id.
-    open: BTreeSet<(u64, SessionId)>,
+    unacked_deliveries: BTreeSet<(u64, SessionId)>,
     matching: HashMap<(Exchange, Subject), MatchingSessions>,
     inverse_transform: Option<InverseTransform>,
     /// The number of cached subjects plus their sessions.
-    remembered: usize,
+    cached_entries: usize,
     /// The number of sessions that this step has looked up.
-    looked_at: usize,
+    session_lookups: usize,
     /// The number of deliveries that this step has given up, because their messages have expired.
     expired: usize,
     needed_bytes: u64,
@@ -235,19 +235,21 @@ impl UnpinScan {
         sessions: &Sessions,
         began_ms: i64,
     ) -> Option<Self> {
+        // For each session below `upper`, collect its position and its unacknowledged deliveries.
         let processed = commits.get(log);
         let mut positions = HashMap::new();
-        let mut open = BTreeSet::new();
+        let mut unacked_deliveries = BTreeSet::new();
         sessions.for_each_cursor(|id, cursor_log, cursor| {
             if cursor_log != log {
                 return;
             }
             let floor = cursor.floor(processed);
             if floor < upper {
-                let (begun, ahead) = cursor.needed_ranges(processed);
-                positions.insert(id, SessionPosition { floor, ahead });
-                let unacked = begun.into_iter().flatten().chain(cursor.open());
-                open.extend(unacked.filter(|offset| *offset < upper).map(|offset| (offset, id)));
+                let (passed_unacked, first_unread) = cursor.needed_ranges(processed);
+                positions.insert(id, SessionPosition { floor, first_unread });
+                let unacked = passed_unacked.into_iter().flatten().chain(cursor.open());
+                unacked_deliveries
+                    .extend(unacked.filter(|offset| *offset < upper).map(|offset| (offset, id)));
             }
         });
 
@@ -255,17 +257,17 @@ impl UnpinScan {
         let is_far_behind = limit.pinned_bytes / 4 > limit.scan_bytes;
         Some(Self {
             log,
-            at: start,
+            next_offset: start,
             upper,
             began_ms,
             max_bytes: limit.max_bytes,
             interval: if is_far_behind { SHORT_STEP_INTERVAL } else { STEP_INTERVAL },
             positions,
-            open,
+            unacked_deliveries,
             matching: HashMap::new(),
             inverse_transform: None,
-            remembered: 0,
-            looked_at: 0,
+            cached_entries: 0,
+            session_lookups: 0,
             expired: 0,
             needed_bytes: 0,
             needed: HashMap::new(),
@@ -284,20 +286,23 @@ impl UnpinScan {
         router: &SharedRouter,
     ) -> Result<Vec<Range<u64>>, ReadError> {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
-        let batches = engine.read(self.log, self.at, limits)?;
-        let from = self.at;
+        let batches = engine.read(self.log, self.next_offset, limits)?;
+        let from = self.next_offset;
         let step = cache.decode(&batches, from, DECODE_LIMITS);
-        self.looked_at = 0;
+        self.session_lookups = 0;
         self.expired = 0;
-        self.at = step.next.unwrap_or(self.upper).min(self.upper);
+        // `next_offset` becomes the end of this step. The loop lowers it if it has to stop early.
+        self.next_offset = step.next.unwrap_or(self.upper).min(self.upper);
 
         let mut needed = Vec::new();
         for (offset, message) in step.messages {
             // A step that has looked up too many sessions leaves its other records to the next.
-            if offset >= self.at || self.looked_at > STEP_SESSIONS {
-                self.at = offset.min(self.at);
+            if offset >= self.next_offset || self.session_lookups > STEP_SESSIONS {
+                self.next_offset = offset.min(self.next_offset);
                 break;
             }
+            // Close the current part of the scanned range. Backlogs are measured per part, so that
+            // a session over its limit can lose its oldest parts and keep the rest.
             if offset >= self.part.end {
                 self.end_part(offset);
             }
@@ -306,65 +311,88 @@ impl UnpinScan {
             let published =
                 if self.inverse_transform.is_some() { as_published(&message) } else { None };
             let bytes = record_bytes(&batches, offset);
-            let is_needed_as_published =
-                published.is_some_and(|original| self.is_needed(router, offset, bytes, &original));
-            if is_needed_as_published || self.is_needed(router, offset, bytes, &message) {
+            let is_needed_as_published = published
+                .is_some_and(|original| self.count_if_needed(router, offset, bytes, &original));
+            if is_needed_as_published || self.count_if_needed(router, offset, bytes, &message) {
                 needed.push(offset);
             }
         }
 
-        if self.at == self.upper {
+        // After the last step, rank the sessions by the bytes that they need.
+        if self.next_offset == self.upper {
             self.end_part(self.upper);
             self.largest = self.needed.drain().collect();
             self.largest.sort_unstable_by_key(|(id, needed)| (Reverse(needed.bytes), *id));
         }
-        Ok(ranges::gaps(&(from..self.at), &ranges::of(needed)))
+        Ok(ranges::gaps(&(from..self.next_offset), &ranges::of(needed)))
     }
 
     /// Returns `true` if a session needs a record, and adds the record to the totals in that case.
-    fn is_needed(
+    fn count_if_needed(
         &mut self,
         router: &SharedRouter,
         offset: u64,
         bytes: u64,
         message: &Message,
     ) -> bool {
-        // A session needs a record that it has not acknowledged, or that it has yet to read.
-        let mut is_needed = false;
-        let owners = self.open.range((offset, SessionId(0))..=(offset, SessionId(u64::MAX)));
-        let count = owners.clone().count();
-        for (_, session) in owners {
-            self.needed.entry(*session).or_default().add(bytes, count);
-            is_needed = true;
-        }
-
-        // Sessions skip at-most-once messages and expired messages whose delivery has not started.
-        // For exactly-once messages only the protocol session knows whether it has started.
-        let record = &message.record;
-        let is_expired =
-            record.guarantee == DeliveryGuarantee::AtLeastOnce && record.is_expired(self.began_ms);
-        if record.guarantee != DeliveryGuarantee::AtMostOnce
-            && let Some((exchange, subject)) = matched_in(message)
-        {
-            let key = (exchange, subject.clone());
-            if !self.matching.contains_key(&key) {
-                self.cache_matching_sessions(router, &key);
-            }
-            if let Some(matching) = self.matching.get_mut(&key) {
-                if !is_expired {
-                    is_needed |= matching.add_record(offset, bytes);
-                } else if !is_needed {
-                    // Each matching session that has not read the record loses it.
-                    self.expired +=
-                        matching.sessions.partition_point(|session| session.from <= offset);
-                }
-            }
-        }
-
+        let is_unacked = self.count_for_unacked(offset, bytes);
+        let is_unread = self.count_for_unread(router, offset, bytes, message, is_unacked);
+        let is_needed = is_unacked || is_unread;
         if is_needed {
             self.needed_bytes += bytes;
         }
         is_needed
+    }
+
+    /// Counts a record for the sessions that have received it but not acknowledged it. Returns
+    /// `true` if there are any.
+    fn count_for_unacked(&mut self, offset: u64, bytes: u64) -> bool {
+        let owners =
+            self.unacked_deliveries.range((offset, SessionId(0))..=(offset, SessionId(u64::MAX)));
+        let count = owners.clone().count();
+        for (_, session) in owners {
+            self.needed.entry(*session).or_default().add(bytes, count);
+        }
+        count > 0
+    }
+
+    /// Counts a record for the sessions that have yet to read it and would deliver it. Returns
+    /// `true` if there are any.
+    fn count_for_unread(
+        &mut self,
+        router: &SharedRouter,
+        offset: u64,
+        bytes: u64,
+        message: &Message,
+        is_unacked: bool,
+    ) -> bool {
+        // Sessions skip the at-most-once messages in a log.
+        let record = &message.record;
+        if record.guarantee == DeliveryGuarantee::AtMostOnce {
+            return false;
+        }
+        let Some((exchange, subject)) = matched_in(message) else { return false };
+
+        let key = (exchange, subject.clone());
+        if !self.matching.contains_key(&key) {
+            self.cache_matching_sessions(router, &key);
+        }
+        let Some(matching) = self.matching.get_mut(&key) else { return false };
+
+        // Keep an exactly-once message even if it has expired, because only the protocol session
+        // knows whether its delivery has started.
+        let is_expired =
+            record.guarantee == DeliveryGuarantee::AtLeastOnce && record.is_expired(self.began_ms);
+        if !is_expired {
+            return matching.add_record(offset, bytes);
+        }
+
+        // The record has expired. Count one drop for each session that has yet to read it, unless
+        // an unacknowledged delivery keeps the record in the log.
+        if !is_unacked {
+            self.expired += matching.sessions.partition_point(|session| session.from <= offset);
+        }
+        false
     }
 
     fn cache_matching_sessions(
@@ -372,14 +400,15 @@ impl UnpinScan {
         router: &SharedRouter,
         (exchange, subject): &(Exchange, Subject),
     ) {
-        if self.remembered > REMEMBERED_MAX {
+        if self.cached_entries > CACHED_ENTRIES_MAX {
             self.accumulate();
         }
         let sessions = router.read().sessions_of(exchange, subject);
-        self.looked_at += sessions.len();
-        let ahead = |session: SessionId| Some((session, self.positions.get(&session)?.ahead));
-        let matching = MatchingSessions::new(sessions.into_iter().filter_map(ahead));
-        self.remembered += 1 + matching.sessions.len();
+        self.session_lookups += sessions.len();
+        let first_unread =
+            |session: SessionId| Some((session, self.positions.get(&session)?.first_unread));
+        let matching = MatchingSessions::new(sessions.into_iter().filter_map(first_unread));
+        self.cached_entries += 1 + matching.sessions.len();
         self.matching.insert((exchange.clone(), subject.detached()), matching);
     }
 
@@ -393,7 +422,7 @@ impl UnpinScan {
                 needed.share = needed.share.saturating_add(share.share);
             }
         }
-        self.remembered = 0;
+        self.cached_entries = 0;
     }
 
     /// Notes the totals of the sessions below an offset, and begins the next part there.
@@ -425,7 +454,7 @@ impl UnpinScan {
         cache: &BatchCache,
         router: &SharedRouter,
     ) -> ScanStep {
-        let from = self.at;
+        let from = self.next_offset;
         ScanStep { from, unmatched: self.step(engine, cache, router) }
     }
 }
@@ -435,7 +464,7 @@ impl UnpinScan {
 struct SessionPosition {
     floor: u64,
     /// The first offset that the session has not read.
-    ahead: u64,
+    first_unread: u64,
 }
 
 /// The sessions that have a filter matching one subject.
@@ -505,7 +534,8 @@ impl ScanStep {
 }
 
 impl PinLimiter {
-    /// Applies the limits for sessions and starts a scan on the next log that is due, unless a scan is active.
+    /// Applies the limits for sessions and starts a scan on the next log that is due. It does
+    /// nothing while a scan is active.
     pub(super) fn start_scan(
         &mut self,
         cx: &impl Context,
@@ -521,11 +551,12 @@ impl PinLimiter {
         let Some((log, &limit)) = self.scanner.next(&self.unscanned) else { return };
         self.unscanned.remove(&log);
 
-        // A subscription created during the scan needs only records from this offset on.
+        // Scan only records that are both expired and handled. A subscription that is created
+        // during the scan needs none of them, so the scan need not know it.
         let upper = limit.first.min(commits.handled(cx.engine(), log));
         let Some(scan) = UnpinScan::new(log, upper, limit, commits, sessions, cx.now().unix_ms)
         else {
-            // Only queues pin records of this log.
+            // No session needs a record below `upper`, so finish at once with an empty result.
             let result = ScanResult { upto: upper, needed_bytes: 0, largest: Vec::new() };
             self.scanner.end(log, Some(result));
             return;
@@ -533,6 +564,7 @@ impl PinLimiter {
 
         self.scanner.running = Some((log, upper));
         self.scanner.scan = Some(Box::new(scan));
+        // Preparing the scan has visited every session, so pause in proportion to their number.
         let pause = Duration::from_millis(sessions.len() as u64 / SESSIONS_PER_PAUSE_MS);
         timers.schedule(cx, cx.now().instant + pause, PinTimer);
     }
@@ -546,7 +578,7 @@ impl PinLimiter {
         sessions: &mut Sessions,
     ) {
         let scanner = &mut self.scanner;
-        match scanner.scan.take_if(|scan| scan.at >= scan.upper) {
+        match scanner.scan.take_if(|scan| scan.next_offset >= scan.upper) {
             Some(scan) => self.finish_scan(cx, timers, commits, sessions, &scan),
             None => {
                 let Some(scan) = &scanner.scan else {
@@ -558,21 +590,16 @@ impl PinLimiter {
         }
     }
 
-    /// Drops the records of the sessions that exceed the stream's limit, and starts the next scan.
-    fn finish_scan(
-        &mut self,
-        cx: &impl Context,
-        timers: &mut Timers<impl From<PinTimer>>,
+    /// Returns the sessions that can lose their records after a scan, largest first: those over
+    /// the limit for one session, or all of them if the total exceeds `total_max` bytes.
+    fn drop_candidates(
         commits: &CommitOffsets,
-        sessions: &mut Sessions,
+        sessions: &Sessions,
         scan: &UnpinScan,
-    ) {
-        let log = scan.log;
-        let upper = scan.upper;
-        let session_max = scan.max_bytes;
-        let total_max = session_max.saturating_mul(TOTAL_LIMIT_FACTOR);
+        total_max: u64,
+    ) -> Vec<(SessionId, RecordTotals)> {
+        let UnpinScan { log, upper, max_bytes: session_max, .. } = *scan;
 
-        // If the total is too large, any session can lose its records.
         let mut candidates = Vec::new();
         for (session, needed) in &scan.largest {
             if needed.bytes <= session_max && scan.needed_bytes <= total_max {
@@ -588,11 +615,27 @@ impl PinLimiter {
             }
         }
         candidates.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
+        candidates
+    }
 
-        // The largest sessions lose their records until both limits hold. The sum of the shares
-        // counts a record once, however many sessions need it.
+    /// Drops the records of the sessions that exceed the stream's limit, and starts the next scan.
+    fn finish_scan(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<PinTimer>>,
+        commits: &CommitOffsets,
+        sessions: &mut Sessions,
+        scan: &UnpinScan,
+    ) {
+        let UnpinScan { log, upper, max_bytes: session_max, .. } = *scan;
+        let total_max = session_max.saturating_mul(TOTAL_LIMIT_FACTOR);
+        let candidates = Self::drop_candidates(commits, sessions, scan, total_max);
+
+        // The largest sessions lose their records until both limits hold. A record's size is
+        // divided into shares among the sessions that need it, so the total counts it once. Shares
+        // and `excess` are in units of `1 / SHARE_SCALE` bytes.
         let total_share: u64 = candidates.iter().map(|(_, needed)| needed.share).sum();
-        let mut excess = total_share.saturating_sub(total_max.saturating_mul(PARTS));
+        let mut excess = total_share.saturating_sub(total_max.saturating_mul(SHARE_SCALE));
         let mut has_dropped = false;
         for (session, needed) in candidates {
             if needed.bytes <= session_max && excess == 0 {
@@ -608,7 +651,8 @@ impl PinLimiter {
         }
 
         if has_dropped {
-            // Another scan must unpin the records that only those sessions needed.
+            // Keep no result, so that another scan runs. It unpins the records that were needed
+            // only by the sessions that have just lost them.
             timers.flush_soon(cx);
             self.scanner.end(log, None);
         } else {
@@ -623,8 +667,8 @@ impl PinLimiter {
         let scanner = &mut self.scanner;
         let Some((log, upper)) = scanner.running else { return };
         let cursor = sessions.get(session).and_then(|session| session.cursors.get(&log));
-        let open = cursor.into_iter().flat_map(SessionCursor::open);
-        scanner.in_flight.extend(open.filter(|offset| *offset < upper));
+        let unacked_deliveries = cursor.into_iter().flat_map(SessionCursor::open);
+        scanner.in_flight.extend(unacked_deliveries.filter(|offset| *offset < upper));
     }
 
     /// Takes the running scan, so that its next step can run without the state lock.
@@ -634,7 +678,7 @@ impl PinLimiter {
         Some(scan)
     }
 
-    /// Returns a scan after a step, and unpins the records that the step found to be unneeded.
+    /// Takes a scan back after a step, and unpins the records that the step found to be unneeded.
     fn end_scan_step(
         &mut self,
         cx: &impl EventContext<PinEvent>,
@@ -647,16 +691,18 @@ impl PinLimiter {
         let scanner = &mut self.scanner;
         let log = scan.log;
         let Ok(unmatched) = step.unmatched else {
-            // The log is gone, or is scanned again after the same amount of records has expired.
+            // The read has failed, so end the scan. If the log still exists, keep the result, which
+            // delays the next attempt until enough further records have expired.
             let result = if cx.engine().bounds(log).is_some() { Some(scan.result()) } else { None };
             scanner.end(log, result);
             return;
         };
 
-        let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.at).copied());
+        // Keep the unacknowledged records of subscriptions that have ended during the scan.
+        let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.next_offset).copied());
         let unpinned = ranges::subtract(&unmatched, &in_flight);
-        let site = DropSite::OfflineSessions(log);
-        count_drops(cx, DropKind::SessionExpired, scan.expired, site, "it has expired");
+        let location = DropLocation::OfflineSessions(log);
+        count_drops(cx, DropKind::SessionExpired, scan.expired, location, "it has expired");
         scanner.scan = Some(scan);
 
         if unpinned.is_empty() {
@@ -666,7 +712,7 @@ impl PinLimiter {
         let ops = vec![Op::Unpin { log, ranges: unpinned }];
         cx.submit(ops, WriteMode::Async, cx.worker(), move |result| PinEvent::Unpinned {
             log,
-            // The next scan finds the records of a write that the engine was too busy to accept.
+            // Continue even if the engine was busy, because the next scan finds these records.
             resume: matches!(result, Ok(_) | Err(SubmitError::Busy)),
         });
     }
@@ -723,8 +769,11 @@ mod tests {
         );
         let needed: Vec<_> = (0..6).map(|n| matching.add_record(n * 10, 100)).collect();
         assert_eq!(needed, [false, true, true, true, true, true]);
-        let totals =
-            |records, share| RecordTotals { records, bytes: records * 100, share: share * PARTS };
+        let totals = |records, share| RecordTotals {
+            records,
+            bytes: records * 100,
+            share: share * SHARE_SCALE,
+        };
         assert_eq!(
             matching.shares().collect::<Vec<_>>(),
             [(SessionId(8), totals(5, 350)), (SessionId(7), totals(3, 150))]
@@ -735,7 +784,7 @@ mod tests {
     fn unpin_scan_starts_at_threshold_and_rotates_logs() {
         let limit = PinLimit {
             first: 100,
-            aged: 0,
+            drop_below: 0,
             max_bytes: 1_000,
             scan_below: 0,
             scan_bytes: 1_000,

@@ -49,6 +49,19 @@ impl SessionLimits {
         self.max_bytes.into_iter().chain(self.offline_max_bytes).min()
     }
 
+    /// Returns how many of its pinned `bytes` a session must lose, which can be 0, and the reason.
+    fn excess(&self, sessions: &Sessions, id: SessionId, bytes: u64) -> (u64, &'static str) {
+        let is_announced_and_offline = self.announced.contains(&id) && sessions.owner(id).is_none();
+        if let Some(max) = self.offline_max_bytes
+            && is_announced_and_offline
+            && bytes > max
+        {
+            // Drop down to half of the limit, to leave room until the next scan has ended.
+            return (bytes - max / 2, DISK_NEARLY_FULL);
+        }
+        (self.max_bytes.map_or(0, |max| bytes.saturating_sub(max)), SETTING_EXCEEDED)
+    }
+
     /// Returns the offsets below which an offline shared subscription loses its messages. `refs` are
     /// the oldest references of its queue, from which its size is estimated.
     pub(super) fn group_floors(
@@ -63,11 +76,14 @@ impl SessionLimits {
             return floors;
         }
 
+        // A record is pinned if it is below the log's start offset, `first`. It counts with the
+        // average size of the log's records.
         let pinned_size = |reference: &Reference| {
             let limit = limits.get(&reference.log)?;
             (reference.offset < limit.first).then_some(limit.record_bytes)
         };
-        // The references after `refs` are assumed to be like the last one.
+        // Estimate the pinned bytes, assuming that the references after `refs` are like the last
+        // one. Cap the estimate at what the logs pin, and at the queue's size if that is known.
         let unseen = queue.len().saturating_sub(refs.len()) as u64;
         let mut bytes: u64 = refs.iter().filter_map(pinned_size).sum();
         bytes += unseen * refs.last().and_then(pinned_size).unwrap_or(0);
@@ -79,13 +95,14 @@ impl SessionLimits {
             return floors;
         }
 
-        // The entry makes the alarm name the subscription, which loses nothing until then.
+        // Drop nothing until an alarm has named the subscription. A new entry starts as `false`,
+        // and the next call of `limit_offline_sessions` announces it and sets it to `true`.
         let is_announced = *self.groups.entry(queue.declaration.name.clone()).or_default();
         if !is_announced {
             return floors;
         }
 
-        // Half of the limit is left as room for new messages.
+        // Drop the oldest messages down to half of the limit, which leaves room for new ones.
         for reference in refs {
             if bytes > max / 2
                 && let Some(size) = pinned_size(reference)
@@ -146,7 +163,8 @@ impl PinLimiter {
         self.session_limits.offline_max_bytes.is_some()
     }
 
-    /// Sets the limit for offline sessions, and passes the kind and name of each affected one to `announce`.
+    /// Sets the limit for offline sessions. Calls `announce` with the kind and name of each session
+    /// and shared subscription that has exceeded it and is still offline.
     pub(crate) fn limit_offline_sessions(
         &mut self,
         commits: &CommitOffsets,
@@ -159,9 +177,12 @@ impl PinLimiter {
         let SessionLimits { offline_max_bytes, announced, groups, .. } = &mut self.session_limits;
         *offline_max_bytes = max_bytes;
 
+        // Announce the oversized sessions, and forget those that are connected or deleted. Without
+        // a limit, forget all.
         announced.extend(oversized.into_keys());
         announced.retain(|id| {
-            let is_affected = max_bytes.is_some() && sessions.owner(*id).is_none();
+            let is_offline = sessions.owner(*id).is_none();
+            let is_affected = max_bytes.is_some() && is_offline;
             let Some(name) = sessions.name_of(*id) else { return false };
             if is_affected {
                 announce("session", name);
@@ -169,6 +190,7 @@ impl PinLimiter {
             is_affected
         });
 
+        // Do the same for the shared subscriptions that `group_floors` has found oversized.
         groups.retain(|name, _| {
             max_bytes.is_some()
                 && queues.id(name).and_then(|id| queues.get(id)).is_some_and(is_offline_group)
@@ -191,7 +213,7 @@ impl PinLimiter {
 
         let totals = self.scanner.largest_sessions();
         for (log, measured) in self.scanner.backlogs() {
-            // The session may have advanced since the scan.
+            // Count from the current ack floor, as the session may have advanced since the scan.
             if totals[&measured.session].bytes > max_bytes
                 && let Some(floor) = session_floor(sessions, commits, measured.session, log)
             {
@@ -218,19 +240,9 @@ impl PinLimiter {
         commits: &CommitOffsets,
         sessions: &mut Sessions,
     ) {
-        let SessionLimits { max_bytes, offline_max_bytes, .. } = self.session_limits;
         let lowest = self.session_limits.lowest();
         for (id, mut logs) in self.oversized(commits, sessions, lowest) {
-            let bytes = total_bytes(&logs);
-            let is_announced =
-                self.session_limits.announced.contains(&id) && sessions.owner(id).is_none();
-            let (mut excess, reason) = match offline_max_bytes {
-                // The other half is the room for new records until the next scan has ended.
-                Some(max) if is_announced && bytes > max => (bytes - max / 2, DISK_NEARLY_FULL),
-                Some(_) | None => {
-                    (max_bytes.map_or(0, |max| bytes.saturating_sub(max)), SETTING_EXCEEDED)
-                }
-            };
+            let (mut excess, reason) = self.session_limits.excess(sessions, id, total_bytes(&logs));
 
             logs.sort_unstable_by_key(|log| Reverse(log.bytes));
             for LogBacklog { log, floor, bytes, measured } in logs {
@@ -238,7 +250,8 @@ impl PinLimiter {
                     break;
                 }
 
-                // Advance to the first mark that removes the excess, or all of this log's backlog.
+                // The scan has measured the backlog only at certain offsets, its marks. Drop the
+                // records below the first mark that leaves at most `kept` bytes in this log.
                 let kept = bytes.saturating_sub(excess);
                 let mut offsets = measured.marks.iter().map(|(offset, _)| *offset);
                 let upto = offsets.find(|offset| measured.bytes_from(*offset) <= kept);
@@ -251,7 +264,7 @@ impl PinLimiter {
                     self.count_dropped(cx, name, lost.min(records), reason);
                 }
 
-                // Another scan must unpin the records that only this session needed.
+                // Forget the last scan, so that a new one unpins what only this session needed.
                 self.scanner.forget(log);
                 timers.flush_soon(cx);
             }

@@ -100,6 +100,7 @@ impl PublishBatch {
     #[inline]
     pub(crate) fn push(&mut self, publish: PendingPublish) {
         debug_assert!(self.last().is_none_or(|last| last.record == publish.record));
+        // At the first publish, reserve room for a batch as large as the previous one.
         if self.publishes.is_empty() {
             self.publishes.reserve_exact(self.previous_len.next_power_of_two());
             self.records.reserve_exact(self.previous_len.next_power_of_two());
@@ -107,13 +108,16 @@ impl PublishBatch {
 
         let Message { address, record, .. } = &*publish.message;
         let subject = publish.message.subject().cloned().unwrap_or_default();
+        // `dotted` caches the text of the last subject. Render it only if the subject changes.
         if self.records.last().is_none_or(|last| last.subject != subject) {
             self.dotted.clear();
             render::dotted::write(&subject, &mut self.dotted);
         }
 
+        // If the stream itself answers the request, the record is stored without its reply inbox.
         let is_answered = publish.ack == AckKind::Position && publish.route.answers_requests();
         let record = &stored_record(record, is_answered);
+        // Records are encoded into a shared block, which is sized for the expected batch.
         let block_bytes = self.previous_bytes.max(self.bytes).min(BYTES_MAX);
         let tail =
             storage::record::encode_in(&mut self.block, block_bytes, &self.dotted, address, record);

@@ -70,7 +70,7 @@ pub(crate) struct Batch {
     /// The routes that are not finished. Their groups are ignored.
     routes: VecDeque<Arc<Route>>,
     /// The last subscriber of the first route that has the messages.
-    after: Option<Subscriber>,
+    last_served: Option<Subscriber>,
     has_started: bool,
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct Broadcasts {
     batches: VecDeque<Batch>,
     len: usize,
     /// The unfinished large routes, in delivery order.
-    large: VecDeque<Arc<Route>>,
+    large_routes: VecDeque<Arc<Route>>,
     /// The number of unfinished routes that are not large, for each of their subscribers.
     subscribers: HashMap<Subscriber, usize>,
     /// The number of queued messages of each publisher.
@@ -114,7 +114,7 @@ impl Broadcasts {
 
     /// Returns `true` if a message to these subscribers could overtake a queued one.
     pub(crate) fn must_wait(&self, subscribers: &[Subscriber]) -> bool {
-        self.has_receiver(subscribers, self.batches.front().and_then(|batch| batch.after))
+        self.has_receiver(subscribers, self.batches.front().and_then(|batch| batch.last_served))
     }
 
     /// Returns `true` if an unfinished route may have one of these subscribers. In the first large
@@ -125,7 +125,7 @@ impl Broadcasts {
         mut after: Option<Subscriber>,
     ) -> bool {
         let mut searches = 0;
-        for large in self.large.iter().filter_map(|route| route.large.as_ref()) {
+        for large in self.large_routes.iter().filter_map(|route| route.large.as_ref()) {
             searches += subscribers.len() * large.search_cost();
             let is_waiting = |one: &Subscriber| Some(*one) > after && large.contains(*one);
             if searches > SEARCHES_MAX || subscribers.iter().any(is_waiting) {
@@ -153,9 +153,10 @@ impl Broadcasts {
             return;
         }
 
+        // Note who has yet to receive the message, so that later ones for them queue behind it.
         for route in &routes {
             if route.large.is_some() {
-                self.large.push_back(route.clone());
+                self.large_routes.push_back(route.clone());
             }
             route
                 .subscribers()
@@ -166,7 +167,7 @@ impl Broadcasts {
             tickets: Vec::new(),
             barriers: Vec::new(),
             routes: routes.into(),
-            after: None,
+            last_served: None,
             has_started: false,
         });
     }
@@ -197,21 +198,24 @@ impl Broadcasts {
         batch.has_started = true;
 
         let slice = if let Some(large) = &route.large {
+            // Each subscriber gets the whole batch, so a larger batch means fewer per slice.
             let bytes: usize = batch.messages.iter().map(|entry| entry.message.record.size()).sum();
             let size = large.slice_size.0.min(SLICE_BYTES / bytes.max(1));
-            let (slice, resume_after) = large.slice(batch.after, size);
-            batch.after = resume_after;
-            if resume_after.is_none() {
-                self.large.pop_front();
+            let (slice, resume_after) = large.slice(batch.last_served, size);
+            batch.last_served = resume_after;
+            let is_route_finished = resume_after.is_none();
+            if is_route_finished {
+                self.large_routes.pop_front();
             }
             Route { epoch: route.epoch().into(), ..slice }
         } else {
-            route.subscribers().for_each(|one| decrement(&mut self.subscribers, one));
+            // A small route is delivered as a single slice.
+            route.subscribers().for_each(|subscriber| decrement(&mut self.subscribers, subscriber));
             route.to_subscribers()
         };
 
-        let is_route_finished = batch.after.is_none();
-        if is_route_finished {
+        let has_more_slices = batch.last_served.is_some();
+        if !has_more_slices {
             batch.routes.pop_front();
         }
         Some(Slice { route: slice, messages: &batch.messages, is_last: batch.routes.is_empty() })

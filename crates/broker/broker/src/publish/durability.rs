@@ -108,8 +108,9 @@ pub(crate) fn decide_durability(facts: &PublishFacts) -> PublishDurability {
         Capture::Stream { .. } | Capture::None => 0,
     };
 
-    // The offset of a captured message must not be seen before its commit, and a retained message
-    // must not overtake an earlier one.
+    // Deliver only at the commit in three cases: the message is persistent; a stream stores it
+    // without a delay, and its offset must not be seen earlier; or it follows a retained message,
+    // which it must not overtake.
     let needs_commit = is_persistent || (is_captured && delay_ms == 0);
     let visibility = if needs_commit || facts.follows_retained {
         Visibility::AtCommit
@@ -117,7 +118,8 @@ pub(crate) fn decide_durability(facts: &PublishFacts) -> PublishDurability {
         Visibility::BeforeCommit
     };
 
-    // The write of a transient message is otherwise lazy, which would delay whatever waits for it.
+    // Ask for the next sync if the order of messages or the scheduler waits for this write. A
+    // transient message is otherwise written lazily, which would delay them.
     let waits_only_for_order = !needs_commit && (facts.follows_queued || facts.follows_retained);
     let write = if waits_only_for_order || facts.sender == Sender::Scheduler {
         WriteTime::NextSync

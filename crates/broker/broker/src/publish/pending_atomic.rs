@@ -18,7 +18,7 @@ pub(crate) struct PendingAtomic {
     pub(crate) reply_to: ReplyTo,
     /// The deliveries to settle. They are not with their connection meanwhile, so that they are not
     /// requeued if it closes.
-    pub(crate) deliveries: Vec<(DeliveryTag, UnackedDelivery, Settlement)>,
+    pub(crate) deliveries: Vec<PendingSettlement>,
     /// The earliest due time of the delayed messages.
     pub(crate) first_due_ms: Option<i64>,
     /// The last slot in the publisher's reorder buffer and the reply that it sends, unless one of the
@@ -29,6 +29,14 @@ pub(crate) struct PendingAtomic {
     pub(crate) counts: PendingCounts,
     /// The memory of a transaction.
     pub(crate) charge: Option<CommitCharge>,
+}
+
+/// A delivery that is settled if an atomic write succeeds.
+#[derive(Debug)]
+pub(crate) struct PendingSettlement {
+    pub(crate) tag: DeliveryTag,
+    pub(crate) delivery: UnackedDelivery,
+    pub(crate) outcome: Settlement,
 }
 
 /// The publishes that the message counts get if an atomic write succeeds (ADR 128).

@@ -7,7 +7,7 @@ use storage::{Appended, Committed, LogId, SubmitError};
 
 use crate::context::sink::ReplyTo;
 use crate::routing::target::TargetStream;
-use crate::streams::checkpoints::CheckpointWrite;
+use crate::streams::bookmarks::BookmarkWrite;
 
 /// A [`WriteRecords`] request whose write is in flight.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(crate) struct PendingRecords {
     pub(crate) reply_to: ReplyTo,
     pub(crate) log: LogId,
     pub(crate) partition: TargetPartition,
-    pub(crate) checkpoint: Option<CheckpointWrite>,
+    pub(crate) bookmark: Option<BookmarkWrite>,
     /// The request and the number of its retries, if a condition can need a lookup.
     pub(crate) retry: Option<(WriteRecords, u8)>,
 }

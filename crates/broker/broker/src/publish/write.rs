@@ -70,7 +70,8 @@ impl PendingWrite {
             return;
         }
 
-        // Appends to the reserved logs come last, and belong to no record.
+        // Each record takes as many positions as it has appends. Positions that are left over are
+        // ignored: they come from appends to the reserved logs, which belong to no record.
         let mut appended = appended.into_iter();
         for record in &mut self.records {
             record.add_positions(appended.by_ref().take(record.appends).collect());

@@ -20,8 +20,9 @@ impl Queues {
         outcome: Settlement,
     ) {
         let UnackedDelivery { queue: id, mut entry, .. } = unacked;
+        // Every outcome ends the delivery, but only an acknowledgement counts in the statistics.
         let acks = if outcome == Settlement::Ack { 1 } else { 0 };
-        if let Some(queue) = self.count(cx, id, MessageEvent::Ack, acks) {
+        if let Some(queue) = self.count_event(cx, id, MessageEvent::Ack, acks) {
             queue.unacked = queue.unacked.saturating_sub(1);
         }
 
@@ -43,8 +44,9 @@ impl Queues {
             Settlement::Requeue => entry.redelivered = true,
         }
 
+        // The remaining outcomes requeue the message, unless it has exceeded the delivery limit.
         let Some(queue) = self.get_mut(id) else {
-            // The queue was deleted, so the message cannot be requeued.
+            // Drop the message, because its queue has been deleted.
             self.acknowledge(id, &entry);
             return;
         };
@@ -79,7 +81,7 @@ impl Queues {
         if outcome == Settlement::Reject {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
         } else {
-            self.count(cx, id, MessageEvent::Ack, 1);
+            self.count_event(cx, id, MessageEvent::Ack, 1);
             self.acknowledge(id, &entry);
             timers.flush_soon(cx);
         }
@@ -107,7 +109,8 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) -> u64 {
-        // Messages that are only assigned to a consumer are purged too.
+        // First take back the messages that are assigned to any consumer but not delivered yet, so
+        // that they are purged too.
         self.withdraw_and_resume(cx, id, &|_, _| true);
 
         let Some(queue) = self.get_mut(id) else { return 0 };
@@ -117,6 +120,7 @@ impl Queues {
             self.acknowledge(id, &entry);
         }
 
+        // Also drop the queue's dead letters that wait for a destination to accept them.
         self.drop_unrouted(id);
         if self.settled.contains_key(&id) {
             timers.flush_soon(cx);

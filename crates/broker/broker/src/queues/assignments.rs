@@ -55,7 +55,7 @@ pub(super) struct WorkerAssignments {
     messages: Vec<Assignment>,
     bytes: usize,
     /// A [`QueueEvent::DeliverAssigned`] is on its way to the worker.
-    is_woken: bool,
+    is_wake_pending: bool,
     /// The queues whose dispatch continues after the worker has delivered the messages.
     waiting: Vec<QueueId>,
 }
@@ -97,7 +97,8 @@ impl Queues {
 
         let worker = assignment.conn.worker;
         if worker == cx.worker() {
-            // The message must not overtake those that other workers have assigned before it.
+            // First deliver what other workers have assigned to this one, so that the new message
+            // does not overtake it.
             self.deliver_assigned(cx, timers);
             self.deliver(cx, timers, assignment);
             return;
@@ -113,9 +114,10 @@ impl Queues {
         assigned.bytes += assignment.bytes();
         assigned.messages.push(assignment);
 
-        if !assigned.is_woken {
-            assigned.is_woken = true;
-            // This worker first finishes its iteration, so that a burst needs one wake-up.
+        if !assigned.is_wake_pending {
+            assigned.is_wake_pending = true;
+            // Post the event to this worker, not to the consumer's. That delays the wake-up until
+            // this iteration ends, so a burst of messages needs only one.
             cx.post(cx.worker(), QueueEvent::WakeWorker(worker));
         }
     }
@@ -128,7 +130,7 @@ impl Queues {
     ) {
         // A worker has no list until another worker has assigned a message to it.
         let Some(assigned) = self.assigned.get_mut(usize::from(cx.worker())) else { return };
-        assigned.is_woken = false;
+        assigned.is_wake_pending = false;
         for id in std::mem::take(&mut assigned.waiting) {
             cx.post(cx.worker(), QueueEvent::Dispatch(id));
         }

@@ -205,6 +205,8 @@ impl Queues {
     pub(crate) fn remove_connection(&mut self, conn: ConnId) {
         self.loads.remove_connection(conn);
         let windows = self.clients.0.remove(&conn).map_or(0, |client| client.windows.len());
+        // The estimate can be too low: a window that `occupy` has created is counted only from the
+        // next measurement.
         self.client_bytes = self.client_bytes.saturating_sub(windows * WINDOW_BYTES);
     }
 

@@ -153,7 +153,8 @@ impl Queues {
             no_ack: consume.no_ack,
             priority: consume.priority,
             windows: consume.prefetch_ids.into(),
-            credit: consume.needs_credit.then_some(0),
+            // A consumer that uses credit starts with none. `None` means that it needs no credit.
+            credit: if consume.needs_credit { Some(0) } else { None },
         };
         let queue = self.get_mut(id).expect("the name index has only live ids");
         queue.consumers.add(consumer, consume.exclusive);
@@ -172,7 +173,8 @@ impl Queues {
     ) -> Result<QueueId, RequestError> {
         let id = self.id(&consume.queue).ok_or(RequestError::NotFound)?;
         let queue = self.map.get(&id).expect("the name index has only live ids");
-        if queue.owner.is_some_and(|owner| owner != conn) {
+        let is_owned_by_other = queue.owner.is_some_and(|owner| owner != conn);
+        if is_owned_by_other {
             return Err(RequestError::Locked);
         }
         let forbids_exclusive =
@@ -222,7 +224,8 @@ impl Queues {
     ) {
         for (tag, mut unacked) in self.held.remove(&session).unwrap_or_default() {
             let LoadResult::Found(message) = load_entry(cx, &unacked.entry) else {
-                // The queue's dispatch loads the record, or drops the entry if the record is lost.
+                // The message is not available now, so requeue it. The queue's dispatch then loads
+                // the record, or drops the entry if the record is lost.
                 self.settle_one(cx, timers, unacked, Settlement::Requeue);
                 continue;
             };
@@ -232,6 +235,7 @@ impl Queues {
             let consumer = client.consumers.iter().find(|(_, queue)| **queue == unacked.queue);
             let matched = match consumer {
                 Some((number, _)) => Matched::One(*number),
+                // The connection no longer consumes this queue, so the list of numbers is empty.
                 None => Matched::Many(Box::default()),
             };
             client.occupy(&unacked.windows);
@@ -312,6 +316,8 @@ impl Queues {
         let before = queue.consumers.len();
         queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
         let freed = (before - queue.consumers.len()) * CONSUMER_BYTES;
+        // The estimate can be too low until the next measurement, because a closing connection also
+        // subtracts prefetch windows that were not counted yet.
         self.client_bytes = self.client_bytes.saturating_sub(freed);
         if queue.consumers.all.is_empty() {
             queue.consumers.exclusive = false;

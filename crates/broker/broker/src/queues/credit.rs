@@ -25,7 +25,8 @@ pub(super) struct Drain {
 }
 
 impl Queues {
-    /// Handles `QueueRequest::Credit`.
+    /// Adds to, revokes or drains the credit of the connection's consumer `number`. Credit is the
+    /// number of messages that it may still receive. Only a drain can delay the reply.
     pub(crate) fn change_credit(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -59,6 +60,7 @@ impl Queues {
                 if self.must_wait(&drain) && self.drains.len() < DRAINS_MAX {
                     self.drains.push(drain);
                 } else {
+                    // Finish the drain now. This call also sends the reply.
                     self.revoke_credit(cx, timers, reply_to, number);
                 }
             }

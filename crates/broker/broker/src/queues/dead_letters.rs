@@ -30,7 +30,7 @@ use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::routing::bindings::destination_exists;
 use crate::routing::groups::is_shared_queue;
 use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
@@ -214,6 +214,8 @@ impl DeadLetterBuffer {
         cx: &mut impl EventContext<QueueEvent>,
         mut dead: PendingDeadLetter,
     ) -> u64 {
+        // A full buffer still accepts the dead letter. To save memory, drop the in-memory copy of a
+        // stored message, which is loaded again before it is published.
         if self.is_full() && dead.entry.queue_offset().is_some() {
             dead.entry.evict();
         }
@@ -274,7 +276,7 @@ pub(crate) fn count_lost_dead_letter(cx: &impl Context, dead: &PendingDeadLetter
     let reason = format!(
         "{cause}; a quorum queue waits for the destination with x-dead-letter-strategy=at-least-once"
     );
-    count_drops(cx, DropKind::DeadLetterLost, 1, DropSite::Queue(&dead.name), &reason);
+    count_drops(cx, DropKind::DeadLetterLost, 1, DropLocation::Queue(&dead.name), &reason);
 }
 
 /// Counts and logs a message that leaves a queue without a dead-letter destination.
@@ -302,7 +304,7 @@ fn count_discarded(cx: &impl Context, queue: &[u8], reason: DeadLetterReason) {
              such messages",
         ),
     };
-    count_drops(cx, kind, 1, DropSite::Queue(queue), text);
+    count_drops(cx, kind, 1, DropLocation::Queue(queue), text);
 }
 
 impl Queues {
@@ -323,6 +325,8 @@ impl Queues {
     ) {
         let declaration = self.get(id).map(|queue| &queue.declaration);
         let options = declaration.map(|declaration| declaration.options());
+        // A stream queue uses dead-lettering to move messages to its stream. They are always kept
+        // for a retry if the stream does not accept them.
         let is_for_stream = options.is_some_and(|options| options.is_stream);
         let is_kept = is_for_stream || options.is_some_and(|options| options.keep_dead_letters);
         let destination = if is_for_stream {
@@ -331,18 +335,20 @@ impl Queues {
             options.and_then(|options| options.dead_letter.clone())
         };
         let (Some(declaration), Some(to)) = (declaration, destination) else {
+            // Drop the message, because the queue has no destination or has been deleted.
             count_discarded(cx, self.name_of(id), reason);
             self.acknowledge(id, &entry);
             timers.flush_soon(cx);
             return;
         };
 
-        match reason {
-            // The message only moves to its stream, which is not a failure.
-            _ if is_for_stream => {}
-            DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
-            DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
-            DeadLetterReason::DeliveryLimit => add(&cx.counters().queue_delivery_limited, 1),
+        // Do not count a message that only moves to its stream, because that is not a failure.
+        if !is_for_stream {
+            match reason {
+                DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
+                DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
+                DeadLetterReason::DeliveryLimit => add(&cx.counters().queue_delivery_limited, 1),
+            }
         }
 
         let creators = self.get(id).and_then(|queue| queue.creators.clone());
@@ -453,12 +459,14 @@ impl Queues {
         cause: &str,
     ) {
         self.dead_letters.in_flight.remove(&dead.number);
-        let queue = match self.map.get_mut(&dead.queue) {
-            Some(queue) if dead.is_kept => queue,
-            Some(_) | None => {
-                self.discard_dead_letter(cx, timers, &dead, cause);
-                return;
-            }
+        if !dead.is_kept {
+            self.discard_dead_letter(cx, timers, &dead, cause);
+            return;
+        }
+        let Some(queue) = self.map.get_mut(&dead.queue) else {
+            // The queue has been deleted, so it cannot keep the dead letter.
+            self.discard_dead_letter(cx, timers, &dead, cause);
+            return;
         };
 
         if queue.should_warn(cx.engine().clock_ms()) {
@@ -482,6 +490,7 @@ impl Queues {
 
     /// Retries the next unrouted dead letters. It is called once per maintenance tick.
     pub(crate) fn retry_unrouted(&mut self, cx: &mut impl EventContext<QueueEvent>) {
+        // Advance each queue's backoff, and collect those that are due. A deleted queue always is.
         let mut due = BTreeSet::new();
         for id in self.dead_letters.unrouted.keys() {
             let is_due = self.map.get_mut(id).is_none_or(|queue| queue.backoff.tick());
@@ -490,6 +499,7 @@ impl Queues {
             }
         }
 
+        // Move a limited number of the due queues' dead letters back among those to be published.
         let mut count = 0;
         let mut bytes = 0;
         while count < IN_FLIGHT_MAX

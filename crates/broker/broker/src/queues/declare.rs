@@ -166,18 +166,22 @@ impl Queues {
     ) {
         let engine = cx.engine();
         let clock = engine.clock_ms();
-        let mut queue = Queue::new(declaration, None, clock, config);
+        let owner = None;
+        let mut queue = Queue::new(declaration, owner, clock, config);
         self.restore_entries(engine, id, &mut queue, shutdown);
         queue.restored = queue.len() as u64;
-        // Any restored message can have a TTL of its own, which is unknown until it is read.
-        queue.timed |= !queue.is_empty();
+        // Assume that restored messages can expire, because their own TTLs are unknown until they
+        // are read.
+        queue.may_have_ttls |= !queue.is_empty();
         queue.past_ttls = TtlHistory::read(engine, id);
 
-        // A timer that is due at once enforces the limits, even if no client uses the queue.
+        // If a limit may apply, start a timer that is due at once. It enforces the limits even if
+        // no client uses the queue.
         let options = queue.declaration.options();
         let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
         let must_check_expiry = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
-        let must_check_limits = queue.must_drop_head() || !queue.awaited.is_empty();
+        let has_messages_held_by_clients = !queue.awaited.is_empty();
+        let must_check_limits = queue.must_drop_head() || has_messages_held_by_clients;
         if must_check_expiry || must_check_limits || options.unused_ms.is_some() {
             queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
         }
@@ -197,6 +201,8 @@ impl Queues {
         // Sizes cost a read of every record, so only a queue with a limit in bytes gets them.
         let needs_sizes = queue.declaration.options().max_bytes.is_some();
         let mut sizes = PayloadSizes::default();
+        // If the previous broker has handed its clients over, they still hold the delivered
+        // messages below this queue offset. After a crash it is 0, so no message counts as held.
         let unacked_below = shutdown.map_or(0, |clean| clean.unacked_below(id));
 
         let mut from = 0;
@@ -204,7 +210,8 @@ impl Queues {
             let page = engine.refs(id.log(), from, PAGE);
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
-            // After a crash, the delivery count of any reference can have been lost.
+            // Entries below `uncounted_below` are marked as redelivered. A crash can have lost any
+            // delivery count, so in that case move the bound past every reference read so far.
             queue.uncounted_below = shutdown.map_or(from, |clean| clean.uncounted_below(id));
 
             for reference in &page {

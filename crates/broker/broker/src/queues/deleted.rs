@@ -94,11 +94,16 @@ impl Queues {
             if dead.queue != id {
                 continue;
             }
-            // A transient message does not survive a restart.
+            // Skip a transient message, which has no queue offset and does not survive a restart.
             let Some(offset) = dead.queue_offset else { continue };
-            match runs.last_mut() {
-                Some((reason, run)) if *reason == dead.reason && run.end == offset => run.end += 1,
-                Some(_) | None => runs.push((dead.reason, offset..offset + 1)),
+            // Consecutive offsets with the same reason are stored as one range, called a run.
+            if let Some((reason, run)) = runs.last_mut()
+                && *reason == dead.reason
+                && run.end == offset
+            {
+                run.end += 1;
+            } else {
+                runs.push((dead.reason, offset..offset + 1));
             }
         }
 
@@ -134,7 +139,8 @@ impl Queues {
             while !run.is_empty() {
                 let limit = usize::try_from(run.end - run.start).unwrap_or(usize::MAX);
                 let mut page = cx.engine().refs(id.log(), run.start, limit.min(OFFSETS_PER_OP));
-                // Written dead letters have left gaps, so the page can reach beyond the run.
+                // Drop the references beyond the run. The page can include some, because the dead
+                // letters that were already written have left gaps in the run.
                 page.retain(|reference| reference.queue_offset < run.end);
                 run.start = page.last().map_or(run.end, |reference| reference.queue_offset + 1);
 
@@ -148,6 +154,7 @@ impl Queues {
                         reason,
                         is_kept: false,
                         is_for_stream: false,
+                        // `push` assigns the number.
                         number: 0,
                     };
                     self.entries += 1;

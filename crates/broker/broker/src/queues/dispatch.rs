@@ -22,7 +22,7 @@ use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::routing::groups::is_shared_queue;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
@@ -113,13 +113,15 @@ impl Queues {
             // The queue can have been deleted since the message was routed.
             let Some(queue) = self.get(*id) else { continue };
             let options = queue.declaration.options();
-            if queue.would_drop(bytes) {
+            if queue.would_reject_and_discard(bytes) {
                 targets.rejected = true;
                 let fits_when_empty = !queue.is_over(1, bytes);
                 targets.can_fit_later |= fits_when_empty;
                 continue;
             }
 
+            // A full queue that was not skipped above dead-letters the messages that it rejects.
+            // List it as accepting, so that the message stays stored until it is dead-lettered.
             targets.overflows |= queue.would_reject(bytes);
             targets.has_ttl |= options.message_ttl_ms.is_some();
             let priority = queue.priority_level(priority);
@@ -171,7 +173,8 @@ impl Queues {
     /// Returns the durable queues that accept a batch. Full queues that would drop its records are
     /// left out.
     pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueTarget> {
-        let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_drop(0));
+        let takes =
+            |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_reject_and_discard(0));
         let accepting = queues.iter().copied().filter(|id| id.is_durable() && takes(id));
         accepting
             .map(|queue| QueueTarget { queue, priority: 0, store_all: false, offset: None })
@@ -191,16 +194,18 @@ impl Queues {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
         let dead_letters_overflow = options.overflow == Overflow::RejectPublishDlx;
-        // An admitted message exceeds the limit only if the alternative is to lose it.
+        // An admitted message had reserved its room, and must not be lost. A full queue therefore
+        // takes it beyond the limit, unless the queue can dead-letter it.
         let can_reject =
             !entry.is_admitted || (dead_letters_overflow && options.dead_letter.is_some());
         let is_rejected = can_reject && queue.would_reject(entry.bytes());
 
-        // A rejected message is charged too, because its settlement releases the memory.
+        // Charge the memory even for a rejected message, because removing it below releases the
+        // same amount.
         if !self.charge(id, &entry) {
             let reason = "the memory for its transient messages is used up; consume faster, use a \
                           durable queue, or raise memory.budget";
-            count_drops(cx, DropKind::NoMemory, 1, DropSite::Queue(self.name_of(id)), reason);
+            count_drops(cx, DropKind::NoMemory, 1, DropLocation::Queue(self.name_of(id)), reason);
             return PushResult::NoMemory;
         }
 
@@ -209,6 +214,7 @@ impl Queues {
                 self.dead_letter_overflow(cx, timers, id, entry);
                 return PushResult::DeadLettered;
             }
+            // Discard the rejected message in the same way as an acknowledged one.
             self.acknowledge(id, &entry);
             timers.flush_soon(cx);
             return PushResult::Rejected;
@@ -235,11 +241,13 @@ impl Queues {
         };
         queue.meter.add(cx.now().unix_ms, MessageEvent::Publish, 1);
 
-        let is_stamped = entry.message().is_some_and(|message| has_queue_ttl(message));
+        // Compute the balancing key and the expiry time while the message is in memory.
+        // `start_queue_ttl` can have noted the start of the TTL in the message's properties.
+        let has_ttl_start = entry.message().is_some_and(|message| has_queue_ttl(message));
         if let Some(message) = entry.message().cloned() {
             entry.key = queue.strategy.key(random, &message, client_hash);
             let ttl_ms = queue.declaration.options().message_ttl_ms;
-            let needs_clock = ttl_ms.is_some() || is_stamped;
+            let needs_clock = ttl_ms.is_some() || has_ttl_start;
             let clock_ms = if needs_clock { cx.engine().clock_ms() } else { 0 };
             entry.set_expiry(&message, ttl_ms, clock_ms);
         }
@@ -256,19 +264,20 @@ impl Queues {
         }
 
         let expires = entry.expires_ms().is_some();
-        queue.timed |= expires;
-        // A client's batch is stored unchanged, so the reference must keep the expiry time.
-        let unstamped = if expires && !is_stamped { Some(entry.clone()) } else { None };
+        queue.may_have_ttls |= expires;
+        // Store the expiry time in the queue's reference if the record has no TTL start, so that it
+        // survives a restart. This applies to a client's batch, which is stored unchanged.
+        let entry_to_store = if expires && !has_ttl_start { Some(entry.clone()) } else { None };
         queue.backlog.push(entry);
         let was_over_limit = queue.must_drop_head();
-        if let Some(entry) = unstamped {
+        if let Some(entry) = entry_to_store {
             self.record_state(id, &entry);
             timers.flush_soon(cx);
         }
 
         let head = if was_empty { Head::JustArrived } else { Head::Waited };
         self.dispatch_ready(cx, timers, connections, id, head);
-        // The dispatch can have brought the queue back within its limits.
+        // Check the length again, because the dispatch can have brought it within the limits.
         if expires || (was_over_limit && self.is_over(id)) {
             self.enforce_limits(cx, timers, id);
         }
@@ -330,10 +339,13 @@ impl Queues {
             if bytes >= DISPATCH_BYTES {
                 break;
             }
+            // Only the first message can have just arrived. All later ones have waited.
             let head = next_head;
             next_head = Head::Waited;
 
+            // A delivery can outlive its queue, so its settlement can dispatch a deleted one.
             let Some(queue) = self.map.get_mut(&id) else { return };
+            // Stop when no consumer can take a message.
             let Some(index) = queue.next_consumer(connections, &self.clients) else { return };
             let consumer = queue.consumers.get(index);
             let conn = consumer.conn;
@@ -341,14 +353,17 @@ impl Queues {
             let windows = if consumer.no_ack { None } else { Some(consumer.windows.clone()) };
             let uses_credit = consumer.credit.is_some();
 
-            // A worker that has too much to deliver continues this dispatch once it has caught up.
+            // Stop if the consumer's worker has too many bytes to deliver. It continues this
+            // dispatch once it has caught up. A new message gets a higher threshold if waiting
+            // would expose it to the queue's TTL or length limit.
             let is_urgent = head == Head::JustArrived && queue.has_limits();
             let limit = if is_urgent { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES };
             if conn.worker != cx.worker() && self.wait_for_worker(id, conn.worker, limit) {
                 return;
             }
 
-            // If a message remains, its load or the queue's timer continues the dispatch.
+            // Stop if no message is available now. If the queue is not empty, the end of a load or
+            // the queue's timer continues the dispatch.
             let Some((entry, message)) = self.next_entry(cx, timers, id, head) else { return };
             let Some(queue) = self.map.get_mut(&id) else {
                 debug_assert!(false, "taking a message does not delete its queue");
@@ -357,7 +372,8 @@ impl Queues {
             queue.consumers.advance(index);
             let is_last = queue.backlog.ready() == 0;
             if !cx.authorize_queued(conn, &message) {
-                // The consumer is cancelled, and the entry stays for the other consumers.
+                // The consumer is not permitted to receive the message. Cancel it, and keep the
+                // entry for the other consumers.
                 self.put_back(id, entry);
                 self.remove_consumer(cx, conn, number);
                 cx.sink().notice(conn, Notice::ConsumerCancelled(number));
@@ -378,7 +394,8 @@ impl Queues {
                 break;
             }
         }
-        // Continue in the next iteration, after slow connections have been paused.
+        // This call has used up its share of work. Continue in the next iteration of the event
+        // loop, after slow connections have been paused.
         self.schedule_dispatch(cx, id);
     }
 
@@ -389,8 +406,9 @@ impl Queues {
         }
     }
 
-    /// Counts a message as delivered, and returns its delivery. Without prefetch windows, it needs
-    /// no acknowledgement and leaves the queue.
+    /// Counts a message as delivered, and returns the delivery for the caller to send. If the
+    /// assignment's `windows` is `None`, the message needs no acknowledgement and leaves the queue
+    /// now. Otherwise it is kept among the connection's unsettled deliveries.
     pub(super) fn record_delivery(
         &mut self,
         cx: &impl Context,
@@ -404,7 +422,7 @@ impl Queues {
         let needs_ack = windows.is_some();
 
         let mut reported_deliveries = None;
-        if let Some(queue) = self.count(cx, id, event, 1) {
+        if let Some(queue) = self.count_event(cx, id, event, 1) {
             if needs_ack {
                 queue.unacked += 1;
             }
@@ -416,14 +434,15 @@ impl Queues {
 
         let redelivered = entry.redelivered;
         if redelivered {
-            self.count(cx, id, MessageEvent::Redeliver, 1);
+            self.count_event(cx, id, MessageEvent::Redeliver, 1);
             if let Some(queue_offset) = entry.queue_offset() {
                 self.stop_awaiting(cx, timers, id, queue_offset);
             }
         }
 
-        // The flush stores the new delivery count or the settlement.
-        if entry.queue_offset().is_some() || !needs_ack {
+        // Schedule a flush, which stores the delivery count or the settlement recorded below.
+        let is_stored = entry.queue_offset().is_some();
+        if is_stored || !needs_ack {
             timers.flush_soon(cx);
         }
         if let Some(windows) = windows {
@@ -467,36 +486,38 @@ impl Queues {
                 false => queue.backlog.take()?,
             };
 
-            // A resident record is read at once. Any other one needs a load on a reader thread.
+            // If the entry lacks its message, first try to read it without waiting for the disk.
             if let Some(record) = entry.unloaded()
                 && !self.loads.contains(id)
             {
                 entry.supply_from(&queue.backlog.read_ahead(cx, record));
                 queue.backlog.evict_if_full();
             }
+            // If it is still missing, load it on a reader thread, and leave the entry queued.
             if let Some(record) = entry.unloaded() {
                 self.loads.start(cx, id, &queue.backlog, record, entry.bytes());
                 queue.backlog.put_back(entry);
                 return None;
             }
+            // Nothing is left to load, so an entry without a message has lost its record.
             let Some(message) = entry.message().cloned() else {
-                self.acknowledge(id, &entry);
-                timers.flush_soon(cx);
-                let site = DropSite::Queue(self.name_of(id));
-                let reason = "its record is damaged or no longer stored";
-                count_drops(cx, DropKind::Undecodable, 1, site, reason);
+                self.drop_lost_entry(cx, timers, id, &entry);
                 continue;
             };
 
-            // A restored entry may have no size yet, and it can be requeued.
+            // Fill in the size and the expiry time, which an entry can lack after a restart. The
+            // backlog needs the size if the entry is requeued.
             entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
             if !entry.is_expiry_known() {
                 queue.restore_expiry(&mut entry, &message);
             }
 
+            // A message that has just arrived is delivered even with a TTL of zero. Only the first
+            // one that this loop takes can be such a message.
             let has_waited = head == Head::Waited;
             head = Head::Waited;
-            // No limit applies to a message that a client held at a handover.
+            // No limit applies to an `awaited` message: a client held it unacknowledged when the
+            // previous broker handed over (ADR 118).
             if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(offset)) {
                 return Some((entry, message));
             }
@@ -513,6 +534,21 @@ impl Queues {
 
         self.continue_expiry(cx, timers, id);
         None
+    }
+
+    /// Removes an entry whose record cannot be read, and counts the drop.
+    fn drop_lost_entry(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+        entry: &QueueEntry,
+    ) {
+        self.acknowledge(id, entry);
+        timers.flush_soon(cx);
+        let location = DropLocation::Queue(self.name_of(id));
+        let reason = "its record is damaged or no longer stored";
+        count_drops(cx, DropKind::Undecodable, 1, location, reason);
     }
 
     /// Returns the id of the requested queue, if the connection can pull from it.
@@ -548,15 +584,16 @@ impl Queues {
             }
         };
 
-        // The pulled message must not overtake those that are already assigned to this connection.
+        // Deliver the assigned messages first, so that the pulled one does not overtake them.
         self.deliver_assigned(cx, timers);
         self.mark_used(cx, timers, id);
         let Some((entry, message)) = self.next_entry(cx, timers, id, Head::Waited) else {
             if self.get(id).is_some_and(|queue| queue.backlog.ready() > 0) {
-                // The next message is being loaded, or expired messages are still being removed.
+                // The queue is not empty, so answer later: the next message is being loaded, or
+                // expired messages are still being removed.
                 self.loads.delay_pull(cx, id, reply_to, pull);
             } else {
-                self.count(cx, id, MessageEvent::GetEmpty, 1);
+                self.count_event(cx, id, MessageEvent::GetEmpty, 1);
                 cx.reply(reply_to, Reply::Pulled(None));
             }
             return;
@@ -570,8 +607,9 @@ impl Queues {
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
 
-        // A pull has no consumer, so it occupies no prefetch window and matches no number.
+        // No prefetch window limits a pull, so one that needs an acknowledgement has an empty list.
         let windows = if pull.no_ack { None } else { Some(Arc::default()) };
+        // A pull has no consumer. The number 0 is a placeholder, and `matched` is emptied below.
         let assignment =
             Assignment { queue: id, entry, message, conn, number: 0, windows, uses_credit: false };
         let mut delivery =

@@ -49,12 +49,12 @@ impl Queue {
         if !self.awaited.is_empty() {
             return Some(add_ms(self.opened_ms, HANDOVER_GRACE_MS));
         }
-        let expiry = if self.timed { self.backlog.next_expiry() } else { None };
+        let expiry = if self.may_have_ttls { self.backlog.next_expiry() } else { None };
         expiry.into_iter().chain(self.unused_deadline_ms()).min()
     }
 
-    /// Reads the restored head messages to find out when they expire. Starts a load if one of them
-    /// is not resident.
+    /// Reads the first messages (heads) of the backlog whose expiry times are unknown after a
+    /// restart, and computes those times. Starts a load if one of them must come from the disk.
     fn read_head_expiries(
         &mut self,
         cx: &impl EventContext<QueueEvent>,
@@ -63,10 +63,12 @@ impl Queue {
     ) {
         // The backlog is moved out, because `restore_expiry` borrows the whole queue.
         let mut backlog = std::mem::take(&mut self.backlog);
+        // `read_ahead` caches the messages in their entries, so its result is not needed.
         for record in backlog.unknown_heads() {
             backlog.read_ahead(cx, record);
         }
-        // Dispatch handles a missing record when it takes the entry.
+        // Compute the expiry times of the heads that could be read. A head whose record is lost is
+        // left for the dispatch to drop.
         backlog.each_unknown(|entry| {
             if let Some(message) = entry.message().cloned() {
                 self.restore_expiry(entry, &message);
@@ -74,9 +76,10 @@ impl Queue {
         });
 
         if let Some(record) = backlog.unknown_heads().first() {
-            loads.start(cx, id, &backlog, *record, 0);
+            let unknown_size = 0;
+            loads.start(cx, id, &backlog, *record, unknown_size);
         }
-        // A waiting pull request still needs the messages that were loaded for it.
+        // Free the cached messages if the cache is full, unless a waiting pull request needs them.
         if !loads.has_pulls(id) {
             backlog.evict_if_full();
         }
@@ -115,7 +118,10 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
-        let Some(queue) = self.get_mut(id) else { return };
+        let Some(queue) = self.get_mut(id) else {
+            debug_assert!(false, "every caller has just used the queue");
+            return;
+        };
         let timer = timers.schedule(cx, cx.now().instant, QueueTimer::Queue(id));
         if let Some(replaced) = queue.timer.replace(timer) {
             timers.cancel(replaced);
@@ -150,8 +156,9 @@ impl Queues {
                 return ExpiryProgress::Blocked;
             }
             let Some(queue) = self.map.get_mut(&id) else { return ExpiryProgress::Complete };
-            // Nothing expires while the queue awaits clients after a handover.
-            if !queue.timed || !queue.awaited.is_empty() {
+            // Stop if no message has a TTL. Also stop while messages that clients held at a
+            // handover are in the queue, because expiry is suspended until they are gone (ADR 118).
+            if !queue.may_have_ttls || !queue.awaited.is_empty() {
                 return ExpiryProgress::Complete;
             }
 
@@ -196,6 +203,7 @@ impl Queues {
         let wait_ms = deadline_ms.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
         let mut wait = Duration::from_millis(u64::try_from(wait_ms).unwrap_or(0));
         if self.dead_letters.is_full() {
+            // Nothing can expire while the buffer is full, so do not fire again at once.
             wait = wait.max(DEAD_LETTER_BACKOFF);
         }
         let due = cx.now().instant + wait;
@@ -223,7 +231,7 @@ impl Queues {
             queue.awaited.clear();
         }
 
-        let is_expiring = queue.timed
+        let is_expiring = queue.may_have_ttls
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
         let is_unused = queue.unused_deadline_ms().is_some_and(|deadline| deadline <= clock);

@@ -96,7 +96,8 @@ impl Queues {
         loaded: &LoadedRecords,
     ) -> bool {
         self.loads.loading.remove(&id);
-        if loaded.is_empty() {
+        let has_read_failed = loaded.is_empty();
+        if has_read_failed {
             for pull in self.loads.pulls.extract_if(.., |pull| pull.queue == id) {
                 cx.reject(pull.reply_to, RequestError::StorageUnavailable);
             }
@@ -107,7 +108,8 @@ impl Queues {
         if let Some(queue) = self.get_mut(id) {
             queue.backlog.supply(loaded);
         }
-        // Only a connection's own worker delivers to it.
+        // Wake the workers of the waiting pull requests instead of answering here, because only a
+        // connection's own worker delivers to it.
         self.wake_pulls(cx, id);
         true
     }

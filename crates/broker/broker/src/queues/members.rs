@@ -49,11 +49,13 @@ impl Queues {
     ) -> Vec<Member> {
         let Some(queue) = self.get(id) else { return Vec::new() };
         let is_selected = |conn: ConnId| only.is_none_or(|only| only == conn);
-        // The consumers of a stream queue read the stream, and only their sessions count messages.
+        // Report no counts for a stream queue. Its consumers read the stream, so only their
+        // sessions know their unacknowledged messages.
         let is_counted = !queue.declaration.options().is_stream;
 
         let mut members = Vec::new();
-        // The deliveries of each connection that are not attributed to a consumer yet.
+        // For each connection, the numbers of deliveries that are not attributed to a consumer yet,
+        // by their prefetch windows. The value is `None` if the budget did not cover them.
         let mut unattributed = BTreeMap::new();
         let consumers = (0..queue.consumers.len()).map(|index| queue.consumers.get(index));
         for consumer in consumers.filter(|consumer| is_selected(consumer.conn)) {
@@ -77,7 +79,8 @@ impl Queues {
             return members;
         }
 
-        // Connections also hold the messages that they have pulled, and those of former consumers.
+        // Some deliveries belong to no consumer: they were pulled, or their consumer has left. Add
+        // one member for each connection that holds any.
         let candidates: Vec<_> = match only {
             Some(conn) => self.clients.get(conn).map(|client| (conn, client)).into_iter().collect(),
             None => self.clients.iter().take(*budget).collect(),

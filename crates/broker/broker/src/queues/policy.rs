@@ -79,14 +79,16 @@ impl Queues {
         let declared = queue.declared().options;
         let old_bytes = declared_memory(&queue.declaration);
 
-        // The time of the last use is recorded only while a queue can expire.
+        // Count the queue as used now if it had no limit on unused time. Its uses were not
+        // recorded, so a new limit could otherwise delete it at once.
         if queue.declaration.options().unused_ms.is_none() {
             queue.used_ms = cx.engine().clock_ms();
         }
         queue.declaration.options = options;
-        queue.timed |= queue.declaration.options().message_ttl_ms.is_some();
+        queue.may_have_ttls |= queue.declaration.options().message_ttl_ms.is_some();
 
         let new_bytes = declared_memory(&queue.declaration);
+        debug_assert!(old_bytes <= self.declared_bytes, "every declaration is counted");
         self.declared_bytes = (self.declared_bytes + new_bytes).saturating_sub(old_bytes);
         self.set_declared(id, declared);
         self.continue_expiry(cx, timers, id);

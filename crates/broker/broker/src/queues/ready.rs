@@ -48,6 +48,8 @@ struct Chunk {
 }
 
 impl Chunk {
+    /// Packs entries in the format that the module describes. Messages that are in memory are kept
+    /// separately, each with the index of its entry.
     fn pack(entries: impl Iterator<Item = QueueEntry>) -> Self {
         let mut bytes = Vec::new();
         let mut messages = Vec::new();
@@ -64,16 +66,7 @@ impl Chunk {
                 messages.push((index, message));
             }
 
-            let mask_index = bytes.len();
-            bytes.push(0);
-            for (bit, field) in fields.into_iter().enumerate() {
-                let predicted = previous[bit].wrapping_add(STEPS[bit]);
-                let difference = field.wrapping_sub(predicted);
-                if difference != 0 {
-                    bytes[mask_index] |= 1 << bit;
-                    put_varint(&mut bytes, encode_zigzag(difference));
-                }
-            }
+            put_differences(&mut bytes, &previous, &fields);
             previous = fields;
         }
 
@@ -109,6 +102,22 @@ impl Chunk {
     fn saved_bytes(&self) -> usize {
         let own = 2 * size_of::<Self>() + self.bytes.len() + size_of_val(&self.messages[..]);
         (CHUNK_ENTRIES * size_of::<QueueEntry>()).saturating_sub(own)
+    }
+}
+
+/// Appends a mask of the fields that differ from their prediction, and then the differences. A
+/// field is predicted to be that of the previous entry plus a fixed step.
+#[inline]
+fn put_differences(bytes: &mut Vec<u8>, previous: &EntryFields, fields: &EntryFields) {
+    let mask_index = bytes.len();
+    bytes.push(0);
+    for (bit, field) in fields.iter().enumerate() {
+        let predicted = previous[bit].wrapping_add(STEPS[bit]);
+        let difference = field.wrapping_sub(predicted);
+        if difference != 0 {
+            bytes[mask_index] |= 1 << bit;
+            put_varint(bytes, encode_zigzag(difference));
+        }
     }
 }
 

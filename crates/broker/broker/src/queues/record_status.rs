@@ -114,6 +114,8 @@ impl Queues {
             return Some(*status);
         }
 
+        // Search the waiting entries. An entry is spooled if it refers to a copy of its message in
+        // a spool log. `ruled_out` counts the entries that are certainly other messages.
         let mut has_spooled = false;
         let mut ruled_out = 0;
         for entry in queue.backlog.near(wanted.offset) {
@@ -130,7 +132,8 @@ impl Queues {
             }
         }
 
-        // A spooled copy has another offset, so it can be any entry that was skipped or not read.
+        // The message was not found, but report `Unknown` if the search can have missed it. A
+        // spooled copy has another offset, so it can be any entry that was not ruled out.
         let may_be_ready = has_spooled && ruled_out < queue.len();
         let may_be_delivered =
             deliveries.in_doubt.contains(&id) || (queue.unacked() > 0 && !deliveries.is_complete);
@@ -138,6 +141,7 @@ impl Queues {
             return Some(RecordState::Unknown.into());
         }
 
+        // The message is not in the queue. A queue that never had messages cannot have received it.
         let has_had_messages = queue.backlog.was_used()
             || (id.is_durable() && engine.bounds(id.log()).is_some_and(|bounds| bounds.end > 0));
         let state = if has_had_messages { RecordState::NotQueued } else { RecordState::Skipped };

@@ -42,7 +42,8 @@ impl Queues {
         }
         self.requeue_revoked(cx, timers, connections, revoked);
 
-        // The other consumers of the connection can share the freed prefetch windows.
+        // Dispatch all queues that the connection consumes, because their consumers can share the
+        // prefetch windows that were just freed.
         let consumed: BTreeSet<_> = self.consumers_of(conn).map(|(_, id)| id).collect();
         for id in consumed {
             self.schedule_dispatch(cx, id);
@@ -65,6 +66,7 @@ impl Queues {
         self.requeue_revoked(cx, timers, connections, revoked);
     }
 
+    /// Returns revoked deliveries to their queues.
     fn requeue_revoked(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -72,12 +74,12 @@ impl Queues {
         connections: &ConnectionStates,
         mut revoked: Vec<UnackedDelivery>,
     ) {
-        // The stored states must not depend on the order of a hash table.
+        // Sort the deliveries, so that the stored states do not depend on a hash table's order.
         revoked.sort_unstable_by_key(|delivery| (delivery.queue, delivery.entry.order));
         let queues: BTreeSet<_> = revoked.iter().map(|delivery| delivery.queue).collect();
 
-        // The client may have seen a message. The attempt still does not count, because the
-        // delivery limit would otherwise drop a message that has not failed.
+        // Mark each message as redelivered, because the client may have seen it. Requeue it as
+        // undelivered all the same, so that the attempt does not count towards the delivery limit.
         for mut delivery in revoked {
             delivery.entry.redelivered = true;
             self.settle_one(cx, timers, delivery, Settlement::RequeueUndelivered);
@@ -87,7 +89,8 @@ impl Queues {
         for id in queues {
             self.after_requeue(cx, timers, connections, id);
         }
-        // A length limit can have produced dead letters, which a login does not publish.
+        // The requeue can have exceeded a length limit and produced dead letters. Publish them with
+        // an event, because the caller can be a login, which does not publish them.
         cx.post(cx.worker(), QueueEvent::PublishDeadLetters);
     }
 }

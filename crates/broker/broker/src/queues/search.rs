@@ -83,27 +83,24 @@ impl QueueScan {
         let clock_ms = engine.clock_ms();
 
         for (index, mut entry) in entries.iter().cloned().enumerate() {
-            // If the step stops here, the next one starts at this entry. Otherwise the search
-            // counts as complete, unless another entry follows.
+            // Stop at the limits of a step, and let the next step start at this entry. `entries`
+            // has one more than `STEP_ENTRIES` for this purpose.
+            // Set the position before the check, because `is_over` compares it with the end.
             scan.page.next = entry.position();
             if scan.is_over() || index == STEP_ENTRIES {
                 break;
             }
+            // Mark the search as complete. The next iteration, if any, overwrites this.
             scan.page.next = end;
 
+            // Take the message from the last read. If it is not there, read on from this entry.
             entry.supply_from(&loaded);
             if entry.unloaded().is_some() {
-                // One read also serves the following entries.
-                let next = entries[index..].iter().take(LOAD_ENTRIES_MAX);
-                let wanted = Vec::from_iter(next.filter_map(QueueEntry::unloaded));
-                loaded = LoadedRecords::read(engine, batches, &wanted, LOAD_BYTES);
-                if loaded.is_empty() {
-                    return Err(RequestError::StorageUnavailable);
-                }
+                loaded = load_leading(engine, batches, &entries[index..])?;
                 entry.supply_from(&loaded);
             }
 
-            // The record can be damaged or no longer stored.
+            // Skip an entry whose record is damaged or no longer stored.
             let Some(message) = entry.message() else { continue };
             if !can_receive(message) {
                 return Err(RequestError::PermissionDenied);
@@ -116,4 +113,20 @@ impl QueueScan {
         }
         Ok(QueuePage { page: scan.page, states, ready })
     }
+}
+
+/// Reads the record of the first entry, together with those of some following ones.
+fn load_leading(
+    engine: &dyn Engine,
+    batches: &BatchCache,
+    entries: &[QueueEntry],
+) -> Result<LoadedRecords, RequestError> {
+    let next = entries.iter().take(LOAD_ENTRIES_MAX);
+    let wanted = Vec::from_iter(next.filter_map(QueueEntry::unloaded));
+    let loaded = LoadedRecords::read(engine, batches, &wanted, LOAD_BYTES);
+    let has_read_failed = loaded.is_empty();
+    if has_read_failed {
+        return Err(RequestError::StorageUnavailable);
+    }
+    Ok(loaded)
 }

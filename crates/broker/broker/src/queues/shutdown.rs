@@ -128,7 +128,10 @@ impl Queues {
     /// Returns `true` if no settlement or delivery count awaits a flush or has failed in one.
     pub(crate) fn is_flushed(&self) -> bool {
         self.failed_flushes.load(Ordering::Acquire) == 0
-            && self.released.iter().all(|(id, states)| states.is_empty() || self.get(*id).is_none())
+            && self
+                .unwritten_states
+                .iter()
+                .all(|(id, states)| states.is_empty() || self.get(*id).is_none())
             && self.settled.keys().all(|id| self.get(*id).is_none())
     }
 

@@ -91,8 +91,9 @@ impl Traffic {
         let keys = &mut self.unroutable;
         let known = keys.iter().position(|key| key.address == *address);
         let key = known.and_then(|index| keys.remove(index)).unwrap_or_else(|| {
-            // A new key replaces the oldest one of its exchange or of the tenant. Below both
-            // limits, the index is out of range and nothing is removed.
+            // The address is new. Remove the oldest key of its exchange if that is at its limit, or
+            // else the oldest of all if the list is full. Otherwise the index `KEYS_MAX - 1` is out
+            // of range, and nothing is removed.
             let mut of_exchange =
                 (0..keys.len()).filter(|index| keys[*index].exchange.as_ref() == exchange);
             let oldest = of_exchange.nth(KEYS_PER_EXCHANGE_MAX - 1).unwrap_or(KEYS_MAX - 1);
@@ -130,7 +131,7 @@ impl Traffic {
 impl Queues {
     /// Counts events of a queue's consumers, and returns the queue.
     #[inline]
-    pub(super) fn count(
+    pub(super) fn count_event(
         &mut self,
         cx: &impl Context,
         id: QueueId,
@@ -159,7 +160,7 @@ impl Queues {
     ) {
         let queue = self.clients.get(conn).and_then(|client| client.consumers.get(&number));
         if let Some(id) = queue.copied() {
-            self.count(cx, id, MessageEvent::Deliver, records);
+            self.count_event(cx, id, MessageEvent::Deliver, records);
         }
     }
 }

@@ -62,9 +62,11 @@ impl TtlHistory {
             return None;
         }
 
+        // Forget the periods whose messages have all left the queue.
         periods.retain(|period| period.below > first_stored);
         periods.push(TtlPeriod { below, ttl_ms: ttl_ms.unwrap_or(NO_TTL) });
         if periods.len() > PERIODS_MAX {
+            // Merge the two oldest periods. Keep the longer TTL, so that no message expires early.
             let oldest = periods.remove(0);
             periods[0].ttl_ms = periods[0].ttl_ms.max(oldest.ttl_ms);
         }

@@ -63,13 +63,16 @@ impl RetainedDelivery {
             cx.sink().deliver(self.conn, delivery);
         }
 
-        self.after = Some(page.more_after?);
+        // The last page has no `more_after`, which ends the delivery.
+        let resume_after = page.more_after?;
+        self.after = Some(resume_after);
         Some(self)
     }
 }
 
-/// Keeps the messages that a connection can receive and that their publishers can still publish. The
-/// page ends early if these checks spend the steps of a turn.
+/// Removes the messages that `conn` may not receive, or that their publishers may no longer
+/// publish. If these checks use up the work budget of one turn, the page is cut after the last
+/// checked message.
 pub(crate) fn authorize_page(page: &mut RetainedPage, authorizer: &Authorizer, conn: ConnId) {
     if page.messages.is_empty() {
         return;
@@ -80,7 +83,7 @@ pub(crate) fn authorize_page(page: &mut RetainedPage, authorizer: &Authorizer, c
 
     page.messages.retain(|(message, principal)| {
         if steps.is_spent() {
-            // The next page starts after the last examined subject, and has this message again.
+            // Leave the unchecked messages to the next page, which starts after `more_after`.
             return false;
         }
         let subject = message.subject().expect("a message is retained under its subject");

@@ -114,6 +114,7 @@ impl SubjectIndex {
         let mut cost = 0;
         while cost < SCAN_MAX {
             let (key, entry) = cursor.advance()?;
+            // Turn the key back into a subject by restoring its separators.
             name.clear();
             name.extend(key.iter().map(|byte| if *byte == 0 { b'/' } else { *byte }));
             cost += visit_cost(filter, &name);
@@ -126,7 +127,7 @@ impl SubjectIndex {
                 }
                 ScanAction::Next => {}
                 ScanAction::Seek(target) => {
-                    // The scan only moves forward.
+                    // Ignore a target at or before the current key, so that the scan cannot loop.
                     let target_key = key_of(&target);
                     if target_key.as_slice() > key {
                         cursor = self.0.seek(&target_key);
@@ -135,6 +136,7 @@ impl SubjectIndex {
                 ScanAction::End => return None,
             }
         }
+        // The scan has stopped early. `name` is the last subject that it examined.
         Some(subject_of(&name))
     }
 }

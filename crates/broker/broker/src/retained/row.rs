@@ -67,8 +67,10 @@ fn encode(Message { address, record, .. }: &Message, principal: &[u8]) -> Bytes 
     let Record { key, value, headers, timestamp_ms, guarantee, retain, properties } = record;
     let mut out = Vec::with_capacity(32 + principal.len() + record.size());
 
+    // A message with nothing but a payload uses the short format, marked by `PLAIN`.
     let is_plain = key.is_none() && headers.is_empty() && properties.is_none();
     if is_plain && let Some(payload) = value {
+        // A guarantee is stored as its index in `GUARANTEES`.
         let level = (0..)
             .zip(GUARANTEES)
             .find(|(_, known)| known == guarantee)
@@ -79,7 +81,8 @@ fn encode(Message { address, record, .. }: &Message, principal: &[u8]) -> Bytes 
         out.put_slice(principal);
         out.put_slice(payload);
     } else {
-        // The limit keeps the first byte distinct from that of a plain row.
+        // Clamp the timestamp, because the first byte of a very negative one would look like the
+        // `PLAIN` marker of the short format.
         out.put_i64((*timestamp_ms).max(i64::MIN / 2));
         out.put_u32(u32::try_from(principal.len()).expect("the size of a principal is limited"));
         out.put_slice(principal);
@@ -136,6 +139,8 @@ impl RowDecoder {
         row: Bytes,
     ) -> Option<RetainedMessage> {
         let RowFields { plain, timestamp_ms, principal: encoded, content } = split(row)?;
+        // Decode the principal only if it differs from that of the previous row. An empty field
+        // means that the message has none.
         if encoded.is_empty() {
             self.last_principal = None;
             self.last_encoded = encoded;
@@ -144,6 +149,7 @@ impl RowDecoder {
             self.last_encoded = encoded;
         }
 
+        // In the short format, `content` is the payload. Otherwise it is a whole encoded record.
         let record = match plain {
             Some(bits) => Record {
                 value: Some(content),

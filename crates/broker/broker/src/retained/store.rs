@@ -111,27 +111,29 @@ impl RetainedStore {
         subject: &Subject,
         record: &Record,
     ) -> bool {
-        // The rows hold the messages, and they can grow by much between two periodic measurements.
-        let index = self.engine.index_memory(0);
+        // Update the memory budget first. The engine's rows hold the messages, and can have grown
+        // by much since the last periodic measurement.
+        let own_tenant = 0;
+        let index = self.engine.index_memory(own_tenant);
         self.budget.set_long_lived(MemoryClass::State, index.rows + index.subjects);
         let has_memory = |bytes| bytes <= available(&self.budget, Priority::Bulk);
 
-        // A message can always be cleared, even one that is still being written. Clearing a subject
-        // without a message needs memory for a tombstone.
+        // An empty payload clears the subject. That is always allowed if the subject has a message
+        // or a write in flight. Otherwise it needs memory for a new tombstone.
         let is_clearing = record.payload().is_empty();
         if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {
             return true;
         }
         let values = self.read();
-        let present = values.get(exchange, subject).and_then(counted);
+        let existing = values.get(exchange, subject).and_then(counted_message);
         if is_clearing {
-            return present.is_some() || has_memory(tombstone_memory(subject));
+            return existing.is_some() || has_memory(tombstone_memory(subject));
         }
 
         let subject_bytes = subject.as_bytes().len();
         let new = self.summary(record);
-        let replaced_bytes = present.map_or(0, |old| subject_bytes + old.size);
-        let fits_count = present.is_some() || values.count < self.limits.max_messages;
+        let replaced_bytes = existing.map_or(0, |old| subject_bytes + old.size);
+        let fits_count = existing.is_some() || values.count < self.limits.max_messages;
         let fits_bytes =
             values.bytes - replaced_bytes + subject_bytes + new.size <= self.limits.max_bytes;
         if !fits_count || !fits_bytes {
@@ -141,9 +143,10 @@ impl RetainedStore {
         let memory_of = |message: MessageSummary| {
             entry_memory(subject, &message) + subject_bytes + message.memory
         };
-        let growth = memory_of(new).saturating_sub(present.map_or(0, memory_of));
-        // A write needs a second copy. A message can always be replaced by one of about its size.
-        has_memory(2 * growth) || (present.is_some() && self.can_grow(growth))
+        let growth = memory_of(new).saturating_sub(existing.map_or(0, memory_of));
+        // Require twice the growth, because the write needs a second copy. Without that much
+        // memory, still allow replacing a message by one of about its size.
+        has_memory(2 * growth) || (existing.is_some() && self.can_grow(growth))
     }
 
     /// Returns `true` if an existing message can grow by `bytes` although new ones are rejected.
@@ -151,7 +154,7 @@ impl RetainedStore {
         bytes == 0 || (bytes <= GROWTH_BYTES && available(&self.budget, Priority::Essential) > 0)
     }
 
-    /// Registers a write that sets or clears a retained message. `end` must follow.
+    /// Registers a write that sets or clears a retained message. `end_write` must follow.
     ///
     /// `delivering_worker` is the worker that makes the message visible on commit, or `None` if it
     /// could be visible immediately. Such a message must not overtake an earlier one that is
@@ -167,6 +170,8 @@ impl RetainedStore {
         self.keep_resident(exchange, subject);
 
         let writes = pending.entry(subject_hash(exchange, subject)).or_default();
+        // `hidden` counts the earlier writes that become visible only on commit. If there are any,
+        // wait behind them on their worker.
         if delivering_worker.is_none() && writes.hidden > 0 {
             delivering_worker = Some(writes.worker);
         }
@@ -355,6 +360,7 @@ impl RetainedStore {
                 return ControlFlow::Continue(());
             }
 
+            // Prefer the resident copy, because the engine's row can differ while there is one.
             let key = retained_key(exchange, subject);
             let message = match values.resident.get(&key) {
                 Some(Resident::Message(kept) | Resident::WithoutRow(kept)) => Some(kept.clone()),
@@ -431,7 +437,9 @@ impl RetainedIndex {
         let entry = IndexEntry { order, sequence: self.sequence, message };
         self.exchanges.entry_ref(exchange).or_default().insert(subject, &entry);
 
-        if let Some(message) = counted(entry) {
+        // Account for the entry. A message without a row takes neither branch, because it does not
+        // count towards the limits.
+        if let Some(message) = counted_message(entry) {
             self.bytes += subject.as_bytes().len() + message.size;
             self.memory += entry_memory(subject, &message);
             self.shared_bytes += if exchange.is_shared() { key_memory(subject) } else { 0 };
@@ -441,7 +449,7 @@ impl RetainedIndex {
                     .insert((expires_ms, self.sequence), (exchange.clone(), subject.detached()));
             }
         } else if message.is_none() {
-            // A tombstone stays until the second sweep from now.
+            // List the tombstone for removal, which the second sweep from now carries out.
             self.memory += tombstone_memory(subject);
             self.cleared[0].push((exchange.clone(), subject.detached()));
         }
@@ -450,7 +458,7 @@ impl RetainedIndex {
     /// Removes a replaced or expired message from the accounting.
     fn uncount(&mut self, exchange: &Exchange, subject: &Subject, old: IndexEntry) {
         // Tombstones and the server's own messages do not count towards the limits.
-        let Some(message) = counted(old) else { return };
+        let Some(message) = counted_message(old) else { return };
         debug_assert!(self.count > 0, "the message was counted when it was indexed");
         self.bytes -= subject.as_bytes().len() + message.size;
         self.memory -= entry_memory(subject, &message);
@@ -476,7 +484,7 @@ impl RetainedIndex {
 }
 
 /// Returns the message of an entry if it counts towards the limits.
-fn counted(entry: IndexEntry) -> Option<MessageSummary> {
+fn counted_message(entry: IndexEntry) -> Option<MessageSummary> {
     if entry.order == WITHOUT_ROW { None } else { entry.message }
 }
 

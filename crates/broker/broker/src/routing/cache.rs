@@ -92,7 +92,8 @@ impl RouteCache {
             return route.clone();
         }
 
-        // The table keeps its key when a route is replaced.
+        // A route that is still cached at this point is stale. Reuse its copy of the subject, which
+        // the table keeps as its key. A new subject is copied out of the message's buffer.
         let key = cached.and_then(|stale| stale.subject.clone());
         let key = key.unwrap_or_else(|| subject.detached());
         let is_new = cached.is_none();
@@ -103,7 +104,8 @@ impl RouteCache {
         let route =
             Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() });
 
-        // A large cache admits a subject only at its second use.
+        // Once the cache is large, return the route uncached at a subject's first use, so that
+        // subjects that are used only once do not fill it.
         if is_new && self.len >= ROUTES_UNFILTERED {
             let was_used_before = self.record_use(subject);
             if !was_used_before {
@@ -112,6 +114,8 @@ impl RouteCache {
         }
 
         self.reserve(workers, entry_bytes(exchange, subject, &route));
+        // A large route holds snapshots of the router's index. Their memory is not counted, so
+        // `evict_stale` must not keep them after a change.
         self.has_snapshots |=
             route.large.is_some() || route.chained.values().any(|chained| chained.large.is_some());
         let cache = if exchange.is_shared() {

@@ -155,6 +155,8 @@ impl MatchCost {
         let Some(shape) = self.shapes.get_mut(&entry.shape) else { return };
         let Some(weight) = shape.weight(key).checked_sub(entry.weight) else { return };
 
+        // `total` includes only the heaviest filter of each shape. Reduce it by the difference
+        // between the shape's highest weight before and after the removal.
         let heaviest_before = shape.heaviest();
         shape.set_weight(key, weight);
         if weight == 0 && entry.weight > 0 {

@@ -117,7 +117,7 @@ impl Candidates {
             Selector::Random => {
                 return next_random(&mut self.random.fetch_add(1, Ordering::Relaxed));
             }
-            // The route of a subject already has the selected binding.
+            // `follow` selects by subject when it computes the route, so no value is needed here.
             Selector::Subject => None,
         };
         hash(value.map_or(&[], |value| &value[..]))
@@ -280,6 +280,8 @@ impl ExchangeRules {
                 shares.push(*share);
                 destinations.push(to);
             } else {
+                // The implicit binding to or from the shared exchange is not a declared one, so it
+                // does not keep a message from the alternate exchange.
                 is_routed |= id != SHARING;
                 followed.add(to);
             }

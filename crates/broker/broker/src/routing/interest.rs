@@ -60,7 +60,7 @@ struct Counts {
 struct Previous {
     counts: Counts,
     /// Whether every link was told of the key.
-    was_universal: bool,
+    was_seen_by_all: bool,
 }
 
 impl Counts {
@@ -69,7 +69,7 @@ impl Counts {
     }
 
     /// Returns `true` if every link that is not isolated sees a weight above 0.
-    fn is_universal(&self) -> bool {
+    fn is_seen_by_all(&self) -> bool {
         self.local > 0 || self.shares.len() > 1
     }
 }
@@ -184,7 +184,8 @@ impl InterestTable {
         entry: &Contribution,
         change: EntryChange,
     ) {
-        // The origin stays `None` for a local entry.
+        // If the entry belongs to a link, count it for that link, and note the link's origin, which
+        // identifies the remote cluster. The origin stays `None` for a local entry.
         let mut origin = None;
         if let Some(conn) = entry.conn
             && let Some(link) = self.links.get_mut(&conn)
@@ -195,20 +196,24 @@ impl InterestTable {
             };
             let is_isolated = link.is_isolated;
             origin = Some(link.origin);
-            self.release(conn);
+            self.forget_link_if_unused(conn);
             // The interest behind an isolated link is not announced to other links.
             if is_isolated {
                 return;
             }
         }
 
-        // A leading wildcard on the private exchange repeats a subscription on the shared one.
+        // Links carry private (`$`) filters from the private exchange, and all others from the
+        // shared one. Ignore the rest: a leading wildcard on the private exchange, for example,
+        // only repeats a subscription on the shared one.
         let is_carried =
             if is_private(filter) { *exchange == self.private } else { exchange.is_shared() };
         if is_carried {
             for filter in filter.portable() {
-                // A client must not be able to make another server report a loop.
-                if origin.is_none() && self.is_marker(&filter) {
+                // Ignore a local subscription that looks like a loop-detection marker, so that a
+                // client cannot make another server report a loop.
+                let is_local = origin.is_none();
+                if is_local && self.is_marker(&filter) {
                     continue;
                 }
                 self.update_counts(
@@ -239,9 +244,10 @@ impl InterestTable {
         self.memory -= counts_memory(&key, counts);
         let previous = self.changed.entry(key.clone()).or_insert_with(|| Previous {
             counts: Counts { local: counts.local, total: counts.total, shares: HashMap::new() },
-            was_universal: counts.is_universal(),
+            was_seen_by_all: counts.is_seen_by_all(),
         });
 
+        // Change the total, and the part that is local or belongs to a remote cluster (its share).
         apply(&mut counts.total);
         match origin {
             None => apply(&mut counts.local),
@@ -316,12 +322,12 @@ impl InterestTable {
             self.memory -= watcher.memory();
             self.sent_markers.remove(&watcher.marker);
             self.by_name.remove(&watcher.name);
-            self.release(conn);
+            self.forget_link_if_unused(conn);
         }
     }
 
     /// Forgets a link if it is closed and has no entries.
-    fn release(&mut self, conn: ConnId) {
+    fn forget_link_if_unused(&mut self, conn: ConnId) {
         if self.links.get(&conn).is_some_and(|link| link.entries == 0) && !self.is_open(conn) {
             self.links.remove(&conn);
         }
@@ -330,7 +336,7 @@ impl InterestTable {
     /// Returns the changes since the last call, for each link that they concern.
     pub(crate) fn take_changes(&mut self) -> Vec<(ConnId, InterestChanges)> {
         let mut changed: Vec<_> = std::mem::take(&mut self.changed).into_iter().collect();
-        // The markers come first.
+        // Announce the loop-detection markers first (`false` sorts before `true`).
         changed.sort_by_key(|((filter, _), _)| !self.is_marker(filter));
 
         let mut by_link = HashMap::new();
@@ -376,14 +382,16 @@ impl InterestTable {
             }
         }
 
-        // Without a group, the weight only tells whether there is any interest.
-        if group.is_none() && previous.was_universal && new.is_universal() {
+        // Skip the other links if each of them saw some interest before and still does. Without a
+        // group, the weight only tells whether there is any, so nothing changes for them.
+        if group.is_none() && previous.was_seen_by_all && new.is_seen_by_all() {
             return;
         }
 
         // Any other link sees all interest except the share of its own origin.
         for (conn, watcher) in &self.connected {
             let share = new.share(watcher.origin);
+            // `old.shares` has only the shares that have changed, so a missing one equals `share`.
             let old_share = old.shares.get(&watcher.origin).copied().unwrap_or(share);
             if weight(key, old.total - old_share) != weight(key, new.total - share) {
                 announce(conn, watcher, new.total - share);

@@ -146,7 +146,8 @@ impl LargeRoute {
         let mut count = 0;
         let mut last = None;
         while let Some(Reverse((subscriber, set, target))) = heads.pop() {
-            // The subscriptions of one subscriber share a delivery, so they stay in one slice.
+            // End a full slice only between two subscribers, because the subscriptions of one
+            // subscriber share a delivery.
             if count >= size.max(1) && last != Some(subscriber) {
                 return (builder.take_subscribers(), last);
             }

@@ -407,6 +407,8 @@ impl SubjectRouter {
             table.count(exchange, filter, &contribution, EntryChange::Added);
         }
 
+        // Account for the entry. `chained_steps` is the total routing cost of the exchanges that
+        // are the destination of a binding, and `inbound` counts the bindings to each of them.
         routes.cost.add(entry);
         self.memory += routes.memory() - memory_before + memory_outside_index;
         if self.inbound.contains_key(exchange) {
@@ -446,6 +448,8 @@ impl SubjectRouter {
             table.count(exchange, filter, &target.contribution(), EntryChange::Removed);
         }
 
+        // Account for the removal. `chained_steps` is the total routing cost of the exchanges that
+        // are the destination of a binding, and `inbound` counts the bindings to each of them.
         routes.cost.remove(entry);
         let freed = memory_before - routes.memory() + target.memory(filter);
         debug_assert!(freed <= self.memory, "the entry was counted when it was added");
@@ -457,7 +461,13 @@ impl SubjectRouter {
             self.exchanges.remove(exchange);
         }
 
-        // The cost of an exchange leaves `chained_steps` with the last binding to it.
+        self.uncount_inbound(target);
+        true
+    }
+
+    /// Accounts for a removed binding to another exchange. If it was the last one to that
+    /// exchange, the exchange's whole cost is subtracted from `chained_steps`.
+    fn uncount_inbound(&mut self, target: &RouteTarget) {
         if let Some(next_hop) = bound_exchange(target)
             && let Some(count) = self.inbound.get_mut(next_hop)
         {
@@ -467,7 +477,6 @@ impl SubjectRouter {
                 self.chained_steps -= self.unchained_steps(next_hop);
             }
         }
-        true
     }
 
     /// Returns the steps that an entry costs for a matching message. A subscription has none: the
@@ -602,8 +611,19 @@ impl SubjectRouter {
         Some(lease)
     }
 
-    /// Starts or ends the storing of the non-persistent messages that a filter view presents.
-    pub(crate) fn set_view_filter(&mut self, view: &catalog::Stream, is_active: bool) {
+    /// Starts storing the non-persistent messages that a filter view presents.
+    pub(crate) fn add_view_filter(&mut self, view: &catalog::Stream) {
+        let is_active = true;
+        self.set_view_filter(view, is_active);
+    }
+
+    /// Reverses [`Self::add_view_filter`].
+    pub(crate) fn remove_view_filter(&mut self, view: &catalog::Stream) {
+        let is_active = false;
+        self.set_view_filter(view, is_active);
+    }
+
+    fn set_view_filter(&mut self, view: &catalog::Stream, is_active: bool) {
         for filter in &view.filters {
             self.direct.on_change(&Exchange::SHARED, filter);
         }
@@ -638,11 +658,12 @@ impl SubjectRouter {
         extra: &[&Subject],
     ) -> Route {
         let mut builder = RouteBuilder::default();
-        // The audit subject has receivers only on its own exchange, so no client can forge an
-        // event.
+        // Route the audit subject only on the audit exchange. On any other it gets an empty route,
+        // so that no client can forge an audit event.
         if subject.as_bytes() == model::system_subjects::AUDIT.as_bytes() {
             if *exchange == super::audit::audit_exchange() {
-                self.collect(exchange, subject, &[], &mut builder);
+                let no_extra_subjects = &[];
+                self.collect(exchange, subject, no_extra_subjects, &mut builder);
             }
             return builder.into_route(&self.round_robin, &self.random, self.slice_size);
         }
@@ -658,6 +679,7 @@ impl SubjectRouter {
         }
         let mut route = builder.into_route(&self.round_robin, &self.random, self.slice_size);
 
+        // Find the stream that captures the message, if any.
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         } else if subject.is_private() {
@@ -670,8 +692,24 @@ impl SubjectRouter {
         route.bound_exchanges =
             visited.iter().filter(|other| *other != exchange).cloned().collect();
 
-        // An exchange that only some messages reach gets a separate route.
+        // `pending` is empty now. Reuse it for the exchanges behind conditional bindings.
         pending.extend(route.exchanges_by_headers());
+        self.add_conditional_routes(subject, extra, pending, visited, &mut route);
+        route
+    }
+
+    /// Gives a separate route to each exchange behind a conditional binding, such as one on
+    /// headers, because only some messages of the subject reach it. The search starts at
+    /// `pending` and skips the `visited` exchanges.
+    #[inline]
+    fn add_conditional_routes(
+        &self,
+        subject: &Subject,
+        extra: &[&Subject],
+        mut pending: Vec<Exchange>,
+        mut visited: HashSet<Exchange>,
+        route: &mut Route,
+    ) {
         while let Some(reached) = pending.pop() {
             if !visited.contains(&reached) {
                 let next_hop = self.route_single(&reached, subject, extra);
@@ -680,7 +718,6 @@ impl SubjectRouter {
                 visited.insert(reached);
             }
         }
-        route
     }
 
     /// Returns the numbers of a durable session's subscriptions that match a subject.
@@ -802,7 +839,8 @@ impl SubjectRouter {
         self.matching_filters(exchange, subject, |items| match items {
             Items::Few(targets) => targets.iter().for_each(|target| add(builder, target)),
             Items::Many(set) => {
-                // The subscriptions stay in a snapshot of the set, in case the route is large.
+                // Add only the entries that are not subscriptions. The subscriptions can be too
+                // many to list, so give the builder their number and a cheap snapshot of the set.
                 let mut non_subscriptions = 0;
                 for target in other_entries(set) {
                     add(builder, target);
@@ -813,8 +851,8 @@ impl SubjectRouter {
             }
         });
 
-        // The `extra` subjects match only bindings, and none to the shared exchange. That exchange
-        // would get the message under a subject that its binding excludes.
+        // For the `extra` subjects, collect only bindings. Skip those to the shared exchange, which
+        // would otherwise get the message under a subject that its binding excludes.
         let mut add_extra = |target: &RouteTarget| {
             if !bound_exchange(target).is_some_and(Exchange::is_shared) {
                 bindings.extend(binding_of(target));

@@ -80,12 +80,14 @@ pub(super) fn sort_ops(mut entries: Vec<LogEntry>) -> Vec<Op> {
     let mut later_records = entries.len() as u64;
     for LogEntry { key, value, .. } in entries {
         later_records -= 1;
-        // The records of a batch count with equal sizes, so a large one must be alone.
+        // Start a new batch before this one exceeds `BATCH_BYTES`. A large record thus gets its
+        // own, which matters because all records of a batch are accounted with equal sizes.
         if bytes + value.len() > BATCH_BYTES && !batch.is_empty() {
             ops.push(append_batch_op(DELAYED, batch.drain(..)));
             bytes = 0;
         }
         bytes += value.len();
+        // The key includes the number of records that follow, so a reader can find the run's end.
         batch.push((encode_key(&[key.at_ms.cast_unsigned(), key.sequence, later_records]), value));
     }
     if !batch.is_empty() {

@@ -113,12 +113,14 @@ impl DueIndex {
         reserved_logs::read(engine, DELAYED, offsets)
     }
 
-    /// Adds the records that were appended since the last call.
+    /// Indexes the records that were appended since the last call. A run, which is a range of
+    /// records already sorted by due time, gets one slot. Every other record gets its own.
     fn scan(&mut self, engine: &dyn Engine, buffer_bytes: usize) -> Result<(), ReadError> {
         let end = engine.bounds(DELAYED).map_or(0, |bounds| bounds.end);
         while self.end < end {
             let records = self.read(engine, self.end..end)?;
             if records.is_empty() {
+                // No readable record remains, so this ends the loop.
                 self.end = end;
             }
 
@@ -126,7 +128,7 @@ impl DueIndex {
                 let offset = record.offset;
                 let bytes = record.value.as_ref().map_or(0, Bytes::len);
                 if offset < self.end {
-                    // The record belongs to a run that has just got its slot.
+                    // Skip the later records of a run. The slot of its first record covers them.
                     continue;
                 }
 
@@ -186,7 +188,8 @@ impl DueIndex {
         Ok(due)
     }
 
-    /// Loads the first message of a run, and further ones within the limits.
+    /// Loads the first message of the sorted run at `offsets` into a slot of its own. Further
+    /// messages are loaded while they are due by `until_ms` and fit into `bytes_max`.
     fn load_run(
         &mut self,
         engine: &dyn Engine,
@@ -198,6 +201,7 @@ impl DueIndex {
         loop {
             let records = self.read(engine, offsets.clone())?;
             if records.is_empty() {
+                // The run has been read to its end, so it gets no new slot.
                 self.runs -= 1;
                 return Ok(());
             }
@@ -206,7 +210,9 @@ impl DueIndex {
                 let key = DueKey::of(&record);
                 let bytes = record.value.as_ref().map_or(0, Bytes::len);
                 let is_beyond_limits = key.at_ms > until_ms || loaded_memory + bytes > bytes_max;
-                if loaded_memory > 0 && is_beyond_limits {
+                let is_first = loaded_memory == 0;
+                if !is_first && is_beyond_limits {
+                    // Put the rest of the run back, under the due time of its next message.
                     self.slots.insert(key, Slot::Run(record.offset..offsets.end));
                     return Ok(());
                 }

@@ -97,7 +97,8 @@ impl DelayedMessage {
         Some(row)
     }
 
-    /// Reverses [`Self::write_fields`].
+    /// Decodes the fields from the due time to the principal, as the module comment lists them.
+    /// Returns `None` if they are malformed. It reverses [`Self::write_fields`].
     pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
         let at_ms = row.number().ok()?.cast_signed();
         let [retain, is_delayed, is_to_queue] = row.flags().ok()?;

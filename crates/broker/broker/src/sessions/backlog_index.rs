@@ -113,7 +113,8 @@ impl BacklogIndex {
         let mut matches = Vec::new();
         let wanted = messages.iter().filter(|(offset, _)| offsets.contains(offset));
         for (offset, message) in wanted.filter(|(_, message)| message.record.is_persistent()) {
-            // A session can subscribe to the published subject or to the transformed one.
+            // Index both the published subject and the transformed one, because a session can
+            // subscribe to either.
             let published = as_published(message);
             let forms = published.iter().chain([message]);
             for (exchange, subject) in forms.filter_map(|form| matched_in(form)) {
@@ -125,11 +126,13 @@ impl BacklogIndex {
 
         let mut logs = self.lock();
         let index = logs.entry(log).or_default();
-        // Another thread can have indexed some of the offsets meanwhile.
-        if ranges::gaps(&offsets, &index.indexed).first() != Some(&offsets) {
+        // Discard the result if another thread has indexed any of the offsets meanwhile.
+        let are_all_new = ranges::gaps(&offsets, &index.indexed).first() == Some(&offsets);
+        if !are_all_new {
             return;
         }
 
+        // Store nearby matches of one filter (`key`) as a single range of offsets, called a run.
         let runs = matches.chunk_by(|(key, offset), (next_key, next_offset)| {
             key == next_key && next_offset - offset <= RUN_GAP_MAX
         });

@@ -37,7 +37,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::turn_steps::TurnSteps;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
@@ -82,7 +82,8 @@ pub(crate) struct CatchUpRead {
 }
 
 impl CatchUpRead {
-    /// Reads the log.
+    /// Performs the planned read of the log. If the plan has a search, it first asks the indexes
+    /// for the next record that can match the session's filters, and skips the records before it.
     pub(crate) fn read(
         &self,
         engine: &dyn Engine,
@@ -96,10 +97,11 @@ impl CatchUpRead {
 
         let mut scanned = 0;
         let batch = match search.find(engine, log, from, &mut scanned)? {
-            // The match is near, so further ones probably follow soon.
+            // The match is near, so read on beyond it: further ones probably follow soon.
             IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => {
                 read(start..u64::MAX, PROBE_BYTES)
             }
+            // The match is far away, so matches are rare. Read only a few records there.
             IndexAnswer::Start(start) => read(start..start + NEAR_OFFSETS, MESSAGE_BYTES),
             // The index lacks these offsets, so this read extends it for all sessions.
             IndexAnswer::Missing(offsets) => {
@@ -165,8 +167,9 @@ impl RecordSearch {
         Ok(found.map_or(answer, IndexAnswer::Start))
     }
 
-    /// Searches the subject index. Returns `None` if that cannot answer, or if it is cheaper to extend
-    /// the backlog index.
+    /// Returns the first offset that matches any filter, according to the engine's subject index,
+    /// and adds the offsets that the engine had to scan to `scanned`. Returns `None` if that index
+    /// cannot answer, or if it is cheaper to extend the backlog index.
     fn ask_engine(
         &self,
         engine: &dyn Engine,
@@ -175,7 +178,8 @@ impl RecordSearch {
         scanned: &mut u64,
     ) -> Result<Option<u64>, ReadError> {
         let from = offsets.start;
-        // The subject index does not contain pinned records, so it cannot be used below them.
+        // Use the subject index only from `contiguous_from` on. The records below that offset
+        // remain only because they are pinned, and the index does not contain them.
         let is_indexed = || engine.bounds(log).is_some_and(|bounds| bounds.contiguous_from <= from);
         if !self.can_ask_engine || !is_indexed() {
             return Ok(None);
@@ -289,6 +293,7 @@ impl Sessions {
             return None;
         }
 
+        // Take the next lagging log from the round-robin position on, and wrap around at the end.
         let next_lagging = |first: u32| {
             session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
         };
@@ -296,7 +301,8 @@ impl Sessions {
         if let Some(budget) = self.read_budgets.get_mut(&owner.worker)
             && budget.is_spent()
         {
-            // The session is resumed after the worker has renewed its budget.
+            // Wait until the worker renews its read budget. Listing the session in `loading`
+            // prevents further reads until then.
             budget.waiting.push_back(id);
             self.loading.insert(id);
             return None;
@@ -306,18 +312,22 @@ impl Sessions {
         let from = cursor.next;
         // Do not skip a pending redelivery, even if it matches no current subscription.
         let first_redelivery = cursor.returned.range(from..).next().copied();
-        let credit = (session.window - session.outstanding) as usize;
-        // With few matches, a search skips ahead. Otherwise the read only fills the window.
+        let free_window = (session.window - session.outstanding) as usize;
+        // If the last read found few matches, search by the session's filters to skip ahead.
+        // Otherwise read sequentially, about as many messages as the window has room for.
         let (filters, max_bytes) = match cursor.is_sparse {
             true => (session.search_filters(), READ_BYTES),
-            false => (None, READ_BYTES.min(credit.saturating_mul(MESSAGE_BYTES))),
+            false => (None, READ_BYTES.min(free_window.saturating_mul(MESSAGE_BYTES))),
         };
         session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
 
-        // A subscription created during the read applies to all records that are not yet delivered.
+        // The search skips at most to `upto`. It must not pass records whose commit events the
+        // broker has yet to handle, because a subscription that is created during the read applies
+        // to them.
         let upto = commits.handled(cx.engine(), log).min(first_redelivery.unwrap_or(u64::MAX));
         let inverse_transform = InverseTransform::of(catalog, log);
-        // Until the first commit of a log is handled, a later subscription can start below `upto`.
+        // Give the backlog index no room to grow until the first commit of the log is handled.
+        // Until then, a later subscription can start below `upto`, and would lack its entries.
         let index_bytes_max = if upto <= commits.end(log) { INDEX_BYTES_MAX } else { 0 };
         let search = filters.map(|filters| RecordSearch {
             can_ask_engine: filters.len() <= SEARCH_FILTERS_MAX && inverse_transform.is_none(),
@@ -379,7 +389,8 @@ impl Sessions {
             return true;
         }
 
-        // A record whose commit is not handled yet can follow a message that is still held.
+        // Cut the batch at the first held message, which is one whose live delivery is unfinished.
+        // Also cut it at the first unhandled commit, whose records can follow such a message.
         let handled = commits.handled(cx.engine(), plan.log);
         let end = handled.min(commits.first_held(plan.log));
         batch.messages.retain(|(offset, _)| *offset < end);
@@ -390,12 +401,14 @@ impl Sessions {
         let is_batch_delivered = deliver_batch(cx, authorizer, router, session, plan, batch);
 
         let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
-        // This is checked under the lock, so every later commit is handled afterwards and delivers
-        // its records directly.
+        // Switch to live delivery if the cursor has passed all handled commits. No record is
+        // missed, because the lock is held: every later commit sees the flag.
         cursor.caught_up = is_batch_delivered && handled <= cursor.next;
+        // Send the transient messages that waited behind the delivered records.
         release_waiting(cx, cursor, owner, cursor.first_undelivered());
         let has_reached_held_message = (end..handled).contains(&cursor.next);
         if is_batch_delivered && has_reached_held_message {
+            // Suspend the catch-up until the delivery of the held message has finished.
             self.parked.insert(id);
         }
         is_batch_delivered && cursor.next < end
@@ -440,6 +453,7 @@ fn deliver_batch(
 
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
+        // Move past a record that the session does not get. That needs no room in the window.
         let Some(numbers) = numbers else {
             cursor.next = offset + 1;
             cursor.returned.remove(&offset);
@@ -457,7 +471,8 @@ fn deliver_batch(
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     cursor.next = cursor.next.max(batch.next);
     cursor.is_sparse = is_sparse(plan.from..cursor.next, matches);
-    // A record that awaits redelivery but was not read has been lost to damage.
+    // Forget the pending redeliveries below the cursor. The read did not return their records, so
+    // they have been lost to damage.
     cursor.returned = cursor.returned.split_off(&cursor.next);
     true
 }
@@ -481,7 +496,8 @@ fn select_subscriptions(
     offset: u64,
     message: &Message,
 ) -> Option<Matched> {
-    // An at-most-once message is only delivered live.
+    // Skip an at-most-once message, which is only delivered live, and a record that is already
+    // acknowledged or in flight.
     let guarantee = message.record.guarantee;
     if guarantee == DeliveryGuarantee::AtMostOnce
         || ranges::contains(&cursor.done, offset)
@@ -501,13 +517,13 @@ fn select_subscriptions(
         None => return None,
     };
 
-    // A delivery to an earlier connection must complete even if the message has expired. For
-    // exactly-once messages only the protocol session knows whether one has started, also after
-    // a restart.
+    // Drop an expired message, unless its delivery to an earlier connection may have started and
+    // must be completed. Assume that for every exactly-once message, because only the protocol
+    // session knows whether it has, also after a restart.
     let may_have_started = is_redelivery || guarantee == DeliveryGuarantee::ExactlyOnce;
     if !may_have_started && message.record.is_expired(cx.now().unix_ms) {
-        let site = DropSite::Session(&session.name);
-        count_drops(cx, DropKind::SessionExpired, 1, site, "it has expired");
+        let location = DropLocation::Session(&session.name);
+        count_drops(cx, DropKind::SessionExpired, 1, location, "it has expired");
         return None;
     }
     Some(numbers)
@@ -525,6 +541,7 @@ fn matching_subscriptions(
     let wants = |s: &StoredSubscription| s.exchange == exchange && s.wants(plan.log, offset);
     let subscriptions = &session.subscriptions;
 
+    // With many subscriptions, ask the router's index instead of testing each filter.
     if subscriptions.len() > MATCHED_SINGLY {
         let router = router.read();
         let mut numbers = router.subscriptions_of(plan.session, &exchange, subject);

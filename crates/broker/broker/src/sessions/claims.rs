@@ -82,11 +82,13 @@ impl Sessions {
     ) {
         let claims = &mut self.claims;
         let grace = Duration::from_millis(CLAIM_GRACE_MS);
-        // The delayed attaches were due long before this time.
+        // Forget the delayed attaches one grace period after takeovers became possible, because all
+        // of them were due long before.
         if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
             claims.delayed.clear();
         }
-        if claims.by_name.is_empty() || claims.expires_at.is_none_or(|at| cx.now().instant < at) {
+        let is_grace_over = || claims.expires_at.is_some_and(|at| at <= cx.now().instant);
+        if claims.by_name.is_empty() || !is_grace_over() {
             return;
         }
 
@@ -107,7 +109,8 @@ impl Sessions {
             if session.persisted {
                 ops.push(session.row(id));
             }
-            // A further failover must not start a long delay again.
+            // Store a will that is still delayed, so that another failover does not restart its
+            // delay.
             if session.will.as_ref().is_some_and(|will| will.is_delayed(clock_ms)) {
                 ops.extend(session.will_row(id, authorizer));
             }
@@ -195,10 +198,12 @@ impl Sessions {
                 ops.push(put_op(&session.name, Bytes::copy_from_slice(&number.to_be_bytes())));
                 (ClaimState::New, Some(number))
             }
-            // No new row replaces that of an earlier connection, so it must be removed.
+            // The connection gets no claim: it asked for none, or none can be stored. Remove the
+            // row of an earlier connection, so that it cannot continue the session later.
             (Some(SessionClaim::New) | None, _) => {
                 let is_stored = || cx.engine().get(table::CLAIMS, &session.name).is_some();
-                if was_claimed || (claim.is_some() && is_stored()) {
+                let wants_claim = claim.is_some();
+                if was_claimed || (wants_claim && is_stored()) {
                     ops.push(remove_op(&session.name));
                 }
                 (ClaimState::Absent, None)

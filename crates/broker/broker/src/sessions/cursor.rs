@@ -280,7 +280,9 @@ impl SessionCursor {
         else {
             return false;
         };
-        self.pending_bytes = self.pending_bytes.saturating_sub(message.record.size());
+        let bytes = message.record.size();
+        debug_assert!(bytes <= self.pending_bytes, "every buffered record is counted");
+        self.pending_bytes = self.pending_bytes.saturating_sub(bytes);
         self.returned.remove(&offset);
         true
     }

@@ -38,7 +38,8 @@ impl Sessions {
     ) -> u32 {
         let LogPosition { log, offset, is_stored } = position;
         let uses_cursor = message.record.is_persistent() && is_stored;
-        // The offline sessions for which such a message changes nothing. This loop adds to them.
+        // Skip the offline sessions for which such a message is known to change nothing. The loop
+        // adds each one that it finds, so that later messages do not look it up again.
         let skipped = self.offline.skip_set(uses_cursor.then_some(log));
 
         for (id, numbers) in &route.sessions {
@@ -50,9 +51,12 @@ impl Sessions {
             let Some(session) = self.map.get_mut(id) else { continue };
             let is_offline = session.owner.is_none();
             let is_publisher = from == Some(*id) || session.is_owned_by(message.publisher);
+            // `numbers` becomes `None` if No Local excludes all matching subscriptions. `owner` is
+            // `None` for an offline session, and also until a new connection is confirmed.
             let numbers = session.without_no_local(numbers, is_publisher);
             let owner = session.attached_owner();
 
+            // Without the cursor, only an attached session gets the message, behind its backlog.
             if !uses_cursor {
                 if let (Some(owner), Some(numbers)) = (owner, numbers) {
                     cx.counters().add_deliveries(message, 1);
@@ -67,9 +71,10 @@ impl Sessions {
 
             let has_credit = session.has_credit();
             let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(offset));
-            if numbers.is_none() {
-                // No Local: acknowledge the record now, because the log does not record its
-                // publisher.
+            let is_excluded = numbers.is_none();
+            if is_excluded {
+                // No Local excludes the record. Acknowledge it now, because a later read of the log
+                // could not tell who published it. The cursor is moved further below.
                 cursor.settle(offset);
                 self.dirty.insert(*id);
             }
@@ -80,12 +85,15 @@ impl Sessions {
                 }
                 continue;
             }
-            if offset < cursor.next {
+            let is_already_passed = offset < cursor.next;
+            if is_already_passed {
                 continue;
             }
 
+            // The cursor has caught up, so this record is its next one.
             self.dirty.insert(*id);
             let Some(owner) = owner else {
+                // No connection can take the record, so the session must read it from the log.
                 cursor.start_catch_up(offset);
                 if is_offline {
                     skipped.insert(id.0);
@@ -93,6 +101,7 @@ impl Sessions {
                 continue;
             };
             let Some(numbers) = numbers else {
+                // Move past the record that No Local excludes.
                 cursor.next = offset + 1;
                 continue;
             };
@@ -115,7 +124,8 @@ impl Sessions {
             }
 
             if !is_on_this_worker {
-                // One event delivers everything that is buffered when it arrives.
+                // Wake the connection's worker, unless an event is already on its way. One event
+                // delivers everything that is buffered when it arrives.
                 let needs_event = self.resuming.insert(*id);
                 if needs_event {
                     cx.post(owner.worker, SessionEvent::Resume(*id));
@@ -175,6 +185,9 @@ impl Sessions {
                 continue;
             };
 
+            // A record that is not in flight can have been delivered to an earlier connection, and
+            // is settled separately. Only `RequeueUndelivered` applies whether it is in flight or
+            // not.
             let was_in_flight = cursor.inflight.remove(&tag.offset);
             if was_in_flight {
                 session.outstanding = session.outstanding.saturating_sub(1);
@@ -252,37 +265,53 @@ impl Sessions {
             return;
         }
 
-        // Buffered messages must not overtake the transient ones that other workers have sent.
-        // Those workers are asked to flush their output, and the log waits until they have.
-        let mut logs = Vec::new();
-        for (log, cursor) in session.cursors.iter_mut() {
-            flush_senders(cx, id, *log, cursor);
-            let has_buffered = !cursor.pending.is_empty() || cursor.waiting.is_some();
-            if has_buffered && !cursor.has_messages_in_transit() {
-                logs.push(*log);
-            }
-        }
-
-        for log in logs {
-            while session.has_credit() {
-                let cursor = session
-                    .cursors
-                    .get_mut(&log)
-                    .expect("the log was taken from the cursors above");
-                let Some(BufferedRecord { offset, message, numbers }) = cursor.take_pending()
-                else {
-                    break;
-                };
-                deliver_record(cx, session, owner, log, offset, message, numbers);
-            }
-            let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
-            release_waiting(cx, cursor, owner, cursor.first_undelivered());
+        for log in prepare_buffered_logs(cx, id, session) {
+            deliver_buffered_records(cx, session, owner, log);
         }
 
         if session.has_credit() && session.cursors.values().any(SessionCursor::is_behind) {
             cx.deferred().lagging_sessions.push(id);
         }
     }
+}
+
+/// Returns the logs whose buffered messages can be sent now. They must not overtake transient
+/// messages that other workers have sent, so this asks those workers to flush their output, and
+/// leaves the log out until they have.
+#[inline]
+fn prepare_buffered_logs(
+    cx: &impl EventContext<SessionEvent>,
+    id: SessionId,
+    session: &mut Session,
+) -> Vec<LogId> {
+    let mut logs = Vec::new();
+    for (log, cursor) in session.cursors.iter_mut() {
+        flush_senders(cx, id, *log, cursor);
+        let has_buffered = !cursor.pending.is_empty() || cursor.waiting.is_some();
+        if has_buffered && !cursor.has_messages_in_transit() {
+            logs.push(*log);
+        }
+    }
+    logs
+}
+
+/// Delivers a log's buffered records while there is credit, and the messages that waited for them.
+#[inline]
+fn deliver_buffered_records(
+    cx: &mut impl EventContext<SessionEvent>,
+    session: &mut Session,
+    owner: ConnId,
+    log: LogId,
+) {
+    while session.has_credit() {
+        let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
+        let Some(BufferedRecord { offset, message, numbers }) = cursor.take_pending() else {
+            break;
+        };
+        deliver_record(cx, session, owner, log, offset, message, numbers);
+    }
+    let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
+    release_waiting(cx, cursor, owner, cursor.first_undelivered());
 }
 
 /// Buffers a record that cannot be delivered now. If the buffer is full, the session reads it from

@@ -79,10 +79,13 @@ impl Sessions {
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         session.owner = Some(conn);
         session.attached = false;
+        // Cancel the timers of the offline session.
         session.take_deadlines(id, ops);
         session.outstanding = 0;
         if session.persisted && !keeps_row {
-            ops.push(session_row(id, session, None));
+            // A session does not expire while it is connected.
+            let ends_ms = None;
+            ops.push(session_row(id, session, ends_ms));
         }
 
         let subscriptions = session.subscriptions.iter().map(|(number, s)| DurableSubscription {
@@ -94,7 +97,8 @@ impl Sessions {
         Some((session.persisted, subscriptions.collect()))
     }
 
-    /// Enables deliveries to the new owner, and moves the previous owner's handover into `reply`.
+    /// Enables deliveries to the new owner, and moves the handover into `reply`. The handover is
+    /// the protocol state and the messages that the previous connection has left.
     ///
     /// Returns `false` if `conn` has disconnected or is being taken over. The handover then stays
     /// for the next owner.
@@ -106,7 +110,8 @@ impl Sessions {
         reply: &mut SessionAttached,
     ) -> bool {
         let Some(session) = self.get_mut(id) else { return false };
-        if session.owner != Some(conn) || session.waiting.is_some() {
+        let is_being_taken_over = session.waiting.is_some();
+        if session.owner != Some(conn) || is_being_taken_over {
             return false;
         }
         session.attached = true;
@@ -115,8 +120,9 @@ impl Sessions {
         let (epoch, handover) = *previous;
         self.memory.adjust(handover.memory(), 0);
 
-        // The protocol sends these messages without a further check. They were authorized under the
-        // policy of `epoch`, and for a token that can have had more permissions than this one.
+        // Drop the handover unless the new connection may receive all its messages, because the
+        // protocol sends them without a further check. Their earlier authorization is not enough:
+        // the policy can have changed since `epoch`, and this token can have fewer permissions.
         let is_permitted = || {
             let mut subjects = handover.messages().iter().filter_map(|message| message.subject());
             epoch == authorizer.epoch()
@@ -147,7 +153,8 @@ impl Sessions {
 
         session.owner = None;
         session.outstanding = 0;
-        // A connection that was never confirmed has not taken the earlier handover, which stays.
+        // Replace the handover only if this connection was confirmed. Otherwise it never took the
+        // earlier handover, which must stay for the next owner.
         if session.attached {
             let before = session.attachment_memory();
             session.handover = handover;
@@ -187,8 +194,9 @@ impl Sessions {
         store_deadlines(cx, rows, session.deadlines(id).collect());
     }
 
-    /// Sets the limit on the expiry interval, and applies a new one to the next offline sessions. It is
-    /// called once per maintenance tick.
+    /// Sets the limit on the expiry interval. It is called once per maintenance tick. After a
+    /// change, `expiry_unchecked` lists the sessions still to be checked, and each call shortens
+    /// the expiry of some of them.
     pub(crate) fn limit_expiry(
         &mut self,
         cx: &impl EventContext<DeadlineEvent>,
@@ -196,25 +204,26 @@ impl Sessions {
     ) {
         if self.max_expiry_ms != max_ms {
             self.max_expiry_ms = max_ms;
-            self.unlimited = self.map.slots().iter().map(|(id, _)| *id).collect();
+            self.expiry_unchecked = self.map.slots().iter().map(|(id, _)| *id).collect();
         }
 
         let clock_ms = cx.engine().clock_ms();
         let latest_ms = add_ms(clock_ms, max_ms.unwrap_or(u64::MAX));
         let mut rows = Vec::new();
         let mut deadlines = Vec::new();
-        let remaining = self.unlimited.len().saturating_sub(LIMITED_PER_TICK);
-        for id in self.unlimited.split_off(remaining) {
+        let remaining = self.expiry_unchecked.len().saturating_sub(LIMITED_PER_TICK);
+        for id in self.expiry_unchecked.split_off(remaining) {
             // The session can have ended since the limit changed.
             let Some(session) = self.map.get_mut(&id) else { continue };
             // A connected session gets the limit when it goes offline.
-            if session.owner.is_some() || !session.expiry.is_durable() {
+            let is_connected = session.owner.is_some();
+            if is_connected || !session.expiry.is_durable() {
                 continue;
             }
 
             if session.expires_ms().unwrap_or(i64::MAX) > latest_ms {
-                // After a failover, the client of a claimed session can still be connected. Its
-                // timers are stored only when the claim expires.
+                // Change a claimed session only in memory. Its client can still be connected after
+                // a failover, so its timers are stored only when the claim expires.
                 if self.claims.contains(&session.name) {
                     session.start_expiry(clock_ms, max_ms);
                 } else {
@@ -227,7 +236,7 @@ impl Sessions {
             self.map.pack(id);
         }
 
-        self.unlimited.shrink_to_fit();
+        self.expiry_unchecked.shrink_to_fit();
         if !rows.is_empty() {
             store_deadlines(cx, rows, deadlines);
         }
@@ -285,7 +294,8 @@ pub(crate) fn schedule_state_removal(cx: &impl EventContext<SessionEvent>, id: S
 /// Returns the state rows of a session, without the session id that starts their keys.
 pub(crate) fn read_session_state(cx: &impl Context, id: SessionId) -> Vec<(Bytes, Bytes)> {
     let prefix = id.to_be_bytes();
-    // A page can reach into the rows of other sessions, so the first one is small.
+    // Start with a small page and grow it, because the scan does not stop at the end of this
+    // session's rows, and anything beyond them is wasted.
     let mut page_size = STATE_PAGE_MIN;
     let mut from = prefix.to_vec();
     let mut rows = Vec::new();
@@ -297,11 +307,12 @@ pub(crate) fn read_session_state(cx: &impl Context, id: SessionId) -> Vec<(Bytes
         rows.extend(of_session.map(|(key, value)| (key.slice(prefix.len()..), value)));
 
         let has_filled_page = rows.len() == rows_before + page_size;
-        match last_key {
-            // Appending a NUL gives the lowest key that follows.
-            Some(key) if has_filled_page => from = [&key[..], &[0]].concat(),
-            Some(_) | None => return rows,
+        if !has_filled_page {
+            return rows;
         }
+        let Some(last_key) = last_key else { return rows };
+        // Appending a NUL gives the lowest key that follows.
+        from = [&last_key[..], &[0]].concat();
         page_size = STATE_PAGE_MAX.min(page_size * STATE_PAGE_GROWTH);
     }
 }

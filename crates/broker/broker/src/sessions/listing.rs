@@ -122,6 +122,8 @@ impl Sessions {
 }
 
 impl Session {
+    /// Describes the session. `taken` counts the unacknowledged records that its cursors have
+    /// passed, and `unread` has the ranges that they have yet to read.
     fn status(&self, id: SessionId, logs: &mut dyn FnMut(LogId) -> LogState) -> SessionStatus {
         let mut taken = 0;
         let mut unread = Vec::new();
@@ -146,7 +148,8 @@ impl Session {
         }
     }
 
-    /// Adds the ascending ranges of a log. They are divided where a subscription begins to apply.
+    /// Adds `gaps`, the ascending unread ranges of a log, to `unread`, each with the filters that
+    /// apply to it. A range is divided where a subscription begins to apply.
     fn add_unread(
         &self,
         log: LogId,
@@ -163,6 +166,7 @@ impl Session {
         let mut boundaries: Vec<u64> = inner_starts.chain([first.start, end]).collect();
         boundaries.sort_unstable();
         boundaries.dedup();
+        // With too many parts, use a single one, as if all subscriptions applied from its start.
         let is_estimate = boundaries.len() > PARTS_MAX + 1;
         if is_estimate {
             boundaries = vec![first.start, end];

@@ -117,7 +117,8 @@ impl Sessions {
                 visited += 1;
                 sweep.attachments += summary.attachments;
                 sweep.buffered += summary.buffered;
-                if slot.owner().is_none() {
+                let is_offline = slot.owner().is_none();
+                if is_offline {
                     if !slot.is_packed() {
                         offline.push(*id);
                     }
@@ -130,12 +131,14 @@ impl Sessions {
             self.map.pack(id);
         }
 
-        if self.map.slots().shard(sweep.next_shard).is_some() {
+        let has_more_sessions = self.map.slots().shard(sweep.next_shard).is_some();
+        if has_more_sessions {
             memory.sweep = Some(sweep);
             return true;
         }
 
-        // The growth during the sweep may be in sessions that it had already visited.
+        // The sweep is complete, so replace the estimates by its measurements. Add the growth since
+        // it began, because that can be in sessions that it had already visited.
         let growth = memory.attachments.saturating_sub(sweep.attachments_before);
         memory.attachments = sweep.attachments + growth;
         memory.buffered = sweep.buffered;

@@ -103,6 +103,7 @@ impl PackedSession {
         (0..input.number()).map(move |_| input.cursor())
     }
 
+    /// Decodes the session, in the order in which `Writer::session` has written its fields.
     pub(super) fn unpack(&self) -> Session {
         let mut input = Reader(&self.0);
         let (name, _) = input.header();
@@ -113,16 +114,16 @@ impl PackedSession {
             session.cursors.insert(log, cursor);
         }
         for _ in 0..input.number() {
-            session.subscriptions.insert(input.small(), input.subscription());
+            session.subscriptions.insert(input.number_as(), input.subscription());
         }
 
         [session.attached, session.persisted, session.deleted] = input.flags();
         session.user = input.optional(|input| input.text().into());
         session.expiry = input.optional(Reader::number).map_or(Expiry::Never, Expiry::After);
         session.expires_ms = NonZero::new(input.number().cast_signed());
-        session.window = input.small();
-        session.outstanding = input.small();
-        session.round_robin = input.small();
+        session.window = input.number_as();
+        session.outstanding = input.number_as();
+        session.round_robin = input.number_as();
         session.handover = input
             .optional(|input| Box::new((input.number(), Handover::new(input.bytes(), Vec::new()))));
         session
@@ -173,6 +174,8 @@ impl Writer {
         }
     }
 
+    /// Encodes an offline session. `handover` is the policy epoch and the state of its handover,
+    /// which the caller has taken out of it.
     fn session(
         &mut self,
         session: &Session,
@@ -281,6 +284,7 @@ impl Writer {
             since,
         } = subscription;
 
+        // A `Queue` group has no name. The third flag below distinguishes it from no group.
         let (name, is_share) = match group {
             Some(SubscriptionGroup::Named(name)) => (Some(&name[..]), false),
             Some(SubscriptionGroup::Share(name)) => (Some(&name[..]), true),
@@ -309,12 +313,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a number that was written from a type other than `u64`.
-    fn small<T: TryFrom<u64> + Default>(&mut self) -> T {
+    fn number_as<T: TryFrom<u64> + Default>(&mut self) -> T {
         T::try_from(self.number()).unwrap_or_default()
     }
 
     fn slice(&mut self) -> &'a [u8] {
-        let length = self.small();
+        let length = self.number_as();
         let (bytes, rest) = self.0.split_at(length);
         self.0 = rest;
         bytes
@@ -348,8 +352,8 @@ impl<'a> Reader<'a> {
     /// Reads the name and the summary.
     fn header(&mut self) -> (&'a [u8], SessionSummary) {
         let name = self.slice();
-        let attachments = self.small();
-        let buffered = self.small();
+        let attachments = self.number_as();
+        let buffered = self.number_as();
         let [has_cursors, needs_expiry] = self.flags();
         (name, SessionSummary { attachments, buffered, has_cursors, needs_expiry })
     }
@@ -362,7 +366,7 @@ impl<'a> Reader<'a> {
             is_sparse,
             next: self.number(),
             flush: self.number(),
-            flushing: self.small(),
+            flushing: self.number_as(),
             persisted: self.optional(|input| CursorState {
                 floor: input.number(),
                 acked: input.ranges(),
@@ -370,7 +374,7 @@ impl<'a> Reader<'a> {
             }),
             done: self.ranges(),
             returned: self.list(Self::number),
-            senders: self.list(Self::small::<u16>),
+            senders: self.list(Self::number_as::<u16>),
             ..SessionCursor::default()
         };
         (log, cursor)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_api::{DeliveryTag, Expiry, Protocol};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use storage::{Engine, LogId, Op};
+use storage::{Engine, LogId, Op, StoredCursor};
 
 use super::Sessions;
 use super::cursor::SessionCursor;
@@ -53,14 +53,15 @@ impl Sessions {
             let id = key[..].try_into().map(SessionId::from_be_bytes);
             let (Ok(id), Some(mut stored)) = (id, StoredSession::read(value)) else { return false };
 
-            // An expiry without a timer row is stale: the session was attached while storage was
-            // full, and was still connected when the server stopped.
+            // Ignore an expiry time that has no timer row, because it is stale: the session was
+            // attached while storage was full, and was still connected when the server stopped.
             let is_stored = |at_ms: &i64| {
                 Deadline { at_ms: *at_ms, kind: DeadlineKind::SessionEnd, object: id.0 }
                     .is_stored(engine)
             };
             stored.expires_ms = stored.expires_ms.filter(is_stored);
 
+            // If two generations have the same name, remove the row of the older one.
             if let Some(older_generation) = self.restore(id, stored) {
                 let key = session_cursor_name(older_generation);
                 orphan_ops.push(Op::Remove { table: table::SESSIONS, key });
@@ -107,6 +108,7 @@ impl Sessions {
         groups: &mut SubscriptionGroups,
         orphan_ops: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
+        // The closure returns `false` for a row that cannot be decoded.
         each_row(engine, table::SUBSCRIPTIONS, |key, value| {
             let Ok(row) = read_subscription(&key, value) else { return false };
             let SubscriptionRow { session: id, number, subscription: durable } = row;
@@ -117,6 +119,7 @@ impl Sessions {
             };
 
             if let Some(queue) = durable.queue() {
+                // A shared subscription gets its messages through the queue of its group.
                 groups.add_durable(&queue);
             } else {
                 let target = RouteTarget::Durable { session: id, number };
@@ -146,8 +149,8 @@ impl Sessions {
         let mut limit = SCAN_PAGE_ROWS;
         loop {
             let page = engine.cursors(&from, limit);
-            let Some((last_name, ..)) = page.last() else { break };
-            for (name, log, state) in &page {
+            let Some(StoredCursor { name: last_name, .. }) = page.last() else { break };
+            for StoredCursor { name, log, state } in &page {
                 // A cursor whose name is not a session id belongs to another kind of consumer.
                 let Ok(id) = name[..].try_into().map(SessionId::from_be_bytes) else {
                     continue;
@@ -167,12 +170,13 @@ impl Sessions {
 
             // A page can end in the middle of one name's cursors, so the next page starts at that
             // name. If the page has no other name, the next one must be larger to make progress.
-            if page.iter().all(|(name, ..)| name == last_name) {
+            if page.iter().all(|cursor| cursor.name == *last_name) {
                 limit *= 2;
             }
             from = last_name.to_vec();
         }
 
+        // Remove duplicates, because the pages overlap.
         orphans.sort_unstable();
         orphans.dedup();
         let orphans = orphans.into_iter();

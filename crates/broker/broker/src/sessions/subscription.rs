@@ -133,7 +133,8 @@ pub(crate) struct SubscriptionRow {
     pub(crate) subscription: StoredSubscription,
 }
 
-/// Reverses [`subscription_row`].
+/// Decodes a row that [`subscription_row`] has written. Its key is the session id followed by the
+/// number of the subscription.
 pub(crate) fn read_subscription(
     key: &[u8],
     value: Bytes,
@@ -159,6 +160,7 @@ pub(crate) fn read_subscription(
     };
     let options_blob = row.bytes()?;
 
+    // The rest of the row lists, per log, the offset from which the subscription applies.
     let mut since = Vec::new();
     while !row.is_done() {
         since.push((LogId(row.number()?), row.number()?));

@@ -17,7 +17,7 @@ use super::cursor::{SessionCursor, WaitingMessages};
 use super::{Session, SessionEvent, Sessions};
 use crate::context::ids::SessionId;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 
 /// Maximum size of the messages that wait behind one cursor, as a percentage of the memory budget
 /// and in bytes.
@@ -63,7 +63,9 @@ impl Sessions {
 }
 
 impl Session {
-    /// Sends a delivery without a tag, or makes it wait. It is dropped if the limits are reached.
+    /// Sends a delivery that needs no acknowledgement, without overtaking the session's backlog in
+    /// the same log. If there is a backlog, the delivery waits behind it, or is dropped if too many
+    /// bytes already wait. `total` counts the waiting bytes of all sessions.
     pub(super) fn deliver_behind(
         &mut self,
         cx: &mut impl Context,
@@ -77,7 +79,8 @@ impl Session {
             return;
         };
         if !cursor.has_backlog() {
-            // This worker must flush its output before a later backlog is delivered.
+            // Remember this worker, because it must flush this message before the owner's worker
+            // delivers a later backlog.
             if cx.worker() != owner.worker && !cursor.senders.contains(&cx.worker()) {
                 cursor.senders.push(cx.worker());
             }
@@ -90,6 +93,7 @@ impl Session {
             let total = total.clone();
             Box::new(WaitingMessages { messages, bytes: 0, total })
         });
+        // Each cursor may use `RESERVED_BYTES` even if all sessions together are at their limit.
         let limit = |(percent, max)| cx.budget().share(percent, max);
         let is_full = waiting.bytes >= limit(CURSOR_LIMIT)
             || (waiting.bytes >= RESERVED_BYTES
@@ -97,11 +101,12 @@ impl Session {
         if is_full {
             let reason = "too many transient messages wait behind its backlog; consume faster, or \
                           publish them as persistent messages";
-            count_drops(cx, DropKind::NoMemory, 1, DropSite::Session(&self.name), reason);
+            count_drops(cx, DropKind::NoMemory, 1, DropLocation::Session(&self.name), reason);
             return;
         }
 
         let bytes = OVERHEAD + delivery.message.record.size();
+        // Copy the message, so that it does not keep a larger buffer in memory while it waits.
         let delivery = Delivery { message: detached(&delivery.message), ..delivery };
         waiting.push(position.offset, delivery, bytes);
     }

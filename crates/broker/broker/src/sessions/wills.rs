@@ -120,8 +120,8 @@ impl Sessions {
         }
     }
 
-    /// Restores all wills. The timers are checked, because a timer row can be removed while its
-    /// will is still waiting for capacity. `ops` receives the rows that have changed.
+    /// Restores all wills, and notes their missing timers, because a timer row can be removed while
+    /// its will still waits for capacity. `ops` receives the rows that have changed.
     pub(crate) fn restore_wills(
         &mut self,
         cx: &impl Context,
@@ -138,11 +138,15 @@ impl Sessions {
                 return false;
             };
 
+            // A will keeps its requested delay only until the end of its connection schedules it.
             let was_connected = will.delay_ms().is_some();
-            let name = was_connected.then_some(name);
-            let Some(owner) = self.owner_of_will(id, session, name) else {
+            let connected_name = was_connected.then_some(name);
+            let Some(owner) = self.find_or_create_session(id, session, connected_name) else {
+                // No session keeps the will, so it is published without a delay.
                 if was_connected {
-                    will.schedule(engine.clock_ms(), cx.now().unix_ms, 0, 0);
+                    let delay_ms = 0;
+                    let timer_ms = 0;
+                    will.schedule(engine.clock_ms(), cx.now().unix_ms, delay_ms, timer_ms);
                 }
                 self.wills.push(due_will(will, None));
                 return true;
@@ -157,7 +161,7 @@ impl Sessions {
     ///
     /// `name` is given if the client was connected. If its session was not durable, an empty one
     /// holds the name, so that the will precedes the messages of the client's next connection.
-    fn owner_of_will(
+    fn find_or_create_session(
         &mut self,
         row: SessionId,
         session: SessionId,
@@ -188,37 +192,56 @@ impl Sessions {
         id: SessionId,
         mut will: SessionWill,
     ) -> Option<Op> {
-        // Rows are read in the order of their connections, so an earlier will was already due.
+        // If the session already has a restored will, make that one due. It belongs to an earlier
+        // connection, because the rows are read in the order of their connections.
         self.make_will_due(id);
 
         let engine = cx.engine();
         let session = self.map.get_mut(&id)?;
+        // A claim reserves the session for its last connection after a failover (ADR 88).
         let is_claimed = self.claims.contains(&session.name);
         let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
 
-        let mut row = None;
-        if let Some(requested_delay_ms) = will.delay_ms() {
-            let delay_ms = session.cap_will_delay(requested_delay_ms);
-            let clock_ms = engine.clock_ms();
-            let unix_ms = cx.now().unix_ms;
-            will.schedule(clock_ms, unix_ms, delay_ms, delay_ms.max(grace_ms));
-            // A further crash starts the grace period again, but not a longer delay.
-            if delay_ms > grace_ms && !is_claimed {
-                row = will.put_op(id, &session.name, authorizer);
-            }
-            // A session that is not durable lasts only until its will is published.
-            if !session.expiry.is_durable() {
-                session.expires_ms = NonZero::new(will.will.at_ms);
-                let end = if is_claimed { None } else { session.expires_ms() };
-                deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end);
-            }
+        let Some(requested_delay_ms) = will.delay_ms() else {
+            // The connection had already ended, so the will keeps its schedule.
+            self.attach_restored_will(cx, deadlines, id, will, is_claimed);
+            return None;
+        };
+
+        let delay_ms = session.cap_will_delay(requested_delay_ms);
+        let timer_ms = delay_ms.max(grace_ms);
+        will.schedule(engine.clock_ms(), cx.now().unix_ms, delay_ms, timer_ms);
+
+        // Store a delay that exceeds the grace period, so that a further crash does not restart it.
+        let must_store = delay_ms > grace_ms && !is_claimed;
+        let row = if must_store { will.put_op(id, &session.name, authorizer) } else { None };
+
+        // A session that is not durable lasts only until its will is published.
+        if !session.expiry.is_durable() {
+            session.expires_ms = NonZero::new(will.will.at_ms);
+            let end = if is_claimed { None } else { session.expires_ms() };
+            // Note the timer as missing unless it is stored. A claimed session gets its timers only
+            // when the claim expires.
+            deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end);
         }
 
+        self.attach_restored_will(cx, deadlines, id, will, is_claimed);
+        row
+    }
+
+    /// Gives a scheduled will to its session, and notes its timer row if that is missing.
+    fn attach_restored_will(
+        &mut self,
+        cx: &impl Context,
+        deadlines: &mut DurableTimers,
+        id: SessionId,
+        will: SessionWill,
+        is_claimed: bool,
+    ) {
         // The timers of a claimed session are stored only when its claim expires.
         let timer_ms = if is_claimed { None } else { will.timer_ms() };
-        deadlines.expect(engine, DeadlineKind::Will, id.0, timer_ms);
+        deadlines.expect(cx.engine(), DeadlineKind::Will, id.0, timer_ms);
         self.replace_will(id, Some(Box::new(will)));
-        row
     }
 }
 

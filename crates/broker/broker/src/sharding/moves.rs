@@ -29,7 +29,7 @@ pub(crate) const RUNNING_MAX: usize = 4;
 
 /// The tables whose rows move with their partition.
 pub(crate) const MOVED_TABLES: [Table; 5] =
-    [table::CONSUMERS, table::CONSUMER_STATE, table::CHECKPOINTS, table::COMPACTION, table::RELAY];
+    [table::CONSUMERS, table::CONSUMER_STATE, table::BOOKMARKS, table::COMPACTION, table::RELAY];
 
 /// The moves of one tenant in one kernel.
 #[derive(Debug, Default)]

@@ -36,7 +36,7 @@ use self::message::{Answer, CopiedTable, Query, Scope, TenantMessage};
 use self::relay_message::RelayMessage;
 use self::reports::Reports;
 use self::seals::{Seal, Seals};
-use self::shard_channel::ShardChannelId;
+use self::shard_channel::{ShardChannelId, ShardChannelKey};
 use self::shard_channels::ShardChannels;
 
 /// `false` in a build without clusters. The compiler then removes the code behind a test of it.
@@ -199,7 +199,8 @@ impl Shards {
         logs.iter().map(|log| self.shard_of(LogId(*log))).collect()
     }
 
-    /// Records the shards of a stream's partitions.
+    /// Records the shards of a stream's partitions, in place of any earlier ones. A stream that is
+    /// not spread lists no shards, and is ignored.
     pub(crate) fn add_stream(&self, stream: &Stream) {
         if !HAS_SHARDS || stream.shards.is_empty() {
             return;
@@ -240,7 +241,7 @@ impl Shards {
         self.shard_channels.count_removed_partitions(&removed);
         self.reports().forget_logs(&stream.logs);
 
-        // Requests must not wait for the move of a deleted partition.
+        // Mark a partition that is paused for a move as gone, so that requests stop waiting for it.
         for log in stream.moves.all().iter().map(|moved| LogId(moved.log)) {
             if self.seals.is_paused(log) {
                 self.seals.set(log, Some(Seal::Left));
@@ -307,7 +308,8 @@ impl Shards {
 
     /// Returns the open tenant channel to a shard.
     pub(crate) fn channel(&self, peer: ShardId) -> Option<TenantChannel> {
-        self.shard_channels.channel(self.tenant, (peer, self.is_home()))
+        self.shard_channels
+            .channel(self.tenant, ShardChannelKey { peer, is_initiator: self.is_home() })
     }
 
     /// Returns all open tenant channels.

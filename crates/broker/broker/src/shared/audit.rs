@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use broker_api::ShardId;
+use storage::batch::{BuiltBy, EncodedRecord};
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
 use super::SharedState;
@@ -18,6 +19,7 @@ use crate::coordinators::key_value_tail;
 use crate::event::EventKind;
 use crate::routing::audit::audit_subject;
 use crate::sharding::shards::message::Frame;
+use crate::sharding::shards::shard_channel::ShardChannelKey;
 
 /// Maximum number of events in one record batch.
 const BATCH_RECORDS_MAX: usize = 128;
@@ -101,7 +103,7 @@ impl SharedState {
     /// Sends stored events to the home of the default tenant, after those that have waited for it.
     pub(crate) fn send_stored_audit(&self, events: &[AuditEvent]) {
         let channels = &self.shards.shard_channels;
-        let to_home = (self.shards.home(), true);
+        let to_home = ShardChannelKey { peer: self.shards.home(), is_initiator: true };
         self.audit.send(events, |all| channels.try_send(to_home, &Frame::Audit(all.to_vec())));
     }
 
@@ -152,7 +154,8 @@ impl SharedState {
             ..event.clone()
         };
         let frame = Frame::Audit(batch.events.iter().map(unnumbered).collect());
-        if !self.shards.shard_channels.try_send((ShardId::META, false), &frame) {
+        let to_meta = ShardChannelKey { peer: ShardId::META, is_initiator: false };
+        if !self.shards.shard_channels.try_send(to_meta, &frame) {
             self.audit.put_back(batch);
         }
     }
@@ -162,10 +165,10 @@ impl SharedState {
 fn append(log: LogId, events: &[AuditEvent]) -> Op {
     let records = (0..).zip(events).map(|(offset, event)| {
         let record = (event.number.to_string().into(), Some(event.to_json()));
-        (offset, event.until_ms, key_value_tail(&record))
+        EncodedRecord { offset, timestamp_ms: event.until_ms, tail: key_value_tail(&record) }
     });
     let body = Body::Batch {
-        bytes: batch::build(records, false),
+        bytes: batch::build(records, BuiltBy::Client),
         subject: audit_subject(),
         producer: None,
     };

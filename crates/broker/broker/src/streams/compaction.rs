@@ -13,8 +13,8 @@
 //!
 //! A tombstone (a record without a value) is kept for the stream's delete retention after the log
 //! was first cleaned past it, so that a reader that starts from the beginning within that time sees
-//! the deletion. These times are stored in the checkpoint row. The newest batch is never changed,
-//! so a log never ends in a gap.
+//! the deletion. These times are stored in the cleaner state row. The newest batch is never
+//! changed, so a log never ends in a gap.
 //!
 //! A Kafka topic also keeps the recent records that Kafka's active segment could have, so that a
 //! reader that is briefly away sees every update.
@@ -71,9 +71,9 @@ const LOGS_PER_TICK: usize = 1_024;
 /// merged.
 const MARKS_MAX: u64 = 16;
 
-/// The cleaning progress of a log. All fields except `keyless` are stored in a row.
+/// The cleaning progress of a log. All fields except `skippable_end` are stored in a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct CleanerCheckpoint {
+struct CleanerState {
     /// Below this offset, each key occurs at most once.
     cleaned: u64,
     /// Pairs of an offset and the engine time at which the tombstones below it were first cleaned
@@ -81,10 +81,10 @@ struct CleanerCheckpoint {
     marks: Vec<(u64, i64)>,
     /// Below this offset, the stream's records in the predecessor log all have a value and no key
     /// other than their subject name.
-    keyless: u64,
+    skippable_end: u64,
 }
 
-impl CleanerCheckpoint {
+impl CleanerState {
     fn read(row: Bytes) -> Option<Self> {
         let mut row = catalog::row::Reader::new(row).ok()?;
         let cleaned = row.number().ok()?;
@@ -92,7 +92,7 @@ impl CleanerCheckpoint {
         while !row.is_done() {
             marks.push((row.number().ok()?, row.number().ok()?.cast_signed()));
         }
-        Some(Self { cleaned, marks, keyless: 0 })
+        Some(Self { cleaned, marks, skippable_end: 0 })
     }
 
     fn op(&self, log: LogId) -> Op {
@@ -100,7 +100,7 @@ impl CleanerCheckpoint {
         let row = self.marks.iter().fold(row, |row, (offset, clock_ms)| {
             row.number(*offset).number(clock_ms.cast_unsigned())
         });
-        Op::Put { table: table::COMPACTION, key: checkpoint_key(log), value: row.finish() }
+        Op::Put { table: table::COMPACTION, key: cleaner_state_key(log), value: row.finish() }
     }
 
     /// Records that the log was cleaned up to `upper` and that a tombstone remains. Marks that are
@@ -131,9 +131,9 @@ type IdleState = (u64, Compaction);
 /// The compaction state of one log.
 #[derive(Debug, Default)]
 struct LogProgress {
-    checkpoint: CleanerCheckpoint,
+    state: CleanerState,
     /// Its state when it last needed no run.
-    idle_at: Option<IdleState>,
+    last_idle_state: Option<IdleState>,
     /// The engine time before which it gets no run.
     paused_until_ms: i64,
 }
@@ -165,7 +165,9 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// Checks the next logs, and starts a round unless one is active.
+    /// Checks about `LOGS_PER_TICK` logs for the need to compact, continuing after the stream at
+    /// which the last call stopped. Unless a round is active, it then starts one. A round cleans
+    /// the waiting logs one after another.
     pub(crate) fn sweep(
         &mut self,
         cx: &impl Context,
@@ -180,7 +182,7 @@ impl Compactor {
             looked_at += 1;
             if stream.retention.cleanup.compacts() {
                 looked_at += stream.logs.len();
-                stream.logs.iter().for_each(|log| self.check(cx, stream, LogId(*log)));
+                stream.logs.iter().for_each(|log| self.enqueue_if_due(cx, stream, LogId(*log)));
             }
             if looked_at >= LOGS_PER_TICK {
                 self.last_stream = Some(stream.name.clone());
@@ -194,6 +196,7 @@ impl Compactor {
         let now_ms = cx.engine().clock_ms();
         let ready = self.waiting.keys().copied().filter(|log| !self.is_paused(*log, now_ms));
         self.round = ready.collect();
+        // Logs are taken from the end of the round, so the dirtiest is cleaned first.
         self.round.sort_by_cached_key(|log| self.waiting[log].dirty_percent);
         self.running = true;
         timers.schedule(cx, cx.now().instant, StreamTimer::Compact);
@@ -209,7 +212,7 @@ impl Compactor {
     }
 
     /// Adds a log to the waiting ones if it needs a run.
-    fn check(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
+    fn enqueue_if_due(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
         let since_ms = cx.engine().clock_ms();
         if !self.waiting.contains_key(&log)
             && !self.is_paused(log, since_ms)
@@ -228,26 +231,16 @@ impl Compactor {
         catalog: &Catalog,
         random: &mut broker_api::SecureRandom,
     ) -> Option<Box<CompactionRun>> {
-        let (log, stream, due) = loop {
-            let log = self.round.pop()?;
-            // The stream can have been altered or deleted while the log was waiting.
-            if let Some(waiting) = self.waiting.get(&log)
-                && let Some(stream) = catalog.stream(&waiting.stream)
-                && stream.retention.cleanup.compacts()
-                && stream.logs.contains(&log.0)
-                && let Some(due) = self.plan(cx, stream, log)
-            {
-                break (log, stream, due);
-            }
-            self.waiting.remove(&log);
-        };
+        let NextLog { log, stream, due } = self.next_due_log(cx, catalog)?;
 
+        // The offset map, which holds the newest offset of each key, hashes keys with this secret.
         let secret = (random.next_u64(), random.next_u64());
         let keys_max = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
         let (stage, next_offset) = match due.dirty_percent {
-            Some(_) => (CompactionStage::BuildOffsetMap, due.checkpoint.cleaned),
-            // A run that only removes expired tombstones needs no offset map.
-            None => (CompactionStage::CleanOlder, due.checkpoint.keyless),
+            Some(_) => (CompactionStage::BuildOffsetMap, due.state.cleaned),
+            // Without a dirty range, the run only removes expired tombstones. It needs no offset
+            // map, and skips the prefix of the predecessor log that is known to have none.
+            None => (CompactionStage::CleanOlder, due.state.skippable_end),
         };
         let older = stream.predecessor.zip(stream.single_subject()).map(|(older, subject)| {
             OlderRecords { log: LogId(older.log), end: older.end_offset, subject }
@@ -256,19 +249,36 @@ impl Compactor {
         Some(Box::new(CompactionRun {
             log,
             compaction: stream.retention.compaction,
-            rest_ms: REST_MAX_MS.min(self.spared_ms(stream) / 4),
+            pause_after_ms: REST_MAX_MS.min(self.spared_ms(stream) / 4),
             next_offset,
             stage,
-            checkpoint: due.checkpoint,
+            state: due.state,
             keys: OffsetMap { newest: HashMap::new(), capacity: keys_max.max(1), secret },
             upper: due.upper,
             tombstones_upto: due.tombstones_upto,
             older,
             deleted: Vec::new(),
             has_tombstones: false,
-            has_skipped: false,
+            has_skipped_lost: false,
             done: false,
         }))
+    }
+
+    /// Takes logs from the round until one still needs a run. The others stop waiting.
+    fn next_due_log<'a>(&mut self, cx: &impl Context, catalog: &'a Catalog) -> Option<NextLog<'a>> {
+        while let Some(log) = self.round.pop() {
+            // Check again, because the stream can have been altered or deleted meanwhile.
+            if let Some(waiting) = self.waiting.get(&log)
+                && let Some(stream) = catalog.stream(&waiting.stream)
+                && stream.retention.cleanup.compacts()
+                && stream.logs.contains(&log.0)
+                && let Some(due) = self.plan(cx, stream, log)
+            {
+                return Some(NextLog { log, stream, due });
+            }
+            self.waiting.remove(&log);
+        }
+        None
     }
 
     /// Returns the time for which the new records of a stream are spared.
@@ -279,6 +289,8 @@ impl Compactor {
     }
 
     /// Returns the run that a log needs now, if any.
+    /// A run is needed if the dirty range (the records not yet cleaned) is due, or if tombstones
+    /// have expired.
     fn plan(&mut self, cx: &impl Context, stream: &Stream, log: LogId) -> Option<DueLog> {
         let engine = cx.engine();
         let compaction = stream.retention.compaction;
@@ -288,32 +300,36 @@ impl Compactor {
         }
 
         let spared_ms = self.spared_ms(stream);
-        let LogProgress { checkpoint, idle_at, .. } = self.logs.entry(log).or_insert_with(|| {
-            let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
-            let checkpoint = row.and_then(CleanerCheckpoint::read).unwrap_or_default();
-            LogProgress { checkpoint, ..LogProgress::default() }
-        });
-        let cleaned = checkpoint.cleaned.max(bounds.first);
+        let LogProgress { state, last_idle_state, .. } =
+            self.logs.entry(log).or_insert_with(|| {
+                let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
+                let state = row.and_then(CleanerState::read).unwrap_or_default();
+                LogProgress { state, ..LogProgress::default() }
+            });
+        let cleaned = state.cleaned.max(bounds.first);
         let tombstones_upto =
-            checkpoint.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
+            state.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
 
+        // Skip the check if the last one asked for more records, and neither the end of the log nor
+        // its settings have changed since.
         let idle_state = (bounds.end, compaction);
-        if *idle_at != Some(idle_state) {
+        if *last_idle_state != Some(idle_state) {
             match check_dirty_range(cx, stream, log, &bounds, cleaned, spared_ms) {
                 DirtyRange::Due { upper } => {
-                    let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
+                    let state = CleanerState { cleaned, ..state.clone() };
                     let dirty_percent = Some(dirty_percent(&bounds, cleaned..upper));
-                    return Some(DueLog { checkpoint, upper, tombstones_upto, dirty_percent });
+                    return Some(DueLog { state, upper, tombstones_upto, dirty_percent });
                 }
-                DirtyRange::AwaitsTime => *idle_at = None,
-                DirtyRange::AwaitsRecords => *idle_at = Some(idle_state),
+                DirtyRange::AwaitsTime => *last_idle_state = None,
+                DirtyRange::AwaitsRecords => *last_idle_state = Some(idle_state),
             }
         }
 
+        // The dirty range is not due, but a run can still be needed to remove expired tombstones.
         let has_expired_tombstones = tombstones_upto > bounds.first;
         has_expired_tombstones.then(|| DueLog {
-            checkpoint: checkpoint.clone(),
-            upper: checkpoint.cleaned,
+            state: state.clone(),
+            upper: state.cleaned,
             tombstones_upto,
             dirty_percent: None,
         })
@@ -323,7 +339,7 @@ impl Compactor {
     fn resume(&mut self, cx: &impl Context, timers: &mut Timers<impl From<StreamTimer>>) {
         match self.run.take_if(|run| run.done) {
             // The run must be repeated if the skipped records come back.
-            Some(run) if run.has_skipped => self.pause(cx, run.log, SKIPPED_PAUSE_MS),
+            Some(run) if run.has_skipped_lost => self.pause(cx, run.log, SKIPPED_PAUSE_MS),
             Some(run) => self.finish(cx, &run),
             None => {}
         }
@@ -339,19 +355,19 @@ impl Compactor {
         // The log can have been deleted during the run.
         let Some(progress) = self.logs.get_mut(&run.log) else { return };
         let now_ms = cx.engine().clock_ms();
-        progress.checkpoint = run.final_checkpoint(now_ms);
-        progress.idle_at = None;
+        progress.state = run.final_cleaner_state(now_ms);
+        progress.last_idle_state = None;
         // If this write is lost, the log is only cleaned again after the next restart.
-        cx.submit_detached(vec![progress.checkpoint.op(run.log)], WriteMode::Async);
+        cx.submit_detached(vec![progress.state.op(run.log)], WriteMode::Async);
 
         // A run with a full map has left dirty records, so its log keeps waiting.
         if run.keys.newest.len() < run.keys.capacity {
-            progress.paused_until_ms = add_ms(now_ms, run.rest_ms);
+            progress.paused_until_ms = add_ms(now_ms, run.pause_after_ms);
             self.waiting.remove(&run.log);
         }
     }
 
-    /// Ends a run without a checkpoint, and delays the next one on its log.
+    /// Ends a run without a cleaner state, and delays the next one on its log.
     fn pause(&mut self, cx: &impl Context, log: LogId, pause_ms: i64) {
         self.run = None;
         if let Some(progress) = self.logs.get_mut(&log) {
@@ -403,7 +419,8 @@ impl Compactor {
 
         add(&cx.counters().compacted, deleted.len());
         let ops = vec![Op::Delete { log: examined_log, ranges: ranges::of(deleted) }];
-        // The engine holds an asynchronous deletion back for a while, which adds up in a long round.
+        // While many logs remain in the round, write durably because it completes sooner: the
+        // engine delays asynchronous deletions, and the round waits for each of them.
         let mode =
             if self.round.len() >= LONG_ROUND_LOGS { WriteMode::Durable } else { WriteMode::Async };
         cx.submit(ops, mode, cx.worker(), move |result| StreamEvent::Compacted {
@@ -442,8 +459,8 @@ pub(crate) struct CompactionRun {
     log: LogId,
     compaction: Compaction,
     /// The pause of the log after the run.
-    rest_ms: u64,
-    checkpoint: CleanerCheckpoint,
+    pause_after_ms: u64,
+    state: CleanerState,
     keys: OffsetMap,
     /// The offset at which the run ends.
     upper: u64,
@@ -458,12 +475,13 @@ pub(crate) struct CompactionRun {
     /// At least one tombstone remains.
     has_tombstones: bool,
     /// The run has skipped the records of a lost object.
-    has_skipped: bool,
+    has_skipped_lost: bool,
     done: bool,
 }
 
 impl CompactionRun {
     /// Reads and examines the next records. A step that fails can be repeated.
+    /// The stages run in the order `BuildOffsetMap`, `CleanOlder`, `Clean`.
     pub(crate) fn step(
         &mut self,
         engine: &dyn Engine,
@@ -474,6 +492,7 @@ impl CompactionRun {
             if let Some(result) = self.clean_older(engine)? {
                 return Ok(result);
             }
+            // The predecessor log is done, so clean the run's own log from its start.
             self.stage = CompactionStage::Clean;
             self.next_offset = 0;
         }
@@ -491,6 +510,7 @@ impl CompactionRun {
             self.begin_clean_older();
         }
 
+        // Collect the deletions of several steps for one write.
         let must_write = done || self.deleted.len() >= WRITE_OFFSETS;
         let deleted = if must_write { std::mem::take(&mut self.deleted) } else { Vec::new() };
         Ok(StepResult { log: self.log, deleted, done })
@@ -506,20 +526,23 @@ impl CompactionRun {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
         let batches = engine.read(self.log, from, limits)?;
         if batches.is_empty() {
+            // No record is left to read, so the stage is complete.
             self.next_offset = self.upper;
         }
 
         let mut deleted = Vec::new();
         for stored in &batches {
             if stored.base >= self.upper {
-                // Only markers and aborted records are left.
+                // Skip to `upper`, because only transaction markers and aborted records are left
+                // below it.
                 self.next_offset = self.upper;
                 break;
             }
             if let Ok(records) = batch::records(&stored.bytes) {
                 let is_map_full = self.process_batch(&records, &mut deleted);
                 if is_map_full {
-                    // A later run handles the rest.
+                    // Lower the end of this run to the first record that did not fit into the
+                    // offset map. A later run handles the rest.
                     self.upper = self.next_offset;
                     break;
                 }
@@ -530,11 +553,12 @@ impl CompactionRun {
         }
 
         if self.stage == CompactionStage::Clean {
+            // Also delete the transaction markers and aborted records, which the read has left out.
             let examined = from..self.next_offset.min(self.upper);
             match excluded_offsets(engine, self.log, examined, &batches) {
                 Ok(excluded) => deleted.extend(excluded),
                 Err(error) => {
-                    // The repetition of the step must find the same deletions again.
+                    // Go back, so that the repetition of the step finds the same deletions again.
                     self.next_offset = from;
                     return Err(error);
                 }
@@ -548,9 +572,9 @@ impl CompactionRun {
     /// unless a newer record has their subject name as its key.
     fn begin_clean_older(&mut self) {
         let subject_key = self.older.as_ref().map(|older| render::dotted::to_bytes(&older.subject));
-        let supersedes_keyless = subject_key.is_some_and(|key| self.keys.is_superseded(&key, 0));
+        let supersedes_skippable = subject_key.is_some_and(|key| self.keys.is_superseded(&key, 0));
         self.stage = CompactionStage::CleanOlder;
-        self.next_offset = if supersedes_keyless { 0 } else { self.checkpoint.keyless };
+        self.next_offset = if supersedes_skippable { 0 } else { self.state.skippable_end };
     }
 
     /// Continues after the records of a lost object. All later tombstones stay, because the object
@@ -559,7 +583,7 @@ impl CompactionRun {
         for (log, offsets) in engine.lost_offsets() {
             if log == self.log && offsets.contains(&self.next_offset) {
                 self.next_offset = offsets.end;
-                self.has_skipped = true;
+                self.has_skipped_lost = true;
             }
         }
     }
@@ -575,24 +599,26 @@ impl CompactionRun {
 
         let subject_key = render::dotted::to_bytes(subject);
         let mut deleted = Vec::new();
-        let mut keyless = true;
+        let mut is_skippable = true;
         for records in batches.iter().filter_map(|batch| batch::records(batch).ok()) {
-            keyless &= records.iter().all(|record| {
+            is_skippable &= records.iter().all(|record| {
                 record.value.is_some() && record.key.as_ref().is_none_or(|key| *key == subject_key)
             });
             self.process_batch(&records, &mut deleted);
         }
 
-        // Later runs skip these records unless the subject name occurs as a key.
-        if keyless && self.checkpoint.keyless == self.next_offset {
-            self.checkpoint.keyless = next;
+        // Extend the prefix of the log that has no tombstone and no key other than the subject
+        // name. Later runs skip that prefix unless a newer record has the subject name as its key.
+        if is_skippable && self.state.skippable_end == self.next_offset {
+            self.state.skippable_end = next;
         }
         self.next_offset = next;
         Ok(Some(StepResult { log, deleted, done: false }))
     }
 
-    /// Examines the records of a batch. Returns `true` if the offset map filled up at the record at
-    /// `self.next_offset`.
+    /// Adds the keys of a batch to the offset map, or, in the cleaning stages, adds its obsolete
+    /// records to `deleted`. Returns `true` if the map is full. `self.next_offset` is then the
+    /// first record that did not fit.
     fn process_batch(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) -> bool {
         for record in records {
             if record.offset < self.next_offset || record.offset >= self.upper {
@@ -611,8 +637,11 @@ impl CompactionRun {
                 }
                 CompactionStage::CleanOlder | CompactionStage::Clean => {
                     let is_tombstone = record.value.is_none();
-                    let is_expired_tombstone =
-                        is_tombstone && !self.has_skipped && record.offset < self.tombstones_upto;
+                    // Keep all tombstones once a lost object was skipped, because the object can
+                    // come back with older values of their keys.
+                    let is_expired_tombstone = is_tombstone
+                        && !self.has_skipped_lost
+                        && record.offset < self.tombstones_upto;
                     if self.keys.is_superseded(key, record.offset) || is_expired_tombstone {
                         deleted.push(record.offset);
                     } else if is_tombstone {
@@ -624,17 +653,17 @@ impl CompactionRun {
         false
     }
 
-    /// Returns the checkpoint after a finished run.
-    fn final_checkpoint(&self, now_ms: i64) -> CleanerCheckpoint {
-        let mut checkpoint = self.checkpoint.clone();
-        checkpoint.cleaned = checkpoint.cleaned.max(self.upper);
-        checkpoint.marks.retain(|(offset, _)| *offset > self.tombstones_upto);
+    /// Returns the cleaner state after a finished run.
+    fn final_cleaner_state(&self, now_ms: i64) -> CleanerState {
+        let mut state = self.state.clone();
+        state.cleaned = state.cleaned.max(self.upper);
+        state.marks.retain(|(offset, _)| *offset > self.tombstones_upto);
         if !self.has_tombstones {
-            checkpoint.marks.clear();
-        } else if checkpoint.marks.last().is_none_or(|(offset, _)| *offset < self.upper) {
-            checkpoint.add_mark(self.upper, now_ms, retention_ms(self.compaction));
+            state.marks.clear();
+        } else if state.marks.last().is_none_or(|(offset, _)| *offset < self.upper) {
+            state.add_mark(self.upper, now_ms, retention_ms(self.compaction));
         }
-        checkpoint
+        state
     }
 }
 
@@ -684,9 +713,16 @@ impl OffsetMap {
     }
 }
 
+/// The log that a round compacts next.
+struct NextLog<'a> {
+    log: LogId,
+    stream: &'a Stream,
+    due: DueLog,
+}
+
 /// A log that needs a compaction run.
 struct DueLog {
-    checkpoint: CleanerCheckpoint,
+    state: CleanerState,
     upper: u64,
     tombstones_upto: u64,
     /// The dirty ratio, or `None` if the run only removes expired tombstones.
@@ -704,6 +740,8 @@ enum DirtyRange {
 }
 
 /// Decides whether enough records from the offset `cleaned` on can be cleaned now.
+/// Records younger than `spared_ms` are left out. If the log is not due, the result tells whether
+/// time alone can change that.
 fn check_dirty_range(
     cx: &impl Context,
     stream: &Stream,
@@ -715,18 +753,18 @@ fn check_dirty_range(
     let compaction = stream.retention.compaction;
     let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
     let mut depends_on_time = compaction.max_lag_ms.is_some() && cleaned < bounds.end;
-    // A dirty record that is older than the maximum lag makes the log overdue.
+    // Clean regardless of the dirty share if a dirty record is older than the maximum lag.
     if let Some(lag_ms) = compaction.max_lag_ms
         && cx.loader().older_than(log, lag_ms) > cleaned
     {
         min_percent = 0;
-        // If the whole lag were spared, a busy log would be overdue again at once.
+        // Spare at most half of the lag, so that a busy log is not overdue again at once.
         spared_ms = spared_ms.min(lag_ms / 2);
         depends_on_time = false;
     }
 
-    // Recent records and the newest batch are not cleaned. Finding them needs lookups, which are
-    // made only while the range is still large enough.
+    // Lower `upper` in two steps, to exclude first the recent records and then the newest batch.
+    // Each step costs a lookup, so skip it if the range is already too small to be cleaned.
     let is_dirty_enough = |upper: u64| {
         upper > cleaned && dirty_percent(bounds, cleaned..upper) >= u64::from(min_percent)
     };
@@ -759,8 +797,8 @@ pub(crate) struct StepResult {
     done: bool,
 }
 
-/// Returns the first offsets of the markers and aborted records in a range, whose committed batches
-/// are `committed`. Later runs remove the others.
+/// Returns the offsets of the transaction markers and aborted records in `range`: those of the
+/// batches that are not in `committed`. It reads only once, and leaves the rest to later runs.
 fn excluded_offsets(
     engine: &dyn Engine,
     log: LogId,
@@ -786,13 +824,13 @@ fn excluded_offsets(
     Ok(all.iter().filter(is_excluded).flat_map(|batch| batch.base..=batch.last).collect())
 }
 
-fn checkpoint_key(log: LogId) -> Bytes {
+fn cleaner_state_key(log: LogId) -> Bytes {
     Bytes::copy_from_slice(&log.0.to_be_bytes())
 }
 
-/// Returns the operation that removes the checkpoint of a deleted log.
-pub(crate) fn remove_checkpoint_op(log: LogId) -> Op {
-    Op::Remove { table: table::COMPACTION, key: checkpoint_key(log) }
+/// Returns the operation that removes the cleaner state of a deleted log.
+pub(crate) fn remove_cleaner_state_op(log: LogId) -> Op {
+    Op::Remove { table: table::COMPACTION, key: cleaner_state_key(log) }
 }
 
 fn retention_ms(compaction: Compaction) -> u64 {
@@ -806,7 +844,8 @@ fn dirty_percent(bounds: &Bounds, dirty: std::ops::Range<u64>) -> u64 {
     new.saturating_mul(100) / (new + old).max(1)
 }
 
-/// Returns the first offset that is spared, or younger than the minimum compaction lag.
+/// Returns the offset at which cleaning must stop. The records from there on are younger than the
+/// minimum compaction lag, or are spared because Kafka's active segment could still have them.
 fn cleanable_end(
     cx: &impl Context,
     stream: &Stream,
@@ -823,9 +862,12 @@ fn cleanable_end(
     // The average record size converts the spared bytes to a number of records.
     let spared_records = spared_bytes
         .and_then(|bytes| bytes.saturating_mul(bounds.records).checked_div(bounds.bytes));
-    // The offsets of a small log can be far apart, because a crash leaves a gap.
-    let spared_records = spared_records.filter(|records| *records < bounds.records);
-    let spared_by_size = bounds.end.saturating_sub(spared_records.unwrap_or(u64::MAX));
+    let spared_by_size = match spared_records {
+        Some(records) if records < bounds.records => bounds.end.saturating_sub(records),
+        // The whole log is within the size, or no size is set. Do not count back from the end,
+        // because a crash can have left a gap in the offsets.
+        Some(_) | None => 0,
+    };
 
     // A record is spared only while it is within both the size and the time.
     let spared_from = spared_by_size.max(older_than(spared_ms));
@@ -840,15 +882,15 @@ mod tests {
     #[test]
     fn tombstone_never_expires_early_when_log_is_cleaned_often() {
         const RETENTION: u64 = 1_600;
-        let mut checkpoint = CleanerCheckpoint::default();
+        let mut state = CleanerState::default();
         for now_ms in 0..10_000_i64 {
-            checkpoint.add_mark(now_ms.unsigned_abs() + 1, now_ms, RETENTION);
-            assert!(checkpoint.marks.len() < 3_000, "bounded");
-            let upto = checkpoint.tombstones_upto(now_ms, RETENTION);
+            state.add_mark(now_ms.unsigned_abs() + 1, now_ms, RETENTION);
+            assert!(state.marks.len() < 3_000, "bounded");
+            let upto = state.tombstones_upto(now_ms, RETENTION);
             // Offset `n` was cleaned past at time `n`.
             assert!(upto <= (now_ms.unsigned_abs() + 1).saturating_sub(RETENTION), "at {now_ms}");
-            checkpoint.marks.retain(|(offset, _)| *offset > upto);
-            assert!(checkpoint.marks.len() as u64 <= MARKS_MAX + 3, "{}", checkpoint.marks.len());
+            state.marks.retain(|(offset, _)| *offset > upto);
+            assert!(state.marks.len() as u64 <= MARKS_MAX + 3, "{}", state.marks.len());
             if now_ms > 5_000 {
                 let late = now_ms.unsigned_abs() + 1 - upto;
                 assert!(upto == 0 || late <= 2 * RETENTION + 300, "{late} at {now_ms}");
@@ -857,11 +899,11 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_round_trips() {
-        let checkpoint = CleanerCheckpoint { cleaned: 7, marks: vec![(3, -1), (7, 5)], keyless: 0 };
-        let Op::Put { value, .. } = checkpoint.op(LogId(1)) else { panic!("expected a put") };
-        assert_eq!(CleanerCheckpoint::read(value), Some(checkpoint));
-        assert_eq!(CleanerCheckpoint::read(Bytes::from_static(&[1, 8, 0])), None);
+    fn cleaner_state_round_trips() {
+        let state = CleanerState { cleaned: 7, marks: vec![(3, -1), (7, 5)], skippable_end: 0 };
+        let Op::Put { value, .. } = state.op(LogId(1)) else { panic!("expected a put") };
+        assert_eq!(CleanerState::read(value), Some(state));
+        assert_eq!(CleanerState::read(Bytes::from_static(&[1, 8, 0])), None);
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(crate) fn fill_contents(
     contents.subject_count = without_wait_limit(|| engine.subject_count(log))?;
     let last = without_wait_limit(|| engine.last(log, &all))?.unwrap_or(contents.first);
     let mut reader = RecordReader::new(engine, cache, log);
-    // The description must not depend on the object tier, so it can lack the times.
+    // Omit the time of an unreadable record, so that the description works without the object tier.
     let mut time_of = |offset| match reader.record(offset) {
         Err(ReadError::Unreadable(_)) => Ok(None),
         read => read.map(|found| found.map(|found| found.record.timestamp_ms)),
@@ -62,6 +62,7 @@ pub(crate) fn fill_contents(
     contents.last_timestamp_ms = time_of(last)?;
 
     if let Some((filter, skip)) = subjects {
+        // Count all matching subjects, but list only one page of them, after the first `skip`.
         let mut page = Vec::new();
         each_subject(engine, log, filter, |subject, span| {
             if contents.matching_subjects >= *skip && page.len() < LISTED_MAX {
@@ -222,7 +223,8 @@ fn gaps(engine: &dyn Engine, log: LogId, range: Range<u64>) -> Result<Vec<Range<
         }
 
         if records > 0 {
-            // The lower half is examined first, so the gaps are found in ascending order.
+            // The range has both records and gaps, so split it. The lower half is examined first,
+            // so the gaps are found in ascending order.
             let middle = range.start + length / 2;
             unexamined.extend([middle..range.end, range.start..middle]);
         } else if let Some(previous) = gaps.last_mut()

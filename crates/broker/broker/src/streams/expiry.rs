@@ -90,7 +90,7 @@ struct ExpiryIndex {
     /// The expiry time in Unix milliseconds and the offset of each record.
     entries: BTreeSet<(i64, u64)>,
     /// The earliest expiry time that did not fit into `entries`.
-    incomplete_from: Option<i64>,
+    first_omitted_deadline_ms: Option<i64>,
     /// The settings for which the index was built.
     rules: DeadlineRules,
     /// The engine time before which no record reaches the age limit, or `None` if the log was empty.
@@ -141,11 +141,12 @@ impl ExpiryIndex {
 
     /// Adds the expiry time of a record. A full index keeps the earliest times.
     fn add_entry(&mut self, expires_ms: i64, offset: u64) {
-        if self.incomplete_from.is_none_or(|from_ms| expires_ms < from_ms) {
+        if self.first_omitted_deadline_ms.is_none_or(|from_ms| expires_ms < from_ms) {
             self.entries.insert((expires_ms, offset));
         }
         if self.entries.len() > INDEXED_MAX {
-            self.incomplete_from = self.entries.pop_last().map(|(latest_ms, _)| latest_ms);
+            self.first_omitted_deadline_ms =
+                self.entries.pop_last().map(|(latest_ms, _)| latest_ms);
         }
     }
 
@@ -166,7 +167,7 @@ impl ExpiryIndex {
 
     /// Returns the milliseconds until the next deadline, which are 0 if it has passed.
     fn wait_ms(&self, clock_ms: i64, unix_ms: i64) -> Option<u64> {
-        let expiry = self.entries.first().map(|(at, _)| *at).or(self.incomplete_from);
+        let expiry = self.entries.first().map(|(at, _)| *at).or(self.first_omitted_deadline_ms);
         let of_wall = expiry.into_iter().chain(self.schedules.next_ms());
         let of_age = self.age_due_ms.map(|at| at.saturating_sub(clock_ms));
         let wait = of_wall.map(|at| at.saturating_sub(unix_ms)).chain(of_age).min()?;
@@ -185,7 +186,7 @@ pub(crate) struct ExpiryPass {
     started_ms: i64,
     index: ExpiryIndex,
     /// The offsets to delete, in ascending order.
-    due: Vec<u64>,
+    to_delete: Vec<u64>,
     /// Those of the offsets that have reached the age limit.
     aged: Vec<u64>,
     /// The offset below which the log must be trimmed.
@@ -205,8 +206,9 @@ impl RecordExpiry {
         Self { logs: HashMap::new(), partitions, started_ms: None, memory: 0 }
     }
 
-    /// Returns a pass for a log of a stream, unless one is running or nothing is due. In the second
-    /// case, it sets the timer.
+    /// Starts a pass, which finds the records of a log whose deadlines have come. The pass owns
+    /// the log's index until [`Self::finish`]. Returns `None` if a pass is already running, or if
+    /// nothing is due, in which case it sets the timer for the next deadline.
     pub(crate) fn start(
         &mut self,
         cx: &impl Context,
@@ -236,7 +238,7 @@ impl RecordExpiry {
             })
         });
 
-        // A running pass has taken the index.
+        // The index is absent while another pass owns it. Do not start a second one.
         let index = state.index.as_mut()?;
         if index.rules != rules {
             index.change_rules(engine, log, rules);
@@ -251,6 +253,7 @@ impl RecordExpiry {
 
         let index = state.index.take()?;
         state.busy_since_ms.get_or_insert_with(|| engine.clock_ms());
+        // Commits need not report new records while the pass runs.
         self.partitions.update(log, |partition| partition.awaits_deadline = false);
         Some(ExpiryPass {
             log,
@@ -259,7 +262,7 @@ impl RecordExpiry {
             keeps_history: stream.retention.max_per_subject != Some(1),
             started_ms,
             index,
-            due: Vec::new(),
+            to_delete: Vec::new(),
             aged: Vec::new(),
             trim: None,
             markers: Vec::new(),
@@ -269,7 +272,8 @@ impl RecordExpiry {
         })
     }
 
-    /// Takes the index back from a pass. Without `is_deleted`, its due records are found again.
+    /// Takes the index back from a pass. `is_deleted` tells whether its due records were deleted.
+    /// If not, they return to the index as overdue, so that the next pass selects them again.
     pub(crate) fn finish(
         &mut self,
         cx: &impl Context,
@@ -281,7 +285,7 @@ impl RecordExpiry {
         let Some(state) = self.logs.get_mut(&pass.log) else { return };
         let index = &mut pass.index;
         if !is_deleted {
-            index.entries.extend(pass.due.iter().map(|offset| (OVERDUE, *offset)));
+            index.entries.extend(pass.to_delete.iter().map(|offset| (OVERDUE, *offset)));
         }
 
         let entries = index.entries.len() + index.schedules.len();
@@ -291,7 +295,8 @@ impl RecordExpiry {
         state.index = Some(pass.index);
         state.memory = memory;
 
-        // After a failure, a timer would cause a busy loop. The next sweep tries again.
+        // Set the timer only after a success, because a failure would repeat in a busy loop. The
+        // next sweep retries a failed pass.
         if is_deleted && !pass.has_failed {
             if !pass.has_more {
                 state.busy_since_ms = None;
@@ -386,7 +391,7 @@ impl ExpiryPass {
         let log = self.log;
         let mut ops = Vec::new();
         let (aged, expired): (Vec<u64>, _) =
-            self.due.iter().partition(|offset| self.aged.binary_search(offset).is_ok());
+            self.to_delete.iter().partition(|offset| self.aged.binary_search(offset).is_ok());
         for (reason, offsets) in [(RemovalReason::Ttl, expired), (RemovalReason::MaxAge, aged)] {
             if !offsets.is_empty() {
                 let ranges = ranges::of(offsets);
@@ -401,8 +406,8 @@ impl ExpiryPass {
 
     /// Adds a record to those that the pass deletes.
     pub(crate) fn delete(&mut self, offset: u64) {
-        if let Err(index) = self.due.binary_search(&offset) {
-            self.due.insert(index, offset);
+        if let Err(index) = self.to_delete.binary_search(&offset) {
+            self.to_delete.insert(index, offset);
         }
     }
 
@@ -421,53 +426,59 @@ impl ExpiryPass {
 
         if self.select(&reader, unix_ms).is_err() {
             // The next pass must select these records again.
-            self.index.entries.extend(self.due.drain(..).map(|offset| (OVERDUE, offset)));
+            self.index.entries.extend(self.to_delete.drain(..).map(|offset| (OVERDUE, offset)));
             self.markers = Vec::new();
             self.has_more = false;
             self.has_failed = true;
         }
     }
 
-    /// Does the work of [`Self::run`], up to the first read that fails.
+    /// Indexes new records, runs the due schedules, selects the records that are past their TTL or
+    /// the age limit, and creates their delete markers. It stops at the first read that fails.
+    /// The results are left in `to_delete`, `trim`, `scheduled` and `markers`.
     fn select(&mut self, reader: &ScheduleReader<'_>, unix_ms: i64) -> Result<(), ReadError> {
         let engine = reader.engine;
         let index = &mut self.index;
         // The log is read again when a record that did not fit into the index is due.
-        if index.entries.is_empty() && index.incomplete_from.is_some_and(|at| at <= unix_ms) {
+        if index.entries.is_empty()
+            && index.first_omitted_deadline_ms.is_some_and(|at_ms| at_ms <= unix_ms)
+        {
             index.end = 0;
-            index.incomplete_from = None;
+            index.first_omitted_deadline_ms = None;
         }
         if index.rules.reads_records() {
+            // This sets `has_more` if it stops before the end of the log.
             self.index_new_records(reader)?;
         }
 
-        // A record that has not been read yet could stop a schedule, so the first passes after a
-        // restart run none.
+        // Run schedules only once the log has been read to its end, because an unread record could
+        // stop one.
         self.index.has_caught_up |= !self.has_more;
         if self.index.has_caught_up {
-            let stopped = &self.due[..];
+            // So far, `to_delete` has only the schedules that new records have stopped.
+            let stopped = &self.to_delete[..];
             self.has_more |=
                 self.index.schedules.run_due(reader, unix_ms, stopped, &mut self.scheduled)?;
         }
 
-        self.select_expired(engine, unix_ms)?;
+        self.select_past_ttl(engine, unix_ms)?;
         if let Some(age_ms) = self.index.rules.max_age_ms {
-            self.select_old(engine, age_ms)?;
+            self.select_past_max_age(engine, age_ms)?;
         }
-        self.due.sort_unstable();
-        self.due.dedup();
+        self.to_delete.sort_unstable();
+        self.to_delete.dedup();
         self.create_markers(reader, unix_ms)
     }
 
     /// Selects the indexed records whose TTL has ended.
-    fn select_expired(&mut self, engine: &dyn Engine, unix_ms: i64) -> Result<(), ReadError> {
+    fn select_past_ttl(&mut self, engine: &dyn Engine, unix_ms: i64) -> Result<(), ReadError> {
         let all = Filter::everything(WildcardScope::All);
         for _ in 0..PASS_RECORDS {
             let due = self.index.entries.first().filter(|(expires_ms, _)| *expires_ms <= unix_ms);
             let Some(&(expires_ms, offset)) = due else { return Ok(()) };
             let still_exists = engine.count(self.log, &all, offset..offset + 1)? > 0;
             if still_exists {
-                self.due.push(offset);
+                self.to_delete.push(offset);
             }
             self.index.entries.remove(&(expires_ms, offset));
         }
@@ -485,7 +496,7 @@ impl ExpiryPass {
         let Some(markers) = reader.stream.options.markers.as_deref() else { return Ok(()) };
         let engine = reader.engine;
         let mut records = RecordReader::new(engine, reader.cache, self.log);
-        for offset in &self.due {
+        for offset in &self.to_delete {
             if let Some(found) = records.record(*offset)?
                 && !is_marker(markers, &found.record)
                 && self.empties_subject(engine, &found)?
@@ -497,7 +508,7 @@ impl ExpiryPass {
     }
 
     /// Selects the records that have reached the age limit, and finds out when the next one can.
-    fn select_old(&mut self, engine: &dyn Engine, age_ms: u64) -> Result<(), ReadError> {
+    fn select_past_max_age(&mut self, engine: &dyn Engine, age_ms: u64) -> Result<(), ReadError> {
         let log = self.log;
         let clock_ms = engine.clock_ms();
         let bounds = engine.bounds(log).ok_or(ReadError::NoLog)?;
@@ -506,21 +517,15 @@ impl ExpiryPass {
             engine.appended_since(log, add_ms(clock_ms, wait_ms).saturating_sub_unsigned(age_ms))
         };
 
-        // A record that has not been read yet could be permanent.
+        // With TTLs, stop at the end of the index, because an unread record could be permanent,
+        // which exempts it from the age limit.
         let known_end = if self.index.rules.has_ttl { self.index.end } else { u64::MAX };
         let first_young = first_young_after(0)?.min(known_end).max(bounds.first);
 
-        // A trim would leave no markers, and would remove permanent records too.
-        self.index.permanent.remove_range(..bounds.first);
-        let has_old_permanent = self.index.permanent.min().is_some_and(|first| first < first_young);
-        if self.has_markers || has_old_permanent {
-            self.select_each_below(engine, first_young)?;
-        } else if first_young > bounds.first {
-            self.trim = Some(first_young);
-        }
+        self.select_or_trim(engine, bounds.first, first_young)?;
 
-        // The engine does not tell the time of an append, so the wait doubles while no further
-        // record expires within it.
+        // Estimate when the next record expires, because the engine does not report append times:
+        // double the wait as long as no further record would expire within it.
         let has_young = first_young < bounds.end;
         let mut wait_ms = INTERVAL_MS;
         while has_young && wait_ms < WAIT_MAX_MS && first_young_after(2 * wait_ms)? <= first_young {
@@ -530,6 +535,25 @@ impl ExpiryPass {
         let keeps_only_permanent = !has_young && !self.has_more && !self.index.permanent.is_empty();
         let needs_timer = bounds.records > 0 && !keeps_only_permanent;
         self.index.age_due_ms = needs_timer.then(|| add_ms(clock_ms, wait_ms));
+        Ok(())
+    }
+
+    /// Plans the removal of the records below `first_young`, as a trim if possible. Selects single
+    /// records if the stream needs delete markers or an old record is permanent, because a trim
+    /// respects neither.
+    fn select_or_trim(
+        &mut self,
+        engine: &dyn Engine,
+        log_start: u64,
+        first_young: u64,
+    ) -> Result<(), ReadError> {
+        self.index.permanent.remove_range(..log_start);
+        let has_old_permanent = self.index.permanent.min().is_some_and(|first| first < first_young);
+        if self.has_markers || has_old_permanent {
+            self.select_each_below(engine, first_young)?;
+        } else if first_young > log_start {
+            self.trim = Some(first_young);
+        }
         Ok(())
     }
 
@@ -546,11 +570,13 @@ impl ExpiryPass {
         }
 
         self.aged.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
-        self.due.extend(&self.aged);
+        self.to_delete.extend(&self.aged);
         Ok(())
     }
 
     /// Reads the next records of the log, and adds their schedules and TTLs to the index.
+    /// Schedules that these records stop are added to `to_delete`. `has_more` tells afterwards
+    /// whether unread records remain.
     fn index_new_records(&mut self, reader: &ScheduleReader<'_>) -> Result<(), ReadError> {
         let engine = reader.engine;
         let cache = reader.cache;
@@ -568,7 +594,7 @@ impl ExpiryPass {
             let record = &message.record;
             if index.rules.has_schedules {
                 let stopped_schedule = index.schedules.add(reader, *offset, message)?;
-                self.due.extend(stopped_schedule);
+                self.to_delete.extend(stopped_schedule);
             }
             if !index.rules.has_ttl {
                 continue;
@@ -580,8 +606,8 @@ impl ExpiryPass {
             if let Some(properties) = &record.properties
                 && let Some(mut expires_ms) = properties.expires_at_ms
             {
-                // A record with history stays as long as a marker, so that no watcher misses it
-                // (NATS ADR-43).
+                // If the stream keeps several records per subject, extend the TTL to at least that
+                // of a delete marker, so that no watcher misses the record (NATS ADR-43).
                 if self.keeps_history
                     && let Some(markers) = &self.stream.options.markers
                 {
@@ -605,8 +631,9 @@ impl ExpiryPass {
             return Ok(true);
         }
         let filter = Filter::literal(&found.subject);
-        let older = engine.offsets(self.log, &filter, span.first..span.last, self.due.len())?;
-        Ok(older.iter().all(|offset| self.due.binary_search(offset).is_ok()))
+        let older =
+            engine.offsets(self.log, &filter, span.first..span.last, self.to_delete.len())?;
+        Ok(older.iter().all(|offset| self.to_delete.binary_search(offset).is_ok()))
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn read(
     max_bytes: usize,
 ) -> Result<Vec<Bytes>, ReadError> {
     let add_header = |record: &mut RecordView, subject: &Subject| {
-        // A publisher must not be able to claim another subject.
+        // Remove any such header from the publisher, so that it cannot claim another subject.
         record.headers.retain(|(name, _)| name != SUBJECT_HEADER);
         record.headers.push((Bytes::from_static(SUBJECT_HEADER), Some(subject.bytes().clone())));
     };
@@ -53,6 +53,8 @@ pub(crate) fn read(
         let Some((batches, next)) = page else { break };
 
         for part in batches.iter().filter_map(|stored| matching(stored, filter, add_header)) {
+            // The first batch is returned even if it exceeds the limit, so that the reader
+            // advances.
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);
             }

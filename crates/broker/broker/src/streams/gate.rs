@@ -129,7 +129,8 @@ pub(crate) fn authorize<'a>(
             (Action::Consume, is_allowed)
         }
         Access::Browse => {
-            // The reader checks the grants for each subject that it returns.
+            // Treat all subjects as covered by grants here, because the reader later checks the
+            // grants for each subject that it returns.
             let is_covered = true;
             (Action::Consume, can_read_part(catalog, permissions, name, is_covered))
         }
@@ -137,7 +138,8 @@ pub(crate) fn authorize<'a>(
             for subject in subjects {
                 check_copy(permissions, catalog.stream(name), origin, subject)?;
             }
-            // The creator of a source has altered the stream, and needs no further grant for it.
+            // A client needs the permission to publish. A source needs no grant, because its
+            // creator was allowed to alter the stream, but denies still apply to it.
             let is_allowed = match origin {
                 CopyOrigin::Client => allows_whole(Action::Publish),
                 CopyOrigin::LocalSource | CopyOrigin::ExternalSource => {
@@ -151,7 +153,7 @@ pub(crate) fn authorize<'a>(
 
     match is_allowed {
         true => Ok(Permit(stream)),
-        false => Err(Denied(describe_permission((action, ResourceKind::Stream, name)))),
+        false => Err(Denied(describe_permission(action, ResourceKind::Stream, name))),
     }
 }
 
@@ -193,7 +195,8 @@ pub(crate) fn can_access_stream(
     if name == AUDIT_STREAM.as_bytes() {
         return can_access_audit_stream(permissions, action);
     }
-    // A changelog shows the committed offsets of every group.
+    // Reading a changelog needs the permission to describe all groups, because it shows their
+    // committed offsets.
     if action == Consume && !can_describe_all_groups(permissions) && is_changelog(catalog, name) {
         return false;
     }
@@ -216,7 +219,8 @@ pub(crate) fn can_access_stream(
     }
 
     match (permissions.decide(action, ResourceKind::Stream, name), action) {
-        // The records reach the subscribers of the one subject that the stream captures.
+        // If the stream captures one subject under another name, also require the permission to
+        // publish to it, because the records reach that subject's subscribers.
         (Decision::Allowed, Publish) => {
             stream.and_then(Stream::single_subject).is_none_or(|subject| {
                 let is_named_after_subject =
@@ -311,15 +315,16 @@ fn check_copy(
     origin: CopyOrigin,
     subject: &Subject,
 ) -> Result<(), Denied> {
-    let required = (Action::Publish, ResourceKind::Subject, subject.as_bytes());
+    let name = subject.as_bytes();
     let is_captured =
         || target.is_some_and(|stream| stream.filters.iter().any(|own| own.matches(subject)));
     if can_publish(permissions, subject) {
         Ok(())
     } else if origin == CopyOrigin::LocalSource && !is_captured() {
-        denies::check_name(permissions, required).map_err(Denied)
+        denies::check_name(permissions, Action::Publish, ResourceKind::Subject, name)
+            .map_err(Denied)
     } else {
-        Err(Denied(describe_permission(required)))
+        Err(Denied(describe_permission(Action::Publish, ResourceKind::Subject, name)))
     }
 }
 
@@ -373,6 +378,7 @@ fn can_access_filter_view(
     action: Action,
     view: &Stream,
 ) -> bool {
+    // A filter view has exactly one filter.
     let [filter] = &view.filters[..] else { return false };
     let is_source_denied = || {
         let sources =
@@ -394,7 +400,8 @@ fn can_access_filter_view(
                 && !(has_read_deny(permissions) && is_source_denied())
         }
         (Decision::Allowed, _) => true,
-        // Each record is authorized again when it is published to its subject.
+        // A grant for any of the view's subjects is enough, because each record is authorized again
+        // when it is published to its subject.
         (Decision::NoMatch, Action::Publish) => {
             permissions.allows_some_subject(action, &symbols(filter))
         }
@@ -437,6 +444,8 @@ pub(crate) fn is_denied_under_other_name(
         return true;
     }
 
+    // A deny for the default stream also covers the views and promoted streams that have records in
+    // its logs.
     if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
         return false;
     }
@@ -482,7 +491,8 @@ fn can_receive_all(
 ) -> bool {
     let allowed = |filter: &Filter| permissions.can_subscribe(&Exchange::SHARED, filter, denied);
     let captured = match stream {
-        // The default stream can contain any subject.
+        // Only a grant for all subjects covers a stream without filters, such as the default
+        // stream, because it can contain any subject.
         Some(stream) if stream.filters.is_empty() => {
             return allowed(&Filter::everything(WildcardScope::All));
         }
@@ -512,19 +522,26 @@ pub(crate) fn contents_deny(
         return None;
     }
     let deny = |filter: &Filter| overlapping_deny(permissions, action, filter);
-    let written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
+    // This checks the one subject that producers write when they use the name.
+    let deny_for_written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
     match (action, stream) {
         // A stream stays visible if only some of its views are hidden.
         (Create | Describe, Some(_)) => None,
-        (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => written(),
-        // The default stream can contain any subject.
+        (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => {
+            deny_for_written()
+        }
+        // Check all subjects for a stream without filters, because the default stream, which has
+        // none, can contain any subject.
         (Consume | Purge | Delete | Alter, Some(stream))
             if stream.filters.is_empty() && stream.options.copied_filters.is_empty() =>
         {
             deny(&Filter::everything(WildcardScope::All))
         }
-        (Consume | Purge | Delete | Alter, Some(stream)) => {
-            stream.filters.iter().chain(stream.uncaptured_filters()).find_map(deny).or_else(written)
-        }
+        (Consume | Purge | Delete | Alter, Some(stream)) => stream
+            .filters
+            .iter()
+            .chain(stream.uncaptured_filters())
+            .find_map(deny)
+            .or_else(deny_for_written),
     }
 }

@@ -51,18 +51,10 @@ impl OffsetSearch {
 
     /// Executes one step. A step that fails can be repeated.
     pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<SearchStep, ReadError> {
-        if !self.is_started
-            && let Some(time_ms) = self.time_ms()
-            && let PartitionSource::View { log, .. }
-            | PartitionSource::Promoted { log, .. }
-            | PartitionSource::Filtered(log, _) = &self.source
-        {
-            // The first such record of the whole log is a lower bound for any one subject.
-            let log = self.source.older().map_or(*log, |older| older.log);
-            let found = seek(engine, log, time_ms, Isolation::Committed)?;
-            self.from = found.map_or(u64::MAX, |found| found.offset);
+        if !self.is_started {
+            self.skip_older_records(engine)?;
+            self.is_started = true;
         }
-        self.is_started = true;
 
         let offset = match self.position {
             Position::Earliest => self.source.bounds(engine).map(|(start, _)| start)?,
@@ -79,6 +71,22 @@ impl OffsetSearch {
             }
         };
         Ok(Break(Some(Located { offset, timestamp_ms: NO_TIMESTAMP })))
+    }
+
+    /// Starts the scan for a time at the first record of the shared log that is new enough. No
+    /// record of the partition before it can match.
+    fn skip_older_records(&mut self, engine: &dyn Engine) -> Result<(), ReadError> {
+        if let Some(time_ms) = self.time_ms()
+            && let PartitionSource::View { log, .. }
+            | PartitionSource::Promoted { log, .. }
+            | PartitionSource::Filtered(log, _) = &self.source
+        {
+            let log = self.source.older().map_or(*log, |older| older.log);
+            let found = seek(engine, log, time_ms, Isolation::Committed)?;
+            // If all records are too old, nothing is left to scan.
+            self.from = found.map_or(u64::MAX, |found| found.offset);
+        }
+        Ok(())
     }
 
     /// Returns the time to search for, unless the position is not a given time.

@@ -165,8 +165,9 @@ fn upstream_of(catalog: &Catalog, queue: &[u8]) -> Vec<BindTarget> {
     upstream
 }
 
-/// Returns the new sources of a stream queue's stream, if a message can have passed a subject,
-/// exchange or queue that the stream does not remember yet.
+/// The stream of a stream queue records, in its sources, the subjects, exchanges and queues that
+/// its messages can have passed. Returns those sources extended by the path of `message`, or `None`
+/// if that adds nothing.
 pub(crate) fn with_inputs_of(
     catalog: &Catalog,
     name: &[u8],
@@ -181,16 +182,8 @@ pub(crate) fn with_inputs_of(
     let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
     let queues = deaths.clone().map(|death| (&death.queue[..], OriginKind::Queue));
     let addresses = deaths.map(|death| &death.address).chain([&message.address]);
-    let addressed_exchanges = addresses.clone().filter_map(|address| match address {
-        Address::Subject(exchange, _) => declared_name(exchange),
-        Address::Queue(_) => None,
-    });
-    let bound_exchanges = upstream.iter().filter_map(|target| match target {
-        BindTarget::Exchange(name) => Some(&name[..]),
-        BindTarget::Queue(_) => None,
-    });
     let exchanges =
-        addressed_exchanges.chain(bound_exchanges).map(|name| (name, OriginKind::Exchange));
+        passed_exchanges(addresses.clone(), &upstream).map(|name| (name, OriginKind::Exchange));
 
     // The old sources are cloned only if there is something to add.
     let old = sources_of(catalog, name);
@@ -205,6 +198,7 @@ pub(crate) fn with_inputs_of(
         }
     }
 
+    // Queues and exchanges are remembered by their names, but subjects by filters that match them.
     let known_filters = old.map_or(&[][..], |old| &old.renamed_filters);
     for address in addresses {
         if let Address::Subject(exchange, subject) = address
@@ -217,6 +211,23 @@ pub(crate) fn with_inputs_of(
     new.filter(|new| Some(new) != old)
 }
 
+/// Returns the names of the declared exchanges that a message can have passed: those in its
+/// addresses, and those whose bindings lead to its queue.
+fn passed_exchanges<'a>(
+    addresses: impl Iterator<Item = &'a Address>,
+    upstream: &'a [BindTarget],
+) -> impl Iterator<Item = &'a [u8]> {
+    let addressed = addresses.filter_map(|address| match address {
+        Address::Subject(exchange, _) => declared_name(exchange),
+        Address::Queue(_) => None,
+    });
+    let bound = upstream.iter().filter_map(|target| match target {
+        BindTarget::Exchange(name) => Some(&name[..]),
+        BindTarget::Queue(_) => None,
+    });
+    addressed.chain(bound)
+}
+
 /// Returns the filter by which a stream remembers the subject of a message, or `None` if the
 /// message has passed only declared exchanges, which are remembered by their names.
 fn input_filter(
@@ -225,7 +236,8 @@ fn input_filter(
     exchange: &Exchange,
     subject: &Subject,
 ) -> Option<Filter> {
-    // The filter of a binding covers the later messages too.
+    // Prefer the filter of a matching binding to the literal subject, because it covers later
+    // messages too.
     let bindings = || upstream.iter().flat_map(|target| catalog.bindings_to(target));
     for binding in bindings().take(FORMER_ORIGINS_MAX) {
         if declared_name(&binding.source).is_none() && binding.filter.matches(subject) {
@@ -236,7 +248,9 @@ fn input_filter(
         return Some(Filter::literal(subject));
     }
 
-    // A binding that was not examined can lead from the shared exchange, which sorts first.
+    // If there were too many bindings to examine, the message can still have passed the shared
+    // exchange, so remember its subject. Only the first source of each target is checked, because
+    // the shared exchange sorts first.
     let has_shared_source = upstream
         .iter()
         .any(|target| catalog.sources_of(target).next().is_some_and(|source| source.is_shared()));

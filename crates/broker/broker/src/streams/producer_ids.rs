@@ -38,6 +38,7 @@ impl ProducerIds {
             return;
         }
 
+        // Store the end of the next block before using it, so that no id repeats after a restart.
         self.reserving = true;
         let upto = self.upto + PRODUCER_BLOCK;
         let op = Op::Put {

@@ -46,8 +46,10 @@ impl PendingPurge {
         reply_to: ReplyTo,
         found: &StreamOrView,
     ) -> Self {
+        // `subjects` lists the pairs of a log and a subject to purge below the offset `end`.
         let (id, end, subjects): (_, _, Vec<_>) = match found {
-            // The subject can be stored in another log now than when the view was created.
+            // Purge both the subject's current log and the one that it had when the view was
+            // created, because they can differ.
             StreamOrView::View(view) => {
                 let logs = [PartitionSource::of_view(router, view.clone()).log(), LogId(view.log)];
                 (view.id, u64::MAX, logs.map(|log| (log, view.subject.clone())).into())
@@ -70,7 +72,8 @@ impl PendingPurge {
             }
         }
 
-        // Without such records, the purge needs no load.
+        // If no other log has records, the purge is done at once, without a search on a reader
+        // thread.
         let planned = subjects.is_empty().then_some(Ok(PurgePage::Done { first: 0 }));
         Self {
             reply_to,
@@ -108,7 +111,8 @@ impl PendingPurge {
     }
 
     /// Returns the next operation and the number of records that it deletes.
-    fn next(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
+    fn plan_next_op(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
+        // Tell the engine that the previous page is deleted, which saves later queries a search.
         if let Some(PurgedRange { log, subject, range }) = self.last_page.take() {
             engine.note_purged(log, &subject, range);
         }
@@ -148,7 +152,8 @@ impl PendingPurge {
         let offsets = match engine.offsets(log, &filter, range.clone(), page_size) {
             Ok(offsets) => offsets,
             Err(error) => {
-                // A rollup repeats the step after it has answered its publisher.
+                // Put the step back for a retry. If storage is unavailable, the purge of a rollup
+                // answers its publisher first, and then runs this step again.
                 self.steps.push_front(PurgeStep::Matching { log, filter, range, limit });
                 return Err(read_error(&error));
             }
@@ -196,16 +201,13 @@ impl PendingPurge {
     ) -> Option<PurgedStream> {
         let reply_to = self.reply_to;
         match self.planned.take() {
-            None => self.load_page(cx),
+            // No page is planned yet, so search for the next one.
+            None => self.plan_page_on_reader_thread(cx),
 
-            // The message is stored, so an unavailable object tier must not fail its publish. The
-            // publisher gets its reply now, and the purge continues without a client.
+            // Answer the publisher of a rollup now, and retry the purge. Its message is already
+            // stored, so an unavailable object tier must not fail the publish.
             Some(Err(RequestError::StorageUnavailable)) if self.is_publisher_waiting() => {
-                let silent = AfterPurge::Send(Box::new(Reply::Done));
-                if let AfterPurge::Send(reply) = std::mem::replace(&mut self.then, silent) {
-                    cx.reply(reply_to, *reply);
-                }
-                self.reply_to = ReplyTo::silent(reply_to.conn);
+                self.answer_publisher_early(cx);
                 return self.advance(cx);
             }
             Some(Err(error)) => cx.reject(reply_to, error),
@@ -225,8 +227,17 @@ impl PendingPurge {
         None
     }
 
+    /// Sends the reply of a rollup now, so that the purge continues without a client.
+    fn answer_publisher_early(&mut self, cx: &mut impl EventContext<StreamEvent>) {
+        let silent = AfterPurge::Send(Box::new(Reply::Done));
+        if let AfterPurge::Send(reply) = std::mem::replace(&mut self.then, silent) {
+            cx.reply(self.reply_to, *reply);
+        }
+        self.reply_to = ReplyTo::silent(self.reply_to.conn);
+    }
+
     /// Plans the next page on a reader thread.
-    fn load_page(mut self, cx: &impl EventContext<StreamEvent>) {
+    fn plan_page_on_reader_thread(mut self, cx: &impl EventContext<StreamEvent>) {
         cx.load(PAGE * size_of::<Range<u64>>(), move |engine, _| {
             let page = if self.is_publisher_waiting() {
                 storage::limit_remote_wait(OPTIONAL_READ_WAIT, || self.plan_page(engine))
@@ -264,7 +275,7 @@ impl PendingPurge {
 
     /// Finds the records of the next page. It can wait for the disk.
     fn plan_page(&mut self, engine: &dyn Engine) -> Result<PurgePage, RequestError> {
-        if let Some((op, records)) = self.next(engine)? {
+        if let Some((op, records)) = self.plan_next_op(engine)? {
             return Ok(PurgePage::Write(op, records));
         }
 
@@ -365,7 +376,7 @@ fn count_records(engine: &dyn Engine, log: LogId, range: Range<u64>) -> Result<u
     engine.count(log, &all, range).map_err(|error| read_error(&error))
 }
 
-/// Translates a purge of a partition into parts on its logs.
+/// Translates a purge of a partition into steps on the logs that hold its records.
 fn plan_purge(
     engine: &dyn Engine,
     source: &PartitionSource,
@@ -375,41 +386,51 @@ fn plan_purge(
     let resolve_end = |below: Option<u64>| match below {
         None => Ok(end),
         Some(below) if below > source.high_watermark(engine, end) => Err(RequestError::OutOfRange),
-        // The records of an open transaction, and those after them, stay until it has ended.
+        // Stop at `end`, which an open transaction holds below the high watermark. The records
+        // from there on must stay until the transaction has ended.
         Some(below) => Ok(below.min(end)),
     };
 
     match selector {
-        PurgeSelector::Below(offset) => {
-            let upto = resolve_end(offset)?;
-            let all = Filter::everything(WildcardScope::All);
-            Ok(match source {
-                PartitionSource::Log(log) => [PurgeStep::Below { log: *log, first: upto }].into(),
-                PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
-                // A view shares its log with other subjects, so that log cannot be trimmed.
-                PartitionSource::View { .. } => matching(engine, source, &all, first..upto, 0)?,
-                PartitionSource::Promoted { log, until, .. } => {
-                    let mut steps = matching(engine, source, &all, first..upto.min(*until), 0)?;
-                    steps.push_back(PurgeStep::Below { log: *log, first: upto });
-                    steps
-                }
-            })
-        }
+        PurgeSelector::Below(offset) => plan_prefix(engine, source, first..resolve_end(offset)?),
         PurgeSelector::Lost(offset) => Ok(match source {
             PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => {
                 [PurgeStep::Lost { log: *log, below: resolve_end(offset)? }].into()
             }
-            // The log belongs to another stream, and the subjects of its lost records are unknown.
+            // Purge nothing for a view: its log belongs to another stream, and it is unknown which
+            // of the lost records were the view's.
             PartitionSource::View { .. } | PartitionSource::Filtered(..) => VecDeque::new(),
         }),
         PurgeSelector::Matching { filter, below: offset, keep } => {
             let upto = resolve_end(offset)?;
-            matching(engine, source, &filter, first..upto, keep)
+            plan_matching(engine, source, &filter, first..upto, keep)
         }
         PurgeSelector::Offsets(offsets) if offsets.len() > OFFSETS_MAX => {
             Err(RequestError::Limit(Limit::OffsetsPerPurge))
         }
         PurgeSelector::Offsets(offsets) => plan_offsets(engine, source, offsets),
+    }
+}
+
+/// Plans the deletion of the first records of a partition. Its own log is trimmed. In a log that it
+/// shares with other subjects, its records are deleted individually.
+fn plan_prefix(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    prefix: Range<u64>,
+) -> Result<VecDeque<PurgeStep>, RequestError> {
+    let all = Filter::everything(WildcardScope::All);
+    let keep = 0;
+    match source {
+        PartitionSource::Log(log) => Ok([PurgeStep::Below { log: *log, first: prefix.end }].into()),
+        PartitionSource::Filtered(..) => Err(RequestError::Reserved),
+        PartitionSource::View { .. } => plan_matching(engine, source, &all, prefix, keep),
+        PartitionSource::Promoted { log, until, .. } => {
+            let in_predecessor = prefix.start..prefix.end.min(*until);
+            let mut steps = plan_matching(engine, source, &all, in_predecessor, keep)?;
+            steps.push_back(PurgeStep::Below { log: *log, first: prefix.end });
+            Ok(steps)
+        }
     }
 }
 
@@ -430,7 +451,8 @@ fn plan_offsets(
         | PartitionSource::Promoted { log, subject, .. } => (*log, subject),
     };
 
-    // The log can have records of other subjects, which this partition must not delete.
+    // Keep only the offsets whose record has this subject, because the log can also have records
+    // of other subjects, which this partition must not delete.
     let filter = Filter::literal(subject);
     let of_subject = |log, mut offsets: Vec<u64>| {
         offsets.retain(|offset| {
@@ -442,12 +464,13 @@ fn plan_offsets(
     let Some(PredecessorPart { log: old, until, .. }) = source.older() else {
         return Ok([of_subject(log, offsets)].into());
     };
+    // The offsets below `until` are in the predecessor log, and the others in the current one.
     let newer = offsets.split_off(offsets.partition_point(|offset| *offset < until));
     Ok([of_subject(old, offsets), of_subject(log, newer)].into())
 }
 
 /// Plans the deletion of the matching records in a range, except the newest `keep`.
-fn matching(
+fn plan_matching(
     engine: &dyn Engine,
     source: &PartitionSource,
     filter: &Filter,
@@ -482,12 +505,21 @@ fn matching(
     segments.retain(|(.., range)| !range.is_empty());
 
     if keep == 0 {
-        // Counting the records would search the log a second time.
+        // Delete without a limit, which saves the search that counts the records.
         let step =
             |(log, filter, range)| PurgeStep::Matching { log, filter, range, limit: u64::MAX };
         return Ok(segments.into_iter().map(step).collect());
     }
 
+    plan_all_but_newest(engine, segments, keep)
+}
+
+/// Plans the deletion of the matching records in ranges of logs, except the newest `keep`.
+fn plan_all_but_newest(
+    engine: &dyn Engine,
+    segments: Vec<(LogId, Filter, Range<u64>)>,
+    keep: u64,
+) -> Result<VecDeque<PurgeStep>, RequestError> {
     let mut counted = Vec::new();
     let mut total: u64 = 0;
     for (log, filter, range) in segments {

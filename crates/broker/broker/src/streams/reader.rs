@@ -160,8 +160,9 @@ impl PartitionReader {
         self.read_last(limit).map_err(|error| read_error(&error))
     }
 
-    /// Like [`Self::last`], for a partition that this kernel stores. A log is read only forward, so
-    /// this reads a window at its end, and doubles it until it has enough records.
+    /// Returns up to `limit` of the newest messages of a partition that this kernel stores, and the
+    /// offset after them. A log is read only forward, so this reads a window at its end, and
+    /// doubles it until it has enough records.
     fn read_last(&self, limit: usize) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
 
@@ -174,7 +175,8 @@ impl PartitionReader {
         loop {
             let from = end.saturating_sub(window).max(first);
             let (messages, next) = self.read_some(from, usize::MAX, self.max_bytes)?;
-            if next >= end {
+            let is_read_to_end = next >= end;
+            if is_read_to_end {
                 newest = messages;
                 newest_end = next;
                 complete_window = window;
@@ -183,10 +185,11 @@ impl PartitionReader {
                 }
                 window = window.saturating_mul(2);
             } else if newest.is_empty() && window - complete_window > 1 {
-                // Views and logs with deleted records have offset gaps. This window was too large
-                // to read to its end, so bisect toward the last window that was empty.
+                // This window exceeds the size limit, but the smaller one had only an offset gap,
+                // as views and logs with deleted records have. Try a size between the two.
                 window = complete_window + (window - complete_window) / 2;
             } else {
+                // The size limit allows no larger window, so return fewer records.
                 break;
             }
         }

@@ -50,6 +50,7 @@ type Outcome<T> = Result<Result<T, RequestError>, ReadError>;
 
 impl RecordQuery {
     /// Runs the search and reads the records.
+    /// The outer error is a failed read, and the inner one a refusal of the request.
     pub(crate) fn run(&self, engine: &dyn Engine, cache: &BatchCache) -> Outcome<FoundRecords> {
         let limit = self.batch.map_or(1, |batch| (batch as usize).clamp(1, RECORDS_MAX));
         for _ in 0..ATTEMPTS {
@@ -64,6 +65,7 @@ impl RecordQuery {
                 continue;
             };
 
+            // `remaining` is the number of matching records that the reply leaves out.
             let remaining = match (&self.selector, records.last()) {
                 // This search has stopped at the limit, so the later records must be counted.
                 (RecordSelector::From(filter, _), Some(last)) if self.batch.is_some() => {
@@ -89,7 +91,7 @@ impl RecordQuery {
         for offset in offsets {
             match (reader.record(*offset)?, &self.selector) {
                 (Some(found), _) => records.push(found),
-                // Another search would select the same offset.
+                // Do not ask for another search, because it would select the same offset.
                 (None, RecordSelector::Offset(_)) => {}
                 // The records before the removed one are a valid, shorter result.
                 (None, RecordSelector::From(..)) if !records.is_empty() => break,
@@ -103,6 +105,7 @@ impl RecordQuery {
     }
 
     /// Returns the selected offsets in ascending order, and the end of the search.
+    /// The outer error is a failed read, and the inner one a refusal of the request.
     fn select(&self, engine: &dyn Engine, end: u64, limit: usize) -> Outcome<(Vec<u64>, u64)> {
         let log = self.log;
         let resolve = |bound: &RecordBound| match bound {
@@ -131,7 +134,8 @@ impl RecordQuery {
                 let selected =
                     last_per_subject(engine, log, filters, *from..end, before.is_some())?;
                 return Ok(selected.map(|offsets| {
-                    // Without a bound, the search can find records that were appended meanwhile.
+                    // Raise `end` past the last result, because a search without `before` can find
+                    // records that were appended meanwhile.
                     let end = offsets.last().map_or(end, |last| end.max(last + 1));
                     (offsets, end)
                 }));
@@ -143,6 +147,7 @@ impl RecordQuery {
 
 /// Returns the last offset of each matching subject, if it is not below `range`. With `is_bounded`,
 /// the records after `range` are ignored.
+/// The outer error is a failed read, and the inner one reports too many filters or subjects.
 fn last_per_subject(
     engine: &dyn Engine,
     log: LogId,
@@ -220,22 +225,15 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Returns the record at an offset, or `None` if there is none.
+    /// Call it with ascending offsets, because the cached batch only moves forward.
     pub(crate) fn record(&mut self, offset: u64) -> Result<Option<FoundRecord>, ReadError> {
         if self.batch.as_ref().is_none_or(|batch| batch.last < offset) {
-            // A scan, such as the upload of a backlog, must not fill the cache.
-            if let Some(finished) = self.batch.take().filter(|batch| batch.last + 1 == offset) {
-                self.cache.release(&finished.bytes);
-            }
-            // The smallest limit reads a single batch.
-            let limits = ReadLimits { max_bytes: 1, include_pinned: false };
-            self.batch = match self.engine.read(self.log, offset, limits) {
-                Err(ReadError::OutOfRange { .. }) => None,
-                batches => batches?.into_iter().next(),
-            };
+            self.read_batch(offset)?;
         }
 
         if self.decoded.last().is_none_or(|(last, _)| *last < offset) {
-            // Each step indexes a small batch again, so a consecutive read takes longer steps.
+            // Decode several records at once if the caller asks for consecutive offsets, because
+            // each call of `decode` has to locate the records of a small batch again.
             let is_next = self.decoded.last().is_some_and(|(last, _)| last + 1 == offset);
             let limits = StepLimits {
                 records: if is_next { READ_AHEAD } else { 1 },
@@ -248,11 +246,27 @@ impl<'a> RecordReader<'a> {
             return Ok(None);
         };
         let (_, message) = &self.decoded[index];
-        // A copy does not keep the whole batch in memory.
+        // Copy the subject and the record, so that they do not keep the whole batch in memory.
         let subject = message.subject().map(Subject::detached).unwrap_or_default();
         let mut record = message.record.clone();
         broker_api::detach_record(&mut record);
         self.bytes += record.size() + subject.as_bytes().len();
         Ok(Some(FoundRecord { offset, subject, record }))
+    }
+
+    /// Replaces the current batch with the first one from `offset` on.
+    fn read_batch(&mut self, offset: u64) -> Result<(), ReadError> {
+        // Release a batch that was read to its end, so that a scan does not fill the cache.
+        if let Some(finished) = self.batch.take().filter(|batch| batch.last + 1 == offset) {
+            self.cache.release(&finished.bytes);
+        }
+
+        // The smallest limit reads a single batch.
+        let limits = ReadLimits { max_bytes: 1, include_pinned: false };
+        self.batch = match self.engine.read(self.log, offset, limits) {
+            Err(ReadError::OutOfRange { .. }) => None,
+            batches => batches?.into_iter().next(),
+        };
+        Ok(())
     }
 }

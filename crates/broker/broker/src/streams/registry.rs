@@ -27,6 +27,8 @@ impl StreamOrView {
         }
     }
 
+    /// Describes the stream or view for a client that has named it as `requested`. A view has one
+    /// partition, is never internal, and reports the default retention.
     pub(crate) fn status(&self, shards: &Shards, requested: StreamRef) -> StreamStatus {
         let (name, id, logs, internal, retention) = match self {
             Self::Stream(stream) => (
@@ -144,4 +146,9 @@ pub(crate) fn durability_of(durability: Durability) -> WriteMode {
         Durability::Async => WriteMode::Async,
         Durability::Durable => WriteMode::Durable,
     }
+}
+
+/// Returns `true` if the named queue is a stream queue.
+pub(crate) fn is_stream_queue(catalog: &Catalog, name: &[u8]) -> bool {
+    catalog.queue(name).is_some_and(|queue| queue.declaration.options().is_stream)
 }

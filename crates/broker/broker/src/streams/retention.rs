@@ -38,30 +38,31 @@ pub(crate) struct AgeRetention {
 }
 
 impl AgeRetention {
-    /// Applies the age limit to the next logs. Returns those of their streams that also have timers
-    /// of their own.
+    /// Applies the age limit to about `LOGS_PER_TICK` logs, continuing after the stream at which
+    /// the last call stopped. Returns the names of the visited streams that have record deadlines,
+    /// such as TTLs or schedules, which this sweep does not handle.
     pub(crate) fn expire(
         &mut self,
         cx: &impl EventContext<StreamEvent>,
         catalog: &Catalog,
     ) -> Vec<Bytes> {
-        let mut timed = Vec::new();
+        let mut with_deadlines = Vec::new();
         let mut unmeasured = Vec::new();
         let engine = cx.engine();
-        let mut looked_at = 0;
+        let mut cost = 0;
         let from = self.last_stream.take();
         for stream in catalog.streams_after(from.as_deref()) {
-            if looked_at >= LOGS_PER_TICK {
+            if cost >= LOGS_PER_TICK {
                 break;
             }
             if has_deadlines(stream) {
-                timed.push(stream.name.clone());
+                with_deadlines.push(stream.name.clone());
             }
             self.last_stream = Some(stream.name.clone());
-            looked_at += 1 + sweep_stream(cx, stream, &mut unmeasured);
+            cost += 1 + sweep_stream(cx, stream, &mut unmeasured);
         }
 
-        let is_round_complete = looked_at < LOGS_PER_TICK;
+        let is_round_complete = cost < LOGS_PER_TICK;
         if is_round_complete {
             self.last_stream = None;
             self.round_since_ms = None;
@@ -69,22 +70,13 @@ impl AgeRetention {
             self.round_since_ms.get_or_insert_with(|| engine.clock_ms());
         }
 
-        for log in RESERVED_LOGS {
-            // A reserved log is created at its first use.
-            let Some(bounds) = engine.bounds(log) else { continue };
-            if bounds.needs_measurement() {
-                unmeasured.push(log);
-            }
-            if let Some(op) = count_sizes_op(engine, log) {
-                cx.submit_detached(vec![op], WriteMode::Async);
-            }
-        }
+        sweep_reserved_logs(cx, &mut unmeasured);
 
         if !unmeasured.is_empty() && !self.is_measuring {
             self.is_measuring = true;
             cx.post(cx.worker(), Measurement::start(unmeasured, MeasurementWaiter::Sweep));
         }
-        timed
+        with_deadlines
     }
 
     /// Returns the engine time since which some logs have waited for their check.
@@ -98,6 +90,22 @@ impl AgeRetention {
     }
 }
 
+/// Has the engine count the sizes in the broker's reserved logs where necessary, and collects those
+/// logs that need a measurement.
+fn sweep_reserved_logs(cx: &impl EventContext<StreamEvent>, unmeasured: &mut Vec<LogId>) {
+    let engine = cx.engine();
+    for log in RESERVED_LOGS {
+        // A reserved log does not exist before its first use.
+        let Some(bounds) = engine.bounds(log) else { continue };
+        if bounds.needs_measurement() {
+            unmeasured.push(log);
+        }
+        if let Some(op) = count_sizes_op(engine, log) {
+            cx.submit_detached(vec![op], WriteMode::Async);
+        }
+    }
+}
+
 /// Expires the old records and idle producers of a stream, and collects its logs that need a
 /// measurement. Returns the cost of the work as a number of logs.
 fn sweep_stream(
@@ -106,9 +114,7 @@ fn sweep_stream(
     unmeasured: &mut Vec<LogId>,
 ) -> usize {
     let retention = &stream.retention;
-    // A trim would leave no markers, and would remove the records that never expire.
-    let has_timer = has_ttl(stream) || (has_deadlines(stream) && timed_age(stream).is_some());
-    let max_age_ms = if has_timer { None } else { max_age(retention) };
+    let max_age_ms = swept_max_age(stream);
     let idle_ms = retention.rules.as_ref().and_then(|rules| rules.producer_expiration_ms);
     let has_measured_limit = retention.max_bytes.is_some() || retention.max_per_subject.is_some();
     if max_age_ms.is_none() && idle_ms.is_none() && !has_measured_limit {
@@ -122,7 +128,7 @@ fn sweep_stream(
             cost += expire_producers(cx, log, idle_ms) / PRODUCERS_PER_LOG;
         }
 
-        // A stream is in the catalog before its logs are committed.
+        // Skip a log that does not exist yet: a stream enters the catalog before its logs commit.
         let Some(bounds) = cx.engine().bounds(log) else { continue };
         if bounds.first >= bounds.end {
             continue;
@@ -142,6 +148,14 @@ fn sweep_stream(
     cost
 }
 
+/// Returns the age limit that a sweep enforces. It leaves the limit to the `expiry` module if that
+/// has a timer for the stream, because a trim would leave no delete markers, and would remove the
+/// records that never expire.
+fn swept_max_age(stream: &Stream) -> Option<u64> {
+    let has_timer = has_ttl(stream) || (has_deadlines(stream) && timed_age(stream).is_some());
+    if has_timer { None } else { max_age(&stream.retention) }
+}
+
 /// Expires the producers of a log that have been idle for `idle_ms`. Returns the number of producers
 /// that it has checked.
 fn expire_producers(cx: &impl EventContext<StreamEvent>, log: LogId, idle_ms: u64) -> usize {
@@ -156,11 +170,13 @@ fn expire_producers(cx: &impl EventContext<StreamEvent>, log: LogId, idle_ms: u6
 /// Returns the engine's retention policy for the logs of a stream.
 pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     if stream.name == SPOOL {
-        // The spool has no visible records. It keeps only the records that queues pin.
+        // The spool stores messages only for queues. With a limit of 0, it has no visible records,
+        // and keeps only those that a queue pins.
         return RetentionPolicy { max_records: Some(0), ..RetentionPolicy::default() };
     }
 
     let retention = &stream.retention;
+    // The limits on records and bytes do not apply to a stream that is only compacted.
     let expires = retention.cleanup.expires();
     RetentionPolicy {
         max_records: if expires { retention.max_records } else { None },

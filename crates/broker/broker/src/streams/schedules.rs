@@ -140,6 +140,7 @@ impl ScheduleIndex {
         match message.subject().and_then(|subject| reader.parse(subject, &message.record)) {
             Some(ScheduleRecord::Start(schedule)) => {
                 self.prune(reader)?;
+                // A repeating schedule skips the runs from before the broker's start.
                 let after_ms = message.record.timestamp_ms.max(reader.started_ms);
                 let first_ms = schedule.once_at().or_else(|| schedule.next_after(after_ms));
                 if let Some(first_ms) = first_ms {
@@ -147,6 +148,7 @@ impl ScheduleIndex {
                 }
             }
             Some(ScheduleRecord::Stop(subject)) => {
+                // Stop the subject's last record only if it is a schedule and precedes this record.
                 if let Some(last) = reader.last_offset(&subject)?
                     && last < offset
                     && reader.schedule_at(last)?.is_some()
@@ -179,8 +181,8 @@ impl ScheduleIndex {
         Ok(())
     }
 
-    /// Adds the runs that are due, except for those of the `stopped` offsets.
-    /// Returns `true` if more are due.
+    /// Adds the runs that are due to `runs`, except for the schedules at the `stopped` offsets.
+    /// Returns `true` if it has reached the limits of a pass, so that more can be due.
     pub(crate) fn run_due(
         &mut self,
         reader: &ScheduleReader<'_>,

@@ -48,7 +48,7 @@ impl<'a> Scan<'a> {
     fn add_batch(&mut self, stored: &StoredBatch) {
         if let Ok(records) = IndexedRecords::new(&stored.bytes) {
             self.scanned_bytes += records.memory();
-            let trusted = batch::is_broker_built(&stored.bytes);
+            let built_by = batch::BuiltBy::of(&stored.bytes);
             let end = self.page.end;
             let views = records.starting_at(self.page.next).map(|(_, view)| view);
             for view in views.take_while(|view| view.offset < end) {
@@ -56,7 +56,7 @@ impl<'a> Scan<'a> {
                     self.page.next = view.offset;
                     return;
                 }
-                if let Some(message) = message_of(stored, &view, trusted) {
+                if let Some(message) = message_of(stored, &view, built_by) {
                     self.add(view.offset, &message);
                 }
             }
@@ -131,11 +131,38 @@ impl PartitionReader {
 
     /// Executes one step of a search in a partition that this kernel stores.
     fn search_here(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
+        let filter = &request.filter;
+        let mut scan = Scan::new(request, self.empty_search_page(request)?);
+        for read in 0..READS_MAX {
+            if scan.is_over() {
+                break;
+            }
+            let batches = match self.candidates(filter.subject.as_ref(), scan.page.next) {
+                // Return the progress so far. If the error persists, the next step reports it.
+                Err(_) if read > 0 => break,
+                batches => batches?,
+            };
+            if batches.is_empty() {
+                // No further record can match, so the search is complete.
+                scan.page.next = scan.page.end;
+            }
+            for stored in &batches {
+                if !scan.is_over() {
+                    scan.add_batch(stored);
+                }
+            }
+        }
+        Ok(scan.page)
+    }
+
+    /// Returns a page without results, whose range holds the offsets that remain to be searched.
+    fn empty_search_page(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
         let engine = self.engine();
         let source = self.source();
         let filter = &request.filter;
         let (first, end) = self.try_bounds()?;
-        let page = match request.offsets {
+
+        Ok(match request.offsets {
             Some((next, until)) => {
                 SearchPage { next: next.max(first), end: until.min(end), ..SearchPage::default() }
             }
@@ -146,28 +173,7 @@ impl PartitionReader {
                 withheld: source.high_watermark(engine, end).saturating_sub(end),
                 ..SearchPage::default()
             },
-        };
-
-        let mut scan = Scan::new(request, page);
-        for read in 0..READS_MAX {
-            if scan.is_over() {
-                break;
-            }
-            let batches = match self.candidates(filter.subject.as_ref(), scan.page.next) {
-                // The next step reports an error that persists.
-                Err(_) if read > 0 => break,
-                batches => batches?,
-            };
-            if batches.is_empty() {
-                scan.page.next = scan.page.end;
-            }
-            for stored in &batches {
-                if !scan.is_over() {
-                    scan.add_batch(stored);
-                }
-            }
-        }
-        Ok(scan.page)
+        })
     }
 
     /// Reads the next batches. The index of subjects skips those without the one wanted subject.

@@ -90,12 +90,12 @@ impl LoadedRecords {
     ) -> Option<usize> {
         // The read extends to the last wanted record that closely follows the first in its log.
         let (log, from) = *wanted.first()?;
-        let near =
+        let nearby =
             wanted.iter().take(DECODE_LIMITS.records).filter(|(wanted_log, _)| *wanted_log == log);
-        let near = near.map(|(_, offset)| *offset).filter(|offset| {
+        let nearby = nearby.map(|(_, offset)| *offset).filter(|offset| {
             offset.checked_sub(from).is_some_and(|ahead| ahead < DECODE_LIMITS.records as u64)
         });
-        let records = usize::try_from(near.clone().max()? - from + 1).ok()?;
+        let records = usize::try_from(nearby.clone().max()? - from + 1).ok()?;
 
         let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned: true };
         let stored = match engine.read_part(log, from..from + records as u64, limits) {
@@ -105,14 +105,16 @@ impl LoadedRecords {
         };
 
         let step = batches.decode(&stored, from, StepLimits { records, ..DECODE_LIMITS });
-        // The first record always gets a result, and the others if the decoding has reached them.
+        // Store a result for the first record, and for the others that the decoding has reached. A
+        // result of `None` means that the record is gone.
         let is_covered =
             |offset: &u64| *offset == from || step.next.is_some_and(|next| *offset < next);
-        for offset in near.filter(is_covered) {
+        for offset in nearby.filter(is_covered) {
             let index = step.messages.binary_search_by_key(&offset, |(offset, _)| *offset).ok();
             let message = index.map(|index| {
                 let (_, message) = &step.messages[index];
                 let size = message.record.size();
+                // Copy a small record, so that it does not keep its whole batch in memory.
                 if size < COPIED_BYTES { detached(message) } else { message.clone() }
             });
             self.0.insert((log, offset), message);

@@ -112,8 +112,8 @@ impl PartitionSource {
             Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog),
             Self::Filtered(log, filter) => filter_views::bounds(engine, *log, filter),
             Self::View { log, subject, older: None } => views::bounds(engine, *log, subject),
-            // The end offset stays in the predecessor log until the new log has a record, because a
-            // write to the predecessor may still be in flight.
+            // A view with a predecessor spans two logs. Take its end from the predecessor until the
+            // new log has a record, because a write to the predecessor may still be in flight.
             Self::View { log, subject, older: Some(older) } => {
                 let in_new_log = views::record_bounds(engine, *log, subject)?;
                 let in_old_log = views::record_bounds(engine, LogId(older.log), subject)?;
@@ -123,13 +123,16 @@ impl PartitionSource {
                     (None, None) => (older.end_offset, older.end_offset),
                 })
             }
+            // A stream that was promoted from a view has its records below `until` in the `old`
+            // log.
             Self::Promoted { log, old, until, subject } => {
                 let new_log = engine.bounds(*log).ok_or(ReadError::NoLog)?;
                 let Some((old_first, old_end)) = views::record_bounds(engine, *old, subject)?
                 else {
                     return Ok((new_log.first, new_log.end));
                 };
-                let end = if new_log.end > *until { new_log.end } else { old_end };
+                let is_new_log_written = new_log.end > *until;
+                let end = if is_new_log_written { new_log.end } else { old_end };
                 Ok((old_first.min(*until), end))
             }
         }
@@ -214,7 +217,8 @@ impl PartitionSource {
             Self::Filtered(log, filter) => {
                 filter_views::read(engine, *log, filter, from, max_bytes)
             }
-            // The first records of the new log may have been deleted while older ones remain.
+            // Skip to the first available record, because the start of the new log can have been
+            // deleted while the predecessor log still has records.
             Self::Promoted { log, .. } => read_available(engine, *log, from, limits).map(plain),
             Self::View { log, subject, .. } => {
                 views::read(engine, *log, subject, from..u64::MAX, max_bytes)

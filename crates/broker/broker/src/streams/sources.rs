@@ -49,8 +49,10 @@ pub(crate) fn resolve(
     carry_over_origins(catalog, name, before, &mut resolved);
 
     let creator = creator();
+    // All cycle checks share this count, which limits their total work.
     let mut steps = 0;
     for source in &mut resolved.sources {
+        // An unchanged source keeps its creator. Any other one belongs to the requester.
         source.creator = match unchanged(old, source) {
             Some(existing) => existing.creator.clone(),
             None => creator.clone(),
@@ -62,20 +64,7 @@ pub(crate) fn resolve(
             source.transforms.iter().map(|transform| transform.destination().clone());
         new.copied_filters.extend(selected_filters(source).chain(destinations));
 
-        // A deny for the original subject of a renamed record covers all its copies.
-        if is_renamed {
-            resolved.renamed_filters.extend(selected_filters(source));
-        }
-        if source.is_local()
-            && let Some(origin) = catalog.stream(&source.stream)
-            && let Some(inherited) = &origin.options.sources
-        {
-            resolved.renamed_filters.extend(inherited.renamed_filters.iter().cloned());
-            deduplicate(&mut resolved.renamed_filters);
-        }
-        if resolved.renamed_filters.len() > RENAMED_FILTERS_MAX {
-            return Err(RequestError::Limit(Limit::RenamedSubjectsPerStream));
-        }
+        add_renamed_filters(catalog, source, is_renamed, &mut resolved.renamed_filters)?;
     }
 
     deduplicate(&mut resolved.renamed_filters);
@@ -84,6 +73,31 @@ pub(crate) fn resolve(
         new.sources = Some(Box::new(resolved));
     }
     catalog::check_options(new)
+}
+
+/// Remembers the original subjects of the records that a source renames, or that were renamed
+/// before they reached its stream. A deny for such a subject must cover the copies too.
+fn add_renamed_filters(
+    catalog: &Catalog,
+    source: &StreamSource,
+    is_renamed: bool,
+    renamed_filters: &mut Vec<Filter>,
+) -> Result<(), RequestError> {
+    if is_renamed {
+        renamed_filters.extend(selected_filters(source));
+    }
+    if source.is_local()
+        && let Some(origin) = catalog.stream(&source.stream)
+        && let Some(inherited) = &origin.options.sources
+    {
+        renamed_filters.extend(inherited.renamed_filters.iter().cloned());
+        deduplicate(renamed_filters);
+    }
+
+    if renamed_filters.len() > RENAMED_FILTERS_MAX {
+        return Err(RequestError::Limit(Limit::RenamedSubjectsPerStream));
+    }
+    Ok(())
 }
 
 /// Returns filters for the subjects that a source copies, which are all if it has no filter.
@@ -181,8 +195,8 @@ fn check_repeated_origin(catalog: &Catalog, sources: &[StreamSource]) -> Result<
 
 /// Fails if a record that `first` copies into the stream `name` can have come from that stream.
 ///
-/// Streams can copy from each other if their filters keep the records apart. A transform can rename
-/// a record to any subject, so the filters no longer count beyond one.
+/// Streams can copy from each other if their filters keep the records apart. Once a path has a
+/// transform, its filters are ignored, because a record can then have any subject.
 fn check_cycle(
     catalog: &Catalog,
     name: &[u8],
@@ -194,7 +208,8 @@ fn check_cycle(
         return Ok(());
     }
 
-    // Each stream comes with a flag that tells whether any of its subjects can reach `name`.
+    // Follow the sources backward. The flag of a stream is `true` if its records can reach `name`
+    // whatever their subjects are.
     let mut unexamined = vec![(&first.stream, is_renamed || first.filters.is_empty())];
     let mut visited = HashSet::new();
     while let Some((origin, is_unfiltered)) = unexamined.pop() {

@@ -225,12 +225,13 @@ impl SubjectReader {
 
         let from = from.clamp(self.span.first, self.end());
         let offsets = self.offsets(from..self.end(), limit)?;
-        let (messages, reached) = self.load(&offsets)?;
-        Ok(self.page(messages, from..reached.map_or(self.end(), |last| last + 1)))
+        let (messages, last_handled) = self.load(&offsets)?;
+        Ok(self.page(messages, from..last_handled.map_or(self.end(), |last| last + 1)))
     }
 
     /// Returns up to `limit` of the newest records below the offset `before`.
     pub fn read_before(&self, before: u64, limit: usize) -> Result<SubjectPage, RequestError> {
+        // If another shard stores the log, that shard reads the page.
         if let Some(Answer::Page { messages, older, newer }) =
             self.ask(SubjectRead::Before(before, limit))?
         {
@@ -241,7 +242,8 @@ impl SubjectReader {
         let mut from = before;
         let mut window = limit as u64;
         let mut offsets = Vec::new();
-        // The index is searched only forward, so the search looks at ever larger windows.
+        // The index can be read only forward. To go backward, read ever larger windows, each
+        // ending where the previous one began, and reverse their offsets.
         for _ in 0..STEPS_MAX {
             if offsets.len() >= limit || from == self.span.first {
                 break;
@@ -255,11 +257,12 @@ impl SubjectReader {
         // The offsets descend, so the limits on count and size leave out the oldest records.
         let oldest = offsets.last().copied();
         offsets.truncate(limit);
-        let (mut messages, reached) = self.load(&offsets)?;
+        let (mut messages, last_handled) = self.load(&offsets)?;
         messages.reverse();
 
         // The page covers the whole searched range only if no record was left out.
-        let covered_from = if reached == oldest { from } else { reached.unwrap_or(from) };
+        let is_all_loaded = last_handled == oldest;
+        let covered_from = if is_all_loaded { from } else { last_handled.unwrap_or(from) };
         Ok(self.page(messages, covered_from..before))
     }
 
@@ -285,7 +288,7 @@ impl SubjectReader {
     /// offset that was handled. A record that was deleted meanwhile is left out.
     fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
         let mut messages = Vec::new();
-        let mut reached = None;
+        let mut last_handled = None;
         let mut message_bytes = 0;
         let mut batch_bytes = 0;
         // The cache keeps a large batch decompressed while its wanted records are decoded.
@@ -298,7 +301,7 @@ impl SubjectReader {
             let is_full =
                 message_bytes >= self.max_bytes || (needs_read && batch_bytes >= READ_BYTES_MAX);
             // The first offset is handled whatever the limits are.
-            if is_full && reached.is_some() {
+            if is_full && last_handled.is_some() {
                 break;
             }
 
@@ -317,11 +320,12 @@ impl SubjectReader {
                 step.messages.into_iter().find(|(decoded, _)| *decoded == offset)
             {
                 message_bytes += message.record.size();
-                // A slice would keep the whole decompressed batch in memory.
+                // Copy the message, so that it does not keep the whole decompressed batch in
+                // memory.
                 messages.push((offset, broker_api::detached(&message)));
             }
-            reached = Some(offset);
+            last_handled = Some(offset);
         }
-        Ok((messages, reached))
+        Ok((messages, last_handled))
     }
 }

@@ -78,6 +78,7 @@ impl TailReader {
         let mut resets = 0;
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
+        // This budget limits the work of the permission checks in one read.
         let mut steps = TurnSteps::default();
 
         for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
@@ -85,6 +86,7 @@ impl TailReader {
                 break;
             }
             partitions_read += 1;
+            // Count a reset if the records at the reader's position have been trimmed away.
             if log_reader.is_trimmed(position.offset) {
                 resets += 1;
             }

@@ -66,6 +66,8 @@ pub(crate) fn read(
         let Some((parts, next)) = page else { break };
 
         for part in parts {
+            // The first batch is returned even if it exceeds the limit, so that the reader
+            // advances.
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);
             }

@@ -18,7 +18,8 @@ pub(crate) struct WriteRules {
 }
 
 impl WriteRules {
-    /// Returns the rules of an append to `log`, which is a log of `stream` if there is one.
+    /// Checks the conditions of a publish (`write`) against the options of `stream`, and returns
+    /// the rules for its append to `log`. Without a stream or a log, the default rules apply.
     pub(crate) fn new(
         stream: Option<&TargetStream>,
         log: Option<LogId>,

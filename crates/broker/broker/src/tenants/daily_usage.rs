@@ -82,7 +82,7 @@ impl Tenants {
     pub fn sample_usage(&self, now: Now) {
         let ledger = &mut *self.ledger();
         let before = ledger.sampled_at.unwrap_or(now);
-        // Another thread can have taken a later sample since `now` was read.
+        // Never go back in time: another thread can have taken a later sample since `now` was read.
         let now = if now.instant < before.instant { before } else { now };
         ledger.sampled_at = Some(now);
         let hours = now.instant.duration_since(before.instant).as_secs_f64() / 3_600.0;
@@ -93,7 +93,8 @@ impl Tenants {
             let stats = broker.shared.counters.read();
             let messages_out = stats.deliveries + stats.fetched_records;
             let traffic = [stats.messages_in, stats.bytes_in, messages_out, stats.bytes_out];
-            // Only the home counts the traffic, and only shard 0 counts the connections.
+            // To count nothing twice across shards, only the tenant's home shard counts its
+            // traffic, and only shard 0 counts its connections.
             let traffic = if broker.is_home() { traffic } else { [0; 4] };
             ledger.traffic.insert(id, traffic);
             let last = last_traffic.get(&id).copied().unwrap_or_default();
@@ -114,6 +115,8 @@ impl Tenants {
                 .rows
                 .entry(row_key(day_of(now), broker.tenant(), id))
                 .or_insert_with_key(load);
+            // Traffic adds its growth since the last sample. Connections and stored bytes add their
+            // current level multiplied by the elapsed hours.
             for (index, sum) in row.traffic.iter_mut().enumerate() {
                 *sum += traffic[index].saturating_sub(last[index]);
             }
@@ -125,7 +128,7 @@ impl Tenants {
 
     /// Measures the stored bytes for the next samples, removes old rows and writes the changed ones.
     /// It can block.
-    pub fn checkpoint_usage(&self, now: Now) {
+    pub fn store_current_usage(&self, now: Now) {
         let stored = self.engine.stored_bytes();
         let today = day_of(now);
         self.ledger().stored = stored;
@@ -168,9 +171,11 @@ impl Tenants {
         }
     }
 
-    /// Returns the rows that `includes` selects, for `limit` pairs of a day and a tenant name from the
-    /// given one on. Successive tenants of one name have separate rows. Days are counted from 1970 in
-    /// UTC. It can block.
+    /// Returns a page of the usage rows that `includes` selects, starting at `(day, tenant)`. Days
+    /// are counted from 1970 in UTC. It can block.
+    ///
+    /// `limit` counts distinct pairs of a day and a name. A pair has several rows if a tenant was
+    /// deleted and created again on that day.
     pub fn daily_usage(
         &self,
         (day, tenant): (u32, &str),
@@ -178,7 +183,7 @@ impl Tenants {
         limit: usize,
     ) -> Vec<((u32, String), DailyUsage)> {
         let from = row_key(day, tenant, 0);
-        // Decodes the key of a row, and drops the row unless it is included.
+        // Decodes a key (day, name, zero byte, id), and drops the row unless it is included.
         let select = |(mut key, row): (Bytes, DailyUsage)| {
             let day = key.try_get_u32().ok()?;
             let (name, id) = key.split_last_chunk()?;

@@ -20,9 +20,9 @@ use self::routers::RouterConnections;
 use super::{TenantId, Tenants};
 use crate::auth::authorizer::login::{can_select_tenant, takes_tenant_of_port};
 use crate::auth::principal::Principal;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::dispatch::HELD_BYTES_MAX;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ConnectionSink;
 use crate::event::{BrokerEvent, EventKind, LifecycleEvent};
 use crate::limits::LimitEvent;
@@ -39,12 +39,12 @@ pub struct TenantDispatcher {
     tenants: Arc<Tenants>,
     worker: u16,
     open: HandleFactory,
-    first: BrokerHandle,
-    others: HashMap<TenantId, TenantHandle>,
+    first: TenantHandle,
+    others: HashMap<TenantId, HandleEntry>,
     /// The tenant of each connection that is not in the default tenant.
     tenant_by_conn: HashMap<ConnId, TenantId>,
     /// The next timer of each non-default tenant.
-    due: BTreeSet<(Instant, TenantId)>,
+    deadlines: BTreeSet<(Instant, TenantId)>,
     /// The bytes that the non-default tenants hold behind their publishers' writes.
     waiting_bytes: usize,
     /// While a batch is open, the non-default tenants that have joined it.
@@ -54,7 +54,7 @@ pub struct TenantDispatcher {
 
 impl TenantDispatcher {
     /// Runs a closure on the handle of a connection's tenant.
-    fn with_connection<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut BrokerHandle) -> R) -> R {
+    fn with_connection<R>(&mut self, conn: ConnId, act: impl FnOnce(&mut TenantHandle) -> R) -> R {
         match self.tenant_by_conn.get(&conn) {
             // A tenant with connections on this worker always has a handle here.
             Some(&tenant) if self.others.contains_key(&tenant) => {
@@ -65,7 +65,7 @@ impl TenantDispatcher {
     }
 
     /// Returns the handle of a connection's tenant.
-    fn handle(&self, conn: ConnId) -> &BrokerHandle {
+    fn handle(&self, conn: ConnId) -> &TenantHandle {
         let tenant = self.tenant_by_conn.get(&conn).and_then(|tenant| self.others.get(tenant));
         tenant.map_or(&self.first, |other| &other.handle)
     }
@@ -88,22 +88,24 @@ impl TenantDispatcher {
     fn with_tenant<R>(
         &mut self,
         tenant: TenantId,
-        act: impl FnOnce(&mut BrokerHandle) -> R,
+        act: impl FnOnce(&mut TenantHandle) -> R,
     ) -> Option<R> {
         // A worker opens its handle of a tenant at the first use.
         if !self.others.contains_key(&tenant) {
             let others = self.tenants.read_others();
             let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
-            self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
+            self.others.insert(tenant, HandleEntry { handle, connections: 0, deadline: None });
         }
         let other = self.others.get_mut(&tenant)?;
 
-        // The closure can change the tenant's waiting bytes and its next timer.
+        // The closure can change the tenant's waiting bytes, so take them out of the total and add
+        // them again afterwards.
         debug_assert!(
             self.waiting_bytes >= other.handle.order.bytes(),
             "the total includes every tenant"
         );
         self.waiting_bytes -= other.handle.order.bytes();
+        // A tenant joins the worker's open batch of writes at its first use.
         if let Some(joined) = &mut self.batch
             && !other.handle.batch.is_open
         {
@@ -113,19 +115,20 @@ impl TenantDispatcher {
         let result = act(&mut other.handle);
         self.waiting_bytes += other.handle.order.bytes();
 
-        let due = other.handle.deadline();
-        if due != other.due {
-            if let Some(due) = due {
-                self.due.insert((due, tenant));
+        // The closure can also have changed the tenant's next timer.
+        let deadline = other.handle.deadline();
+        if deadline != other.deadline {
+            if let Some(deadline) = deadline {
+                self.deadlines.insert((deadline, tenant));
             }
-            if let Some(before) = std::mem::replace(&mut other.due, due) {
-                self.due.remove(&(before, tenant));
+            if let Some(before) = std::mem::replace(&mut other.deadline, deadline) {
+                self.deadlines.remove(&(before, tenant));
             }
         }
         Some(result)
     }
 
-    /// Starts to collect the publishes of each tenant; see [`BrokerHandle::begin_batch`].
+    /// Starts to collect the publishes of each tenant; see [`TenantHandle::begin_batch`].
     pub fn begin_batch(&mut self) {
         self.first.begin_batch();
         self.batch.get_or_insert_default();
@@ -175,8 +178,9 @@ impl TenantDispatcher {
             return;
         }
 
-        // The lookups are skipped while all connections are in the default tenant.
-        if self.tenant_by_conn.is_empty() {
+        // As a shortcut, go directly to `first`, the handle of the default tenant.
+        let are_all_in_default_tenant = self.tenant_by_conn.is_empty();
+        if are_all_in_default_tenant {
             self.first.request(now, conn, request_id, request, sink);
             return;
         }
@@ -193,7 +197,7 @@ impl TenantDispatcher {
         self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
     }
 
-    /// Executes a run of publishes in the connection's tenant; see [`BrokerHandle::publish_run`].
+    /// Executes a run of publishes in the connection's tenant; see [`TenantHandle::publish_run`].
     pub fn publish_run(
         &mut self,
         now: Now,
@@ -225,6 +229,7 @@ impl TenantDispatcher {
 
         let registered = self.tenants.read_others().names.get(name).copied();
         let tenant = registered.ok_or(RequestError::NotFound)?;
+        // Only a connection of the default tenant, which has no entry here, can move.
         match self.tenant_by_conn.get(&conn) {
             Some(current) if *current == tenant => return Ok(()),
             Some(_) => return Err(self.deny(now, conn, "use another tenant".to_owned())),
@@ -239,6 +244,7 @@ impl TenantDispatcher {
             let area = format!("tenants.{name}");
             return Err(self.first.deny_admin(now, conn, Action::Describe, &area, sink));
         };
+        // Only network clients are subject to the tenant's connection limit.
         let is_in_process = conn.worker >= self.tenants.workers;
         if !is_in_process {
             self.tenants.admit_connection(conn, tenant)?;
@@ -249,6 +255,7 @@ impl TenantDispatcher {
             self.assign(conn, tenant, |handle| handle.set_selected_by(now, conn, &principal));
         sink.set_rate_limit(conn, &self.rate_limits(conn));
         self.notify_publishing_blocked(conn, sink);
+        // `entered` is `None` if the tenant is gone, and `Some(false)` if it has refused the user.
         if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
     }
 
@@ -296,12 +303,8 @@ impl TenantDispatcher {
             return;
         }
 
-        // Only a first login can move a connection. The tenant's authorizer checks a renewal. Nor may
-        // a connection leave a closed broker, because it may be the next one to be ended.
         if let Some((conn, identity)) = event.authenticated_identity()
-            && !self.handle(conn).has_user(conn)
-            && !self.handle(conn).is_closed()
-            && !takes_tenant_of_port(identity)
+            && self.can_login_move(conn, identity)
         {
             let destination = self.tenants.tenant_of(identity);
             if destination != Some(tenant) {
@@ -310,6 +313,26 @@ impl TenantDispatcher {
             }
         }
 
+        self.deliver_event(now, tenant, event, sink);
+    }
+
+    /// Returns `true` if a login can move a connection to the tenant of its identity.
+    ///
+    /// Only a first login can, because the current tenant checks a renewal. A connection must also
+    /// stay in a closed broker, which is about to end it.
+    fn can_login_move(&self, conn: ConnId, identity: &Identity) -> bool {
+        let handle = self.handle(conn);
+        !handle.has_user(conn) && !handle.is_closed() && !takes_tenant_of_port(identity)
+    }
+
+    /// Notifies a tenant's clients of an event that concerns them all, or passes it to its handle.
+    fn deliver_event(
+        &mut self,
+        now: Now,
+        tenant: TenantId,
+        event: BrokerEvent,
+        sink: &mut dyn ConnectionSink,
+    ) {
         if matches!(event.0, EventKind::Limit(LimitEvent::PublishingBlocked)) {
             for conn in self.clients(tenant) {
                 self.notify_publishing_blocked(conn, sink);
@@ -348,13 +371,15 @@ impl TenantDispatcher {
 
         self.leave_tenant(now, conn, sink);
         let entered = self.assign(conn, to, |handle| {
-            // The login can still be refused, and must then not leave an anonymous client behind.
+            // Require authentication first, so that a refused login leaves no anonymous client
+            // behind.
             handle.require_authentication(conn);
             handle.mark_authenticating(conn);
             handle.on_event(now, login, sink);
         });
         match entered {
             Some(()) => self.notify_publishing_blocked(conn, sink),
+            // The tenant was deleted meanwhile.
             None => sink.notice(conn, Notice::BrokerClosed),
         }
     }
@@ -365,9 +390,9 @@ impl TenantDispatcher {
         &mut self,
         conn: ConnId,
         tenant: TenantId,
-        enter: impl FnOnce(&mut BrokerHandle) -> R,
+        enter: impl FnOnce(&mut TenantHandle) -> R,
     ) -> Option<R> {
-        let enter = |handle: &mut BrokerHandle| (!handle.is_closed()).then(|| enter(handle));
+        let enter = |handle: &mut TenantHandle| (!handle.is_closed()).then(|| enter(handle));
         if tenant == 0 {
             return enter(&mut self.first);
         }
@@ -439,8 +464,9 @@ impl TenantDispatcher {
     ) {
         let (conns, next) = self.tenants.first.shared.peers.page(self.worker, from, CLOSE_SLOTS);
         for conn in conns.into_iter().filter(|conn| self.handle(*conn).is_closed()) {
-            if !self.first.is_closed() {
-                // The tenant was removed, so its clients cannot connect again.
+            let is_tenant_removed = !self.first.is_closed();
+            if is_tenant_removed {
+                // Only this tenant has closed. Kick its clients, because they cannot connect again.
                 sink.notice(conn, Notice::Kicked);
             }
             sink.notice(conn, Notice::BrokerClosed);
@@ -467,13 +493,13 @@ impl TenantDispatcher {
 
     /// Drops the handle of a closed tenant that has no connections on this worker.
     fn drop_closed_tenant(&mut self, tenant: TenantId) {
-        let is_unused = |other: &TenantHandle| other.connections == 0 && other.handle.is_closed();
+        let is_unused = |other: &HandleEntry| other.connections == 0 && other.handle.is_closed();
         if self.others.get(&tenant).is_some_and(is_unused)
-            && let Some(TenantHandle { handle, due, .. }) = self.others.remove(&tenant)
+            && let Some(HandleEntry { handle, deadline, .. }) = self.others.remove(&tenant)
         {
             self.waiting_bytes -= handle.order.bytes();
-            if let Some(due) = due {
-                self.due.remove(&(due, tenant));
+            if let Some(deadline) = deadline {
+                self.deadlines.remove(&(deadline, tenant));
             }
         }
     }
@@ -531,22 +557,30 @@ impl TenantDispatcher {
         is_added
     }
 
-    /// Registers a new connection on a listener port. If `login` is set, it must authenticate
+    /// Registers a new connection on a listener port. If `needs_login` is set, it must authenticate
     /// before it is served. Returns `false` if the port's tenant does not exist or has no room.
-    pub fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
+    pub fn on_connect(
+        &mut self,
+        conn: ConnId,
+        address: IpAddr,
+        port: u16,
+        needs_login: bool,
+    ) -> bool {
         let tenant = match self.tenants.ports.iter().find(|(tenant_port, _)| *tenant_port == port) {
+            // A port that is assigned to no tenant serves the default tenant, whose id is 0.
             None => Some(0),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
         let Some(tenant) = tenant else { return false };
 
-        // The anonymous clients of a port may never log in, so the tenant's share is checked now.
-        if !login && tenant != 0 && self.tenants.admit_connection(conn, tenant).is_err() {
+        // Check a named tenant's connection limit now if no login is required, because the client
+        // might never log in.
+        if !needs_login && tenant != 0 && self.tenants.admit_connection(conn, tenant).is_err() {
             return false;
         }
 
-        let register = |handle: &mut BrokerHandle| {
-            if login {
+        let register = |handle: &mut TenantHandle| {
+            if needs_login {
                 handle.require_authentication(conn);
             }
         };
@@ -568,7 +602,7 @@ impl TenantDispatcher {
     pub fn with_handle<R>(
         &mut self,
         conn: ConnId,
-        query: impl FnOnce(&mut BrokerHandle) -> R,
+        query: impl FnOnce(&mut TenantHandle) -> R,
     ) -> R {
         self.with_connection(conn, query)
     }
@@ -610,7 +644,7 @@ impl TenantDispatcher {
     pub fn consumers_of_transient_state(&self) -> Vec<ConnId> {
         let others = self.others.values().map(|other| &other.handle);
         let of_tenant =
-            |handle: &BrokerHandle| handle.broker.consumers_of_transient_state(self.worker);
+            |handle: &TenantHandle| handle.broker.consumers_of_transient_state(self.worker);
         let mut conns: Vec<_> = others.chain([&self.first]).flat_map(of_tenant).collect();
         conns.sort_unstable();
         conns.dedup();
@@ -666,15 +700,15 @@ impl TenantDispatcher {
 
     /// Returns when `on_timeout` must be called next.
     pub fn deadline(&self) -> Option<Instant> {
-        let other = self.due.first().map(|(due, _)| *due);
+        let other = self.deadlines.first().map(|(deadline, _)| *deadline);
         [self.first.deadline(), other].into_iter().flatten().min()
     }
 
     /// Fires the due timers of all tenants.
     pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
         self.first.on_timeout(now, sink);
-        while let Some((due, tenant)) = self.due.first().copied()
-            && due <= now.instant
+        while let Some((deadline, tenant)) = self.deadlines.first().copied()
+            && deadline <= now.instant
         {
             self.with_tenant(tenant, |handle| handle.on_timeout(now, sink));
         }
@@ -694,25 +728,25 @@ fn reply_if_requested(
 }
 
 #[derive(Debug)]
-struct TenantHandle {
-    handle: BrokerHandle,
+struct HandleEntry {
+    handle: TenantHandle,
     connections: usize,
     /// The tenant's entry in the timer set.
-    due: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-type HandleFactory = fn(&Arc<Broker>, u16) -> BrokerHandle;
+type HandleFactory = fn(&Arc<TenantBroker>, u16) -> TenantHandle;
 
 impl Tenants {
     /// Returns the dispatcher of an I/O worker.
     pub fn dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
-        self.new_dispatcher(worker, Broker::handle)
+        self.new_dispatcher(worker, TenantBroker::handle)
     }
 
     /// Returns a dispatcher for in-process clients, whose thread handles no log commits and no
     /// timers.
     pub fn admin_dispatcher(self: &Arc<Self>, worker: u16) -> TenantDispatcher {
-        self.new_dispatcher(worker, Broker::admin_handle)
+        self.new_dispatcher(worker, TenantBroker::admin_handle)
     }
 
     fn new_dispatcher(self: &Arc<Self>, worker: u16, open: HandleFactory) -> TenantDispatcher {
@@ -723,7 +757,7 @@ impl Tenants {
             open,
             others: HashMap::new(),
             tenant_by_conn: HashMap::new(),
-            due: BTreeSet::new(),
+            deadlines: BTreeSet::new(),
             waiting_bytes: 0,
             batch: None,
             routers: RouterConnections::default(),

@@ -68,7 +68,8 @@ impl Tenants {
                 // The peer has sent a table that does not belong to this scope.
                 continue;
             };
-            // The table of tenants lists those that exist in this shard's own engine.
+            // Store the copied tenants in a separate table, because `TENANTS` lists those that
+            // exist in this shard's own engine.
             let name = if copied == CopiedTable::Tenants { table::META_TENANTS } else { *name };
             for (key, value) in differences(&*self.engine, name, rows) {
                 received.ops.push(row_op(name, &key, value.as_deref()));
@@ -76,8 +77,10 @@ impl Tenants {
             }
         }
 
+        // Only the last update of a version carries its number. Until then, keep collecting rows.
         let Some(version) = version else { return };
         let ReceivedRows { ops, keys } = std::mem::take(received);
+        // The marker records that the stored copy is complete.
         let marker = row_op(table::NODE, COMPLETE, Some(b"1"));
         let ops = [Op::UseReserve, marker].into_iter().chain(ops).collect();
         self.first.shared.submit(ops, WriteMode::Durable, worker, move |result| {
@@ -110,7 +113,8 @@ impl Tenants {
         let changes_tenants = keys
             .iter()
             .any(|(table, _)| matches!(table, CopiedTable::RemovedTenants | CopiedTable::Tenants));
-        // The confirmation of a version covers the earlier ones, so it must not overtake their tasks.
+        // Opening or deleting tenants blocks, so a task does it and confirms afterwards. Also use a
+        // task while earlier ones run, because a confirmation covers the earlier versions too.
         if changes_tenants || self.meta.tasks.load(Ordering::Acquire) > 0 {
             self.start_task(move |tenants| tenants.shard_channels().post(worker, applied(true)));
         } else {
@@ -139,10 +143,11 @@ impl Tenants {
         }));
     }
 
-    /// Opens and deletes tenants until they are those of the copy. Blocks for its writes.
+    /// Opens and deletes this shard's tenants until they match the list copied from shard 0. Blocks
+    /// for its writes.
     pub(super) fn follow_meta(&self) -> Result<(), OpenError> {
         let _task_lock = self.meta.task_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        // The flag stays set if a step fails.
+        // Request a retry in advance, so that an early return with an error leads to one.
         self.meta.needs_retry.store(true, Ordering::Release);
 
         let engine = &*self.engine;
@@ -171,7 +176,8 @@ impl Tenants {
             }
 
             let _change_lock = self.lock_for_change()?;
-            // A deleted tenant keeps its name until its data is gone.
+            // Retry later if a deleted tenant still has the name, which it keeps until its data is
+            // gone.
             if engine.get(table::TENANTS, &key).is_some_and(|stored| stored != value) {
                 is_done = false;
                 continue;

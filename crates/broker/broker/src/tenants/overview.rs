@@ -8,7 +8,7 @@ use broker_api::ConnId;
 use bytes::Bytes;
 
 use super::{TenantId, Tenants};
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::admin::clients::ClientInfo;
 use crate::broker::admin::lag::ConsumerLag;
 use crate::broker::admin::listing::QueueSummary;
@@ -94,6 +94,7 @@ impl Tenants {
             let name = || broker.tenant().clone();
             let stats = broker.stats();
             all.stats = all.stats.plus(stats);
+            // `exclusive` leaves out what a tenant's home on another shard counts as well.
             all.exclusive =
                 all.exclusive.plus(if broker.is_home() { stats } else { stats.of_host() });
 
@@ -120,15 +121,17 @@ impl Tenants {
     /// Returns the bytes that are stored only because sessions and queues have not consumed them.
     /// The value is updated every ten seconds, and the call takes no broker lock.
     pub fn pinned_bytes(&self) -> u64 {
-        let pinned_bytes =
-            |broker: &Arc<Broker>| broker.shared.counters.pinned_bytes.load(Ordering::Relaxed);
+        let pinned_bytes = |broker: &Arc<TenantBroker>| {
+            broker.shared.counters.pinned_bytes.load(Ordering::Relaxed)
+        };
         self.all().iter().map(pinned_bytes).sum()
     }
 
     /// Returns the number of partitions whose relay makes no progress or is full.
     pub fn stalled_relays(&self) -> u64 {
-        let stalled_relays =
-            |broker: &Arc<Broker>| broker.shared.counters.relays_stalled.load(Ordering::Relaxed);
+        let stalled_relays = |broker: &Arc<TenantBroker>| {
+            broker.shared.counters.relays_stalled.load(Ordering::Relaxed)
+        };
         self.all().iter().map(stalled_relays).sum()
     }
 
@@ -173,7 +176,7 @@ impl Tenants {
     /// of them by name. They include those on other shards.
     pub fn consumer_loads(&self, limit: usize) -> Vec<PerTenant<ConsumerLoads>> {
         let loads_of =
-            |broker: &Arc<Broker>| (broker.tenant().clone(), broker.consumer_loads(limit));
+            |broker: &Arc<TenantBroker>| (broker.tenant().clone(), broker.consumer_loads(limit));
         self.all().iter().filter(|broker| broker.is_home()).map(loads_of).collect()
     }
 
@@ -200,7 +203,7 @@ impl Tenants {
 
     /// Returns the `limit` tenants that use the most memory.
     pub fn memory_usage(&self, limit: usize) -> Vec<PerTenant<TenantMemory>> {
-        let memory_of = |broker: &Arc<Broker>| {
+        let memory_of = |broker: &Arc<TenantBroker>| {
             let account = broker.shared.resources.budget();
             let memory = TenantMemory { used_bytes: account.usage(), quota_bytes: account.quota() };
             (broker.tenant().clone(), memory)
@@ -213,7 +216,7 @@ impl Tenants {
     /// Returns the usage of all tenants, ordered by name.
     pub fn usage(&self) -> Vec<PerTenant<TenantUsage>> {
         let stored = self.engine.stored_bytes();
-        let usage_of = |id: &TenantId, broker: &Arc<Broker>| {
+        let usage_of = |id: &TenantId, broker: &Arc<TenantBroker>| {
             let stats = broker.shared.counters.read();
             let delayed = broker.shared.engine.bounds(DELAYED).unwrap_or_default();
             let stored = stored.get(id).copied().unwrap_or_default();
@@ -245,9 +248,10 @@ impl Tenants {
     /// Returns the shard that is being removed, if no tenant of this kernel needs it any more.
     pub fn released_shard(&self) -> Option<broker_api::ShardId> {
         let shard = self.node.get().topology.get()?.retiring?;
-        let has_obsolete_logs =
-            |broker: &Arc<Broker>| !broker.shared.engine.scan(table::MOVES, &[], 1).is_empty();
-        let needs = |broker: &Arc<Broker>| {
+        let has_obsolete_logs = |broker: &Arc<TenantBroker>| {
+            !broker.shared.engine.scan(table::MOVES, &[], 1).is_empty()
+        };
+        let needs = |broker: &Arc<TenantBroker>| {
             broker.home() == shard
                 || broker.lock().uses_shard(shard)
                 || (self.shard() == shard && has_obsolete_logs(broker))
@@ -256,12 +260,12 @@ impl Tenants {
     }
 
     /// Returns the brokers of the tenants whose home is this kernel.
-    pub fn homes(&self) -> Vec<Arc<Broker>> {
+    pub fn homes(&self) -> Vec<Arc<TenantBroker>> {
         self.all().into_iter().filter(|broker| broker.is_home()).collect()
     }
 
     /// Returns the brokers of all tenants, the default tenant's first.
-    fn all(&self) -> Vec<Arc<Broker>> {
+    fn all(&self) -> Vec<Arc<TenantBroker>> {
         let others = self.read_others();
         std::iter::once(self.first()).chain(others.brokers.values()).cloned().collect()
     }
@@ -282,7 +286,7 @@ impl Tenants {
         clients
     }
 
-    pub(super) fn by_id(&self, tenant: TenantId) -> Option<Arc<Broker>> {
+    pub(super) fn by_id(&self, tenant: TenantId) -> Option<Arc<TenantBroker>> {
         if tenant == 0 {
             return Some(self.first().clone());
         }

@@ -64,7 +64,8 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
     let mut losses = Vec::new();
     let Some(meta) = engines.get(&ShardId::META) else { return Ok(losses) };
 
-    // The epochs of the new cluster start again. These rows also mark an empty shard as a survivor.
+    // Reset the stored epochs to 0, because the new cluster counts them from the start. These rows
+    // also mark an empty shard as a survivor.
     let reset = |peer: &ShardId| row_op(table::NODE, &epoch_key(*peer), Some(&0_u64.to_be_bytes()));
     let epochs: Vec<_> = engines.keys().map(reset).collect();
     engines.values().try_for_each(|engine| write_pages(&**engine, &epochs))?;
@@ -72,7 +73,7 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
     let mut tenants = reconcile_tenants(&**meta, engines, &mut losses)?;
     tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::DEFAULT_HOME));
     for (name, (number, home)) in tenants {
-        // The row of a tenant from a single node names no home.
+        // A tenant from a single node has shard 0 as its stored home, and gets the default home.
         let home = home.max(ShardId::DEFAULT_HOME);
         let namespace = |engine: &Arc<dyn Engine>| match number {
             0 => engine.clone(),
@@ -105,14 +106,18 @@ struct KnownTenants {
     next: TenantId,
 }
 
+/// Collects the existing and the removed tenants of all shards, and the first id that none has
+/// used.
 fn read_known_tenants(engines: &ShardEngines) -> Result<KnownTenants, OpenError> {
     let mut known = BTreeSet::new();
     let mut removed = BTreeSet::new();
     let mut next = 1;
     for engine in engines.values() {
+        // The callback returns `false` for a row that cannot be decoded, which fails the scan.
         each_row(&**engine, table::TENANTS, |key, value| {
             let Some(row) = read_tenant_row(&key, &value) else { return false };
             if key == NEXT {
+                // This row is not a tenant. It holds the next unused id.
                 next = next.max(row.number);
             } else {
                 next = next.max(row.number + 1);
@@ -134,8 +139,9 @@ fn read_known_tenants(engines: &ShardEngines) -> Result<KnownTenants, OpenError>
     Ok(KnownTenants { known, removed, next })
 }
 
-/// Gives shard 0 the newest tenant of each name that any shard knows, so that it never assigns the
-/// id of one to another. Returns the ids and the homes of the tenants.
+/// Restores on shard 0 (`meta`) the creations and deletions of tenants that only other shards
+/// remember, and advances its next id past all used ones. Returns the id and the home of the newest
+/// tenant of each name.
 fn reconcile_tenants(
     meta: &dyn Engine,
     engines: &ShardEngines,
@@ -211,10 +217,12 @@ fn reconcile_partitions(
         }
     }
 
+    // Records are relayed in both directions, so correct the positions for each.
     rewind_positions(at_home, engine, shard, &partitions, report)?;
     rewind_positions(engine, at_home, home, &partitions, report)?;
 
-    // A transaction that the home has forgotten would block its partition forever.
+    // Record each open transaction at the home, because one that the home has forgotten would block
+    // its partition forever.
     let mut ops = Vec::new();
     for &log in partitions.keys() {
         for producer in engine.producers(log) {
@@ -225,6 +233,17 @@ fn reconcile_partitions(
     }
     write_pages(at_home, &ops)?;
 
+    report_unknown_streams(catalog, home, shard, engine, report)
+}
+
+/// Reports the streams that `shard` stores, but that are missing from the `catalog` of the home.
+fn report_unknown_streams(
+    catalog: &Catalog,
+    home: ShardId,
+    shard: ShardId,
+    engine: &dyn Engine,
+    report: &mut impl FnMut(String),
+) -> Result<(), OpenError> {
     let host_catalog = load_catalog(engine)?;
     for stream in host_catalog.streams().filter(|stream| stream.shards.contains(&shard)) {
         let is_known = catalog.stream(&stream.name).is_some_and(|known| known.id == stream.id);

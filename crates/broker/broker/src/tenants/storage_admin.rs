@@ -22,8 +22,8 @@ impl Tenants {
         self.engine.clear_damage()
     }
 
-    /// Deletes the lost records below an offset in one of [`crate::Broker::lost_logs`], and returns
-    /// their number. Blocks.
+    /// Deletes the lost records below an offset in one of [`crate::TenantBroker::lost_logs`], and
+    /// returns their number. Blocks.
     ///
     /// # Errors
     ///

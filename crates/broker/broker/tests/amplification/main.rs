@@ -70,9 +70,9 @@ cases! {
         => publish_atomic_is_accounted: [atomic_publishes];
     Request::Write(WriteRequest::PublishSystem(_)) => publish_system_is_accounted: [system_events];
     Request::Write(WriteRequest::Append(_)) => append_is_accounted: [producers];
-    Request::Write(WriteRequest::Records(_)) => write_records_is_accounted: [checkpoints];
-    Request::Write(WriteRequest::ReadCheckpoint(_))
-        => read_checkpoint_is_accounted: [read_checkpoint];
+    Request::Write(WriteRequest::Records(_)) => write_records_is_accounted: [bookmarks];
+    Request::Write(WriteRequest::ReadBookmark(_))
+        => read_bookmark_is_accounted: [read_bookmark];
     Request::Write(WriteRequest::FindQueues(_)) => find_queues_is_accounted: [find_queues];
     Request::Write(WriteRequest::FindPartition(_)) => find_partition_is_accounted: [find_partition];
     Request::Read(ReadRequest::CountReceivers(_))

@@ -20,6 +20,7 @@ use model::record::{Address, Exchange, Header, Record};
 use model::render;
 use model::subject::{SUBJECT_BYTES_MAX, SUBJECT_LEVELS_MAX};
 use security::{Change, User};
+use storage::batch::{BuiltBy, EncodedRecord};
 
 use crate::harness::{TestBroker, conn, queues, subscription};
 
@@ -294,7 +295,11 @@ pub fn producers(step: &mut Step<'_>) -> Sent {
     let length = step.pick(1, 60_000);
     storage::batch::put_varint(&mut tail, length);
     tail.extend((0..=length).map(|_| 0));
-    let mut batch = storage::batch::build([(0, 0, tail)], false).to_vec();
+    let mut batch = storage::batch::build(
+        [EncodedRecord { offset: 0, timestamp_ms: 0, tail }],
+        BuiltBy::Client,
+    )
+    .to_vec();
     // The producer id is followed by its epoch and the first sequence number.
     batch[43..51].copy_from_slice(&i64::from(step.number).to_be_bytes());
     batch[51..57].fill(0);
@@ -652,7 +657,7 @@ pub fn get_records(step: &mut Step<'_>) -> Sent {
     }))
 }
 
-pub fn checkpoints(step: &mut Step<'_>) -> Sent {
+pub fn bookmarks(step: &mut Step<'_>) -> Sent {
     let key = step.name(SHORT_STRING);
     let value = Some(step.name(STRING));
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
@@ -663,7 +668,7 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
             origin: broker_api::CopyOrigin::Client,
         },
         records: Vec::new(),
-        checkpoint: Some(broker_api::Checkpoint {
+        bookmark: Some(broker_api::Bookmark {
             key,
             value,
             expected_version: None,
@@ -673,10 +678,10 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
     })))
 }
 
-pub fn read_checkpoint(step: &mut Step<'_>) -> Sent {
+pub fn read_bookmark(step: &mut Step<'_>) -> Sent {
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
     let key = step.name(SHORT_STRING);
-    send(WriteRequest::ReadCheckpoint(broker_api::ReadCheckpoint {
+    send(WriteRequest::ReadBookmark(broker_api::ReadBookmark {
         partition,
         key,
         entries_from: None,

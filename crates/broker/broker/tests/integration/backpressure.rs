@@ -13,6 +13,7 @@ use bytes::Bytes;
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::DeliveryGuarantee;
 use storage::Engine;
+use storage::batch::{BuiltBy, EncodedRecord};
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::queue;
@@ -179,7 +180,10 @@ fn full_disk_rejects_batches_with_retriable_error() {
     engine.set_full(true);
     broker.advance(TICK);
     let tail = Bytes::from_static(&[1, 2, b'x', 0]);
-    let batch = storage::batch::build([(0, 0, &tail)], false);
+    let batch = storage::batch::build(
+        [EncodedRecord { offset: 0, timestamp_ms: 0, tail: &tail }],
+        BuiltBy::Client,
+    );
     let append = Append {
         transaction: None,
         stream: name,

@@ -248,7 +248,12 @@ fn sweep_advances_the_cursors_of_many_sessions_in_steps() {
     (10..10 + SESSIONS).for_each(|number| join(&mut broker, number, "a", true));
     broker.publish(conn(2), "b", "", AtLeastOnce);
     let advanced = |broker: &TestBroker| {
-        broker.engine.cursors(b"", usize::MAX).iter().filter(|cursor| cursor.2.floor > 0).count()
+        broker
+            .engine
+            .cursors(b"", usize::MAX)
+            .iter()
+            .filter(|cursor| cursor.state.floor > 0)
+            .count()
     };
     (0..10).for_each(|_| broker.advance(Duration::from_secs(1)));
     assert!((1..=2_048).contains(&advanced(&broker)), "{} cursors", advanced(&broker));

@@ -127,8 +127,20 @@ fn catch_up_delivers_concurrent_commits_once_and_in_order() {
                 worker.run_until_idle();
             }
         });
-        broker.attach(conn(3), "s", false, 100);
-        let worker = join_worker(&done);
+        let attach = AttachSession {
+            name: "s".into(),
+            clean: false,
+            expiry: Expiry::Never,
+            window: 100,
+            will: None,
+            claim: None,
+        };
+        broker.start(conn(3), SessionRequest::Attach(attach));
+        broker.run_worker(1);
+
+        let mut worker = join_worker(&done);
+        worker.run_until_idle();
+        broker.run_until_idle();
         assert!(worker.sink.deliveries.is_empty(), "the session is still catching up");
         let mut expected: Vec<String> = (0..before).map(|n| n.to_string()).collect();
         expected.extend((0..5).map(|n| format!("meanwhile {n}")));

@@ -10,7 +10,7 @@ use broker_api::{
 use bytes::{Bytes, BytesMut};
 use model::record::DeliveryGuarantee;
 use proptest::prelude::*;
-use storage::batch;
+use storage::batch::{self, BuiltBy, EncodedRecord};
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, TestConfig, conn, message};
@@ -36,7 +36,10 @@ fn client_batch(records: &[(Option<&str>, Option<&str>)]) -> Bytes {
             tail.freeze()
         })
         .collect();
-    batch::build((0..).zip(&tails).map(|(offset, tail)| (offset, 1_000, tail)), false)
+    batch::build(
+        (0..).zip(&tails).map(|(offset, tail)| EncodedRecord { offset, timestamp_ms: 1_000, tail }),
+        BuiltBy::Client,
+    )
 }
 
 fn append(

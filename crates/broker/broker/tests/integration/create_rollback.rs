@@ -14,6 +14,7 @@ use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 use model::record::{Address, Exchange};
+use storage::batch::{BuiltBy, EncodedRecord};
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{binding, declare, drain, exchange, queue};
@@ -90,7 +91,10 @@ fn describe(broker: &mut TestBroker, name: &'static str, create: bool) -> Stream
 }
 
 fn append(broker: &mut TestBroker, partition: u32) -> Reply {
-    let batch = storage::batch::build([(0, 0, &Bytes::from_static(&[1, 2, b'x', 0]))], false);
+    let batch = storage::batch::build(
+        [EncodedRecord { offset: 0, timestamp_ms: 0, tail: &Bytes::from_static(&[1, 2, b'x', 0]) }],
+        BuiltBy::Client,
+    );
     let append = Append {
         transaction: None,
         stream: named("t"),
@@ -279,7 +283,10 @@ fn large_queue_is_deleted_in_several_writes() {
     let stream = declaration("t", "t", Retention::default());
     broker.request(conn(1), StreamRequest::Declare(Box::new(stream)));
     let tail = Bytes::from_static(&[1, 2, b'x', 0]);
-    let batch = storage::batch::build((0..100_000).map(|offset| (offset, 0, &tail)), false);
+    let batch = storage::batch::build(
+        (0..100_000).map(|offset| EncodedRecord { offset, timestamp_ms: 0, tail: &tail }),
+        BuiltBy::Client,
+    );
     let append = Append {
         transaction: None,
         stream: named("t"),

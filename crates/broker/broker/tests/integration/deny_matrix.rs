@@ -6,7 +6,7 @@ use broker_api::{
     AccessRequest, AckLevel, AddPartitions, Alter, ApiCall, Append, AtomicPublish, Consume,
     ConsumerConfig, ConsumerOperation, CopyOrigin, Declare, Delete, FindPartition, GetRecords,
     InspectStreams, Isolation, MovePartition, PartitionRef, Position, Publish, Pull, PurgeSelector,
-    PurgeStream, PutMode, QueueDeclaration, QueueOptions, QueueRequest, Read, ReadCheckpoint,
+    PurgeStream, PutMode, QueueDeclaration, QueueOptions, QueueRequest, Read, ReadBookmark,
     ReadItem, ReadRequest, RecordSelector, Reply, Request, Retention, ServiceRequest,
     SessionRequest, StartPosition, StreamDeclaration, StreamDetail, StreamOptions, StreamRequest,
     StreamSelector, StreamSource, StreamSources, Tail, ViewDeclaration, WriteRecords, WriteRequest,
@@ -81,7 +81,7 @@ matrix! {
         |it| WriteRequest::FindPartition(FindPartition { to: to_subject(it).to, key: None });
     Request::Write(WriteRequest::Append(_)) => publish stream, append;
     Request::Write(WriteRequest::Records(_)) => publish stream, copy;
-    Request::Write(WriteRequest::ReadCheckpoint(_)) => publish stream, checkpoint;
+    Request::Write(WriteRequest::ReadBookmark(_)) => publish stream, bookmark;
     Request::Write(WriteRequest::Purge(_)) => purge stream, purge;
     Request::Read(ReadRequest::CountReceivers(_)) => consume subject,
         |it| ReadRequest::CountReceivers(to_subject(it).to);
@@ -155,16 +155,12 @@ fn append(stream: &'static str) -> WriteRequest {
 fn copy(stream: &'static str) -> WriteRequest {
     let partition = PartitionRef { stream: name(stream), partition: 0 };
     let target = WriteTarget::Copy { partition, end: None, origin: CopyOrigin::Client };
-    WriteRequest::Records(WriteRecords { target, records: Vec::new(), checkpoint: None }.into())
+    WriteRequest::Records(WriteRecords { target, records: Vec::new(), bookmark: None }.into())
 }
 
-fn checkpoint(stream: &'static str) -> WriteRequest {
+fn bookmark(stream: &'static str) -> WriteRequest {
     let partition = PartitionRef { stream: name(stream), partition: 0 };
-    WriteRequest::ReadCheckpoint(ReadCheckpoint {
-        partition,
-        key: bytes("key"),
-        entries_from: None,
-    })
+    WriteRequest::ReadBookmark(ReadBookmark { partition, key: bytes("key"), entries_from: None })
 }
 
 fn purge(stream: &'static str) -> WriteRequest {

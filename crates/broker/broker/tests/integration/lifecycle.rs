@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{BrokerHost, HostedDispatcher, OpenError, Tenants};
+use broker::{KernelSlot, OpenError, SlotDispatcher, Tenants};
 use broker_api::{
     AttachSession, ConnId, Expiry, Notice, Now, Reply, Request, RequestId, SessionRequest,
 };
@@ -24,8 +24,8 @@ struct Workers {
     engine: Arc<FaultyEngine>,
     budget: Arc<MemoryBudget>,
     events: Arc<EventQueue>,
-    host: Arc<BrokerHost>,
-    dispatchers: Vec<HostedDispatcher>,
+    slot: Arc<KernelSlot>,
+    dispatchers: Vec<SlotDispatcher>,
     sink: RecordingSink,
     now: Now,
     last_request_id: u64,
@@ -34,13 +34,13 @@ struct Workers {
 impl Workers {
     fn new() -> Self {
         let events = Arc::new(EventQueue::default());
-        let host = BrokerHost::new(events.clone(), 2, broker_api::ShardId::META);
+        let slot = KernelSlot::new(events.clone(), 2, broker_api::ShardId::META);
         Self {
             engine: Arc::new(FaultyEngine::new()),
             budget: Arc::default(),
-            dispatchers: (0..=2).map(|worker| host.dispatcher(worker)).collect(),
+            dispatchers: (0..=2).map(|worker| slot.dispatcher(worker)).collect(),
             events,
-            host,
+            slot,
             sink: RecordingSink::default(),
             now: Now { instant: Instant::now(), unix_ms: 1_000_000 },
             last_request_id: 0,
@@ -50,7 +50,7 @@ impl Workers {
     fn open(&self) -> Result<Arc<Tenants>, OpenError> {
         let config = TestConfig { budget: self.budget.clone(), ..TestConfig::default() };
         let ports = vec![(ACME, "acme".to_owned())];
-        self.host.open(self.engine.clone(), ports, config.into_options(self.now))
+        self.slot.open(self.engine.clone(), ports, config.into_options(self.now))
     }
 
     fn run_one_event(&mut self) -> bool {
@@ -143,10 +143,10 @@ fn reopened_brokers_recover_and_closed_ones_leave_nothing() {
         }
         assert!(workers.budget.used() > 0);
 
-        workers.host.close();
+        workers.slot.close();
         assert!(!workers.connect(conn(3), DEFAULT) && !workers.connect(conn(4), ACME));
         assert!(workers.publish(conn(1), "after the close").is_none());
-        assert!(!workers.host.release(), "connections are open");
+        assert!(!workers.slot.release(), "connections are open");
         assert_eq!(workers.disconnect_closed(), [conn(1), conn(2)]);
         assert!(workers.dispatchers.iter().all(|dispatcher| dispatcher.get().is_none()));
         assert!(matches!(workers.open(), Err(OpenError::InUse)), "writes are in flight");
@@ -155,7 +155,7 @@ fn reopened_brokers_recover_and_closed_ones_leave_nothing() {
         // The completions stay in the queue until the next brokers have opened.
         workers.engine.hold_writes(false);
         workers.engine.release_all();
-        assert!(workers.host.release());
+        assert!(workers.slot.release());
         assert_eq!(Arc::strong_count(&workers.engine), 1);
         workers.sink.deliveries.clear();
         if cycle % 2 == 1 {
@@ -176,11 +176,11 @@ fn open_brokers_cannot_be_opened_again() {
 fn brokers_can_close_before_a_worker_has_seen_them() {
     let mut workers = Workers::new();
     let tenants = workers.open().unwrap();
-    workers.host.close();
+    workers.slot.close();
     assert!(tenants.create("late").is_err());
     drop(tenants);
     workers.run_until_idle();
-    assert!(workers.host.release());
+    assert!(workers.slot.release());
     workers.open().unwrap();
     workers.run_until_idle();
     assert!(workers.connect(conn(1), DEFAULT));
@@ -192,7 +192,7 @@ fn closing_ends_connections_in_slices() {
     workers.open().unwrap();
     workers.run_until_idle();
     (0..2000).for_each(|number| assert!(workers.connect(conn(number), DEFAULT)));
-    workers.host.close();
+    workers.slot.close();
     let mut ended = 0;
     while workers.run_one_event() {
         let slice = workers.disconnect_closed().len();
@@ -200,7 +200,7 @@ fn closing_ends_connections_in_slices() {
         ended += slice;
     }
     assert_eq!(ended, 2000);
-    assert!(workers.host.release());
+    assert!(workers.slot.release());
 }
 
 #[test]

@@ -12,7 +12,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
 use model::render;
-use storage::batch;
+use storage::batch::{self, BuiltBy, EncodedRecord};
 
 use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
@@ -186,9 +186,9 @@ pub(crate) fn producer_batch(values: &[&str]) -> Bytes {
         batch::put_varint(&mut tail, i32::try_from(value.len()).unwrap());
         tail.extend_from_slice(value.as_bytes());
         batch::put_varint(&mut tail, 0);
-        (n as u64, 5, tail)
+        EncodedRecord { offset: n as u64, timestamp_ms: 5, tail }
     });
-    batch::build(records, false)
+    batch::build(records, BuiltBy::Client)
 }
 
 pub(crate) fn append(stream: StreamRef, values: &[&str]) -> Request {

@@ -335,11 +335,13 @@ fn publisher_that_asks_is_told_when_one_target_queue_is_out_of_memory() {
     broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "stuck", all)));
     broker.subscribe(conn(2), 1, "a", false);
     let large = || message("a", &"x".repeat(10_000), AtMostOnce);
-    let confirmed = (0..100).filter(|_| {
+    let mut confirmed = 0_u64;
+    for _ in 0..100 {
         let publish = Publish { report_queue_drops: true, ..large() };
-        matches!(broker.request(conn(3), Request::Publish(publish)), Some(Reply::Published(_)))
-    });
-    let confirmed = confirmed.count() as u64;
+        if matches!(broker.request(conn(3), Request::Publish(publish)), Some(Reply::Published(_))) {
+            confirmed += 1;
+        }
+    }
     assert!(confirmed < 60, "{confirmed}");
     assert_eq!(ready(&mut broker, "stuck"), Some(confirmed));
 }
@@ -390,7 +392,12 @@ fn unconsumed_queue_leaves_memory_for_other_queues() {
     declare(&mut broker, 1, queue("stuck", false));
     declare(&mut broker, 1, queue("replies", false));
     let body = "x".repeat(10_000);
-    let taken = (0..200).filter(|_| offer(&mut broker, "stuck", &body, AtMostOnce)).count();
+    let mut taken = 0;
+    for _ in 0..200 {
+        if offer(&mut broker, "stuck", &body, AtMostOnce) {
+            taken += 1;
+        }
+    }
     assert!((40..=50).contains(&taken), "{taken}: expected half of the memory for queues");
     assert!(offer(&mut broker, "replies", &body, AtMostOnce));
     drain(&mut broker, "stuck");

@@ -71,7 +71,7 @@ fn queue_keeps_publish_order_across_logs_and_guarantees() {
         engine.hold_writes(false);
         engine.release_all();
         // Run all commits of one worker before those of the other.
-        broker.detached_worker().run_until_idle();
+        broker.run_worker(0);
         broker.run_until_idle();
         let got: Vec<String> =
             std::iter::from_fn(|| pull(&mut broker, 1, "q")).map(|pulled| pulled.0).collect();

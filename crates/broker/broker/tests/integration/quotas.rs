@@ -11,6 +11,7 @@ use broker_api::{
 };
 use model::record::DeliveryGuarantee;
 use security::{Grantee, User};
+use storage::batch::{BuiltBy, EncodedRecord};
 use storage::memory::MemoryEngine;
 
 use crate::authorization::{GUEST, bytes, log_in, name, put_user, setup_on, stream};
@@ -242,7 +243,10 @@ fn is_over_quota(reply: Option<&Reply>) -> bool {
 }
 
 fn append(broker: &mut TestBroker, conn: ConnId, stream: &'static str) -> Option<Reply> {
-    let batch = storage::batch::build([(0, 0, b"\x01\x02x\x00")], false);
+    let batch = storage::batch::build(
+        [EncodedRecord { offset: 0, timestamp_ms: 0, tail: b"\x01\x02x\x00" }],
+        BuiltBy::Client,
+    );
     let append = Append {
         transaction: None,
         stream: name(stream),

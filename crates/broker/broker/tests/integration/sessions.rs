@@ -571,7 +571,7 @@ fn session_cursor_stays_compact_behind_unacked_message() {
     ack(&mut broker, 1, [&tags[..7], &tags[8..]].concat());
     broker.advance(Duration::from_secs(1));
     let cursors = broker.engine.cursors(b"", 10);
-    let (.., state) = cursors.iter().find(|(.., state)| state.floor == 14).unwrap();
+    let state = &cursors.iter().find(|cursor| cursor.state.floor == 14).unwrap().state;
     assert_eq!(state.acked, vec![15..600]);
     let mut broker = broker.restarted();
     broker.attach(conn(1), "s", false, 1_000);

@@ -1,8 +1,8 @@
-//! Atomic writes of several records, copies at given offsets, and checkpoints.
+//! Atomic writes of several records, copies at given offsets, and bookmarks.
 
 use broker_api::{
-    Checkpoint, Durability, FindPartition, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest,
-    Reply, Request, RequestError, Retention, StreamDeclaration, StreamOptions, StreamRequest,
+    Bookmark, Durability, FindPartition, NewRecord, PartitionRef, ReadBookmark, ReadRequest, Reply,
+    Request, RequestError, Retention, StreamDeclaration, StreamOptions, StreamRequest,
     StreamViolation, WriteRecords, WriteRequest, WriteTarget, Written,
 };
 use bytes::Bytes;
@@ -22,14 +22,14 @@ fn record(subject: &str, body: &str, offset: Option<u64>) -> NewRecord {
 }
 
 fn request(target: WriteTarget, records: Vec<NewRecord>, expected: Option<u64>) -> Request {
-    let checkpoint = expected.map(|version| Checkpoint {
+    let bookmark = expected.map(|version| Bookmark {
         key: "key".into(),
         value: Some(format!("after {version}").into()),
         expected_version: Some(version),
         is_on_disk: false,
         entries: Vec::new(),
     });
-    Request::Write(WriteRequest::Records(Box::new(WriteRecords { target, records, checkpoint })))
+    Request::Write(WriteRequest::Records(Box::new(WriteRecords { target, records, bookmark })))
 }
 
 fn write(broker: &mut TestBroker, request: Request) -> Result<Written, RequestError> {
@@ -40,11 +40,10 @@ fn write(broker: &mut TestBroker, request: Request) -> Result<Written, RequestEr
     }
 }
 
-fn checkpoint(broker: &mut TestBroker, stream: &str) -> Option<(u64, Bytes)> {
-    let read =
-        ReadCheckpoint { partition: partition(stream), key: "key".into(), entries_from: None };
-    match broker.request(conn(1), WriteRequest::ReadCheckpoint(read)) {
-        Some(Reply::Checkpoint(found)) => found.map(|found| (found.version, found.value)),
+fn bookmark(broker: &mut TestBroker, stream: &str) -> Option<(u64, Bytes)> {
+    let read = ReadBookmark { partition: partition(stream), key: "key".into(), entries_from: None };
+    match broker.request(conn(1), WriteRequest::ReadBookmark(read)) {
+        Some(Reply::Bookmark(found)) => found.map(|found| (found.version, found.value)),
         other => panic!("{other:?}"),
     }
 }
@@ -72,8 +71,8 @@ fn published_records_reach_subscribers_and_need_one_partition() {
     };
     let wrong = RequestError::Stream(StreamViolation::WrongStream);
     assert_eq!(write(&mut broker, publish("uncaptured")), Err(wrong));
-    assert_eq!(checkpoint(&mut broker, "t"), None);
-    assert_eq!(write(&mut broker, publish("t/b")).unwrap().checkpoint_version, 1);
+    assert_eq!(bookmark(&mut broker, "t"), None);
+    assert_eq!(write(&mut broker, publish("t/b")).unwrap().bookmark_version, 1);
     assert_eq!(broker.take(conn(2)), ["1", "2"]);
     assert_eq!(visible(&mut broker, "t"), ["1", "2"]);
 }
@@ -119,52 +118,52 @@ fn copied_records_keep_their_offsets_and_are_not_routed() {
 }
 
 #[test]
-fn checkpoint_fences_a_stale_or_concurrent_writer() {
+fn bookmark_fences_a_stale_or_concurrent_writer() {
     let mut broker = setup();
     declare_copy(&mut broker, Durability::Durable);
     let with = |body, version| request(copy(None), vec![record("a", body, None)], Some(version));
-    let fenced = Err(RequestError::Stream(StreamViolation::WrongCheckpoint));
+    let fenced = Err(RequestError::Stream(StreamViolation::WrongBookmark));
     broker.start(conn(3), with("first", 0));
     assert_eq!(write(&mut broker, with("concurrent", 1)), fenced);
     assert_eq!(write(&mut broker, with("stale", 0)), fenced);
     write(&mut broker, with("second", 1)).unwrap();
     assert_eq!(visible(&mut broker, "copy"), ["first", "second"]);
-    assert_eq!(checkpoint(&mut broker, "copy"), Some((2, "after 1".into())));
+    assert_eq!(bookmark(&mut broker, "copy"), Some((2, "after 1".into())));
 }
 
 #[test]
-fn checkpoint_lasts_as_long_as_the_records_of_its_stream() {
+fn bookmark_lasts_as_long_as_the_records_of_its_stream() {
     for durability in [Durability::Durable, Durability::Memory] {
         let mut broker = setup();
         declare_copy(&mut broker, durability);
         write(&mut broker, request(copy(None), Vec::new(), Some(0))).unwrap();
         let mut broker = broker.restarted();
-        assert_eq!(checkpoint(&mut broker, "copy").is_some(), durability == Durability::Durable);
+        assert_eq!(bookmark(&mut broker, "copy").is_some(), durability == Durability::Durable);
         broker.request(conn(9), StreamRequest::Delete(name("copy")));
         assert!(broker.engine.scan("checkpoints", b"", 1).is_empty());
     }
 }
 
 #[test]
-fn checkpoint_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
+fn bookmark_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
     let mut broker = setup();
     declare_copy(&mut broker, Durability::Durable);
     let value = |byte| Bytes::from(vec![byte; 100_000]);
     for byte in [1, 2] {
-        let checkpoint = Some(Checkpoint {
+        let bookmark = Some(Bookmark {
             key: "key".into(),
             value: Some(value(byte)),
             expected_version: None,
             is_on_disk: true,
             entries: Vec::new(),
         });
-        let records = WriteRecords { target: copy(None), records: Vec::new(), checkpoint };
+        let records = WriteRecords { target: copy(None), records: Vec::new(), bookmark };
         write(&mut broker, Request::Write(WriteRequest::Records(Box::new(records)))).unwrap();
     }
     let mut broker = broker.restarted();
     let values =
         |broker: &TestBroker| broker.engine.bounds(broker::RESERVED_LOGS[1]).unwrap().records;
-    assert_eq!((checkpoint(&mut broker, "copy"), values(&broker)), (Some((2, value(2))), 1));
+    assert_eq!((bookmark(&mut broker, "copy"), values(&broker)), (Some((2, value(2))), 1));
     assert!(broker.engine.index_memory(0).rows < 10_000);
     broker.request(conn(9), StreamRequest::Delete(name("copy")));
     assert_eq!(values(&broker), 0);

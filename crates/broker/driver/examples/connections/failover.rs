@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, BrokerHost, TenantId, Tenants};
+use broker::{BrokerEvent, KernelSlot, TenantId, Tenants};
 use broker_api::{CurrentTopology, Node, ShardId, ShardNodes, Topology};
 use driver::{DataShard, Driver, LocalClients, Quorum, Settings, ShardConnectionStream};
 use storage::Engine;
 use storage::memory::MemoryEngine;
 
 use crate::clients::Clients;
-use crate::server::{broker_options, open_engine, settings};
+use crate::server::{open_engine, settings, tenant_options};
 use crate::{Options, Result, broadcast, connect, idle, resident_bytes};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -36,9 +36,9 @@ impl ClusterNode {
         topology.set(Topology { shards, ..Topology::default() });
         let settings = settings(Node { topology, ..Node::default() });
         let queues = driver::worker_queues(workers)?;
-        let host = BrokerHost::new(queues.1.clone(), workers, ShardId::META);
-        let local_clients = LocalClients::new(&host, queues.1.clone());
-        let brokers = (0..workers).map(|worker| host.dispatcher(worker)).collect();
+        let slot = KernelSlot::new(queues.1.clone(), workers, ShardId::META);
+        let local_clients = LocalClients::new(&slot, queues.1.clone());
+        let brokers = (0..workers).map(|worker| slot.dispatcher(worker)).collect();
         let (driver, shard_conns) = Driver::serve_cluster(
             settings.clone(),
             queues,
@@ -48,7 +48,7 @@ impl ClusterNode {
             ELECTION_TIMEOUT,
         )?;
         let home = shard_conns.add_shard(ShardId::DEFAULT_HOME);
-        Ok(Self { driver, settings, meta: DataShard { host, local_clients, shard_conns }, home })
+        Ok(Self { driver, settings, meta: DataShard { slot, local_clients, shard_conns }, home })
     }
 
     /// Connects all workers to the leader of the home.
@@ -72,7 +72,7 @@ fn lead(
     epoch: u64,
 ) -> Result<Arc<Tenants>> {
     let tenants =
-        shard.host.open(engine, Vec::new(), Box::new(move || broker_options(&settings)))?;
+        shard.slot.open(engine, Vec::new(), Box::new(move || tenant_options(&settings)))?;
     let quorum = Quorum { confirm: Arc::new(|done| done(true)), is_present: Arc::new(|| true) };
     shard.shard_conns.set_epoch(epoch, quorum);
     Ok(tenants)
@@ -96,7 +96,7 @@ pub(crate) fn run(options: &Options, data_dir: &Path, out: &mut dyn Write) -> Re
     let engine = open_engine(data_dir)?;
     let result = measure(options, &nodes, &engine, out);
     // Without a kernel, the end of the connections publishes no wills.
-    nodes.iter().for_each(|node| node.home.host.close());
+    nodes.iter().for_each(|node| node.home.slot.close());
     nodes.into_iter().for_each(|node| node.driver.drain());
     engine.close();
     result
@@ -122,7 +122,7 @@ fn measure(
     let stats = || broker.home.shard_conns.stats().failover;
     let mut report =
         |event: &str| writeln!(out, "{:6.1} s: {event}", began.elapsed().as_secs_f64());
-    old.home.host.close();
+    old.home.slot.close();
     old.home.shard_conns.clear_epoch();
     serve_until(devices, || Ok(stats().interrupted == u64::from(count)))?;
     devices.publish(count - 1, "unused", 1);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broker::{BrokerEvent, BrokerHost, BrokerOptions, DefaultStream, Protocols, TenantId};
+use broker::{BrokerEvent, DefaultStream, KernelSlot, Protocols, TenantId, TenantOptions};
 use broker_api::{Durability, Node, Protocol, Seed};
 use driver::{ConnectionLimits, Driver, MemoryNetwork, Settings, read_clocks};
 use model::budget::MemoryBudget;
@@ -36,10 +36,10 @@ impl Server {
         let settings = settings(Node::default());
         let (polls, worker_queues) = driver::worker_queues(workers)?;
         let copy = settings.clone();
-        let options = Box::new(move || broker_options(&copy));
-        let host = BrokerHost::new(worker_queues.clone(), workers, broker_api::ShardId::META);
-        host.open(engine.clone(), Vec::new(), options)?;
-        let dispatchers = (0..workers).map(|worker| host.dispatcher(worker)).collect();
+        let options = Box::new(move || tenant_options(&copy));
+        let slot = KernelSlot::new(worker_queues.clone(), workers, broker_api::ShardId::META);
+        slot.open(engine.clone(), Vec::new(), options)?;
+        let dispatchers = (0..workers).map(|worker| slot.dispatcher(worker)).collect();
         let driver = Driver::serve(settings, (polls, worker_queues), dispatchers, Vec::new())?;
         let network = driver.memory_network();
         let longest_step_us = Arc::<AtomicU64>::default();
@@ -99,8 +99,8 @@ pub(crate) fn settings(node: Node) -> Settings {
     }
 }
 
-pub(crate) fn broker_options(settings: &Settings) -> BrokerOptions {
-    BrokerOptions {
+pub(crate) fn tenant_options(settings: &Settings) -> TenantOptions {
+    TenantOptions {
         node: settings.node.clone(),
         seed: Seed([1; 32]),
         default_stream: DefaultStream {

@@ -122,7 +122,7 @@ fn write_request(request: &WriteRequest) -> String {
         WriteRequest::PublishAtomic(atomic) => {
             format!("publish {} messages atomically", atomic.publishes.len())
         }
-        WriteRequest::ReadCheckpoint(read) => {
+        WriteRequest::ReadBookmark(read) => {
             format!("read a checkpoint of {}", stream(&read.partition.stream))
         }
         WriteRequest::FindQueues(_) => "find the queues of a message".to_owned(),

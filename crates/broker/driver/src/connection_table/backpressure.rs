@@ -101,9 +101,9 @@ impl<C> ConnectionTable<C> {
         let settings = &self.shared.settings;
         let policy =
             self.policies.get(usize::from(connection.protocol)).copied().unwrap_or_default();
-        let closes = policy == SlowReceiver::Close;
-        let output = connection.pending_bytes();
-        let waiting = output + connection.inbox.as_ref().map_or(0, |inbox| inbox.bytes);
+        let disconnects_at_limit = policy == SlowReceiver::Close;
+        let write_buffer_bytes = connection.pending_bytes();
+        let waiting = write_buffer_bytes + connection.inbox.as_ref().map_or(0, |inbox| inbox.bytes);
 
         // A large message raises the limit until all waiting output has been written.
         let is_large = bytes > configured_limit(settings, policy) / 2;
@@ -113,34 +113,43 @@ impl<C> ConnectionTable<C> {
             limit /= OVERLOAD_DIVISOR;
         }
 
-        // Below this size, none of the rules in this function has an effect, so the caller can skip
-        // it for the following deliveries.
-        let divisor = if closes { BEHIND_DIVISOR } else { 2 };
+        // Up to `unchecked_bytes` of waiting output, nothing is dropped or paced. What the write
+        // buffer leaves of this amount becomes `inbox.admitted_bytes` below. The caller skips this
+        // function while the inbox stays within that size.
+        let divisor = if disconnects_at_limit { BEHIND_DIVISOR } else { 2 };
         let unchecked_bytes = limit.min(configured_limit(settings, policy)) / divisor;
 
         if delivery.retained {
             limit = limit.saturating_mul(RETAINED_FACTOR);
         }
+        // `slow` is set once the subscriber is about to be disconnected for reading too slowly.
         let is_dropped = connection.slow || waiting + bytes > limit;
-        if let Some(inbox) = &mut connection.inbox {
-            inbox.admitted_bytes =
-                if is_dropped { 0 } else { unchecked_bytes.saturating_sub(output) };
-        }
         if is_dropped {
-            if closes && !connection.slow {
+            if let Some(inbox) = &mut connection.inbox {
+                // Check the next delivery too, whatever its size.
+                inbox.admitted_bytes = 0;
+            }
+            if disconnects_at_limit && !connection.slow {
                 connection.slow = true;
                 self.push_event(conn, InboxEvent::Notice(Notice::SlowReceiver));
             }
             self.on_dropped(conn.slot, &delivery.message, "its pending output is at the limit");
             return false;
         }
+        if let Some(inbox) = &mut connection.inbox {
+            inbox.admitted_bytes = unchecked_bytes.saturating_sub(write_buffer_bytes);
+        }
 
         // The publisher is paced once this subscriber has half of the limit, either alone or
         // together with the publisher's other subscribers that are behind.
         let is_far_behind = waiting + bytes > limit / 2;
-        if closes && (is_far_behind || waiting > limit / BEHIND_DIVISOR) {
-            let progress = connection.write_buffer.as_ref().and_then(|output| output.stalled_since);
-            let is_reading = progress.is_none_or(|time| self.now.instant < time + PROGRESS_TIMEOUT);
+        if disconnects_at_limit && (is_far_behind || waiting > limit / BEHIND_DIVISOR) {
+            let last_progress_at =
+                connection.write_buffer.as_ref().and_then(|output| output.stalled_since);
+            let is_reading =
+                last_progress_at.is_none_or(|time| self.now.instant < time + PROGRESS_TIMEOUT);
+            // Do not pace for a subscriber that has stopped reading. `backlog.add` records this
+            // subscriber, and returns the waiting bytes of all those that are behind.
             if is_reading
                 && let Some(publisher) = delivery.message.publisher
                 && (is_far_behind || self.backlog.add(publisher, conn.slot, waiting) > limit / 2)
@@ -171,6 +180,7 @@ impl<C> ConnectionTable<C> {
 
     /// Slows down a publisher, on whichever worker it is.
     pub(crate) fn pace(&mut self, publisher: ConnId) {
+        // A publisher often reaches many slow subscribers in a row. Pace it only for the first.
         if self.last_paced == Some(publisher) {
             return;
         }
@@ -189,7 +199,7 @@ impl<C> ConnectionTable<C> {
         }
 
         if publisher.worker != self.worker {
-            // A local client has no socket to stop reading.
+            // Tell the publisher's worker. Skip an in-process client, which has no socket to pause.
             if worker != self.worker_queues.local_index() {
                 self.post(worker, WorkerMessage::Pace(publisher), MESSAGE_OVERHEAD);
             }

@@ -58,11 +58,11 @@ impl<C> ConnectionTable<C> {
         let slots: Vec<u32> = self.slab.slots().into_iter().filter(is_default).collect();
         slots.iter().for_each(|slot| self.release_memory(*slot));
         self.memory.default_account = account;
-        slots.iter().for_each(|slot| self.account(*slot));
+        slots.iter().for_each(|slot| self.update_memory_charge(*slot));
     }
 
     /// Moves the charge of a connection to another tenant's account, if it is not there yet. The
-    /// caller must then call [`Self::account`].
+    /// caller must then call [`Self::update_memory_charge`].
     pub(crate) fn set_account(&mut self, slot: u32, account: &Arc<MemoryAccount>) {
         let current = self.memory.accounts.get(&slot).unwrap_or(&self.memory.default_account);
         if Arc::ptr_eq(current, account) {
@@ -75,7 +75,7 @@ impl<C> ConnectionTable<C> {
     }
 
     /// Moves the charge of a connection to the default account, so that the account of a closed
-    /// broker is dropped. The caller must then call [`Self::account`].
+    /// broker is dropped. The caller must then call [`Self::update_memory_charge`].
     pub(crate) fn clear_account(&mut self, slot: u32) {
         if !self.memory.accounts.is_empty() && self.memory.accounts.contains_key(&slot) {
             self.release_memory(slot);
@@ -83,14 +83,16 @@ impl<C> ConnectionTable<C> {
     }
 
     /// Updates a connection's charge and its rank among the large connections.
-    pub(crate) fn account(&mut self, slot: u32) {
+    /// The rank decides which connection is closed first when memory is short.
+    pub(crate) fn update_memory_charge(&mut self, slot: u32) {
         let conn = self.id(slot);
         let Some(connection) = self.slab.get(slot) else { return };
         let MemoryLedger { default_account, accounts, large, frames, incomplete, grown, .. } =
             &mut self.memory;
         let account = accounts.get(&slot).unwrap_or(default_account);
 
-        // Large frames are charged once for all connections that wait to write them.
+        // Leave large frames out of this connection's charge, because `charge_frames` charges each
+        // of them once for all connections that wait to write it.
         let mut shared_bytes = 0;
         if let Some(output) = &mut connection.write_buffer {
             output.charge_frames(|end| frames.get(end, account));
@@ -108,7 +110,8 @@ impl<C> ConnectionTable<C> {
         // The size is rounded down, so that small changes take no lock. A connection that is too
         // small to be ranked by size is ranked by the age of its incomplete frame.
         let size = buffered_bytes / LARGE_BYTES * LARGE_BYTES;
-        let small_input = if size == 0 { connection.incomplete_bytes() } else { 0 };
+        let is_small = size == 0;
+        let small_input = if is_small { connection.incomplete_bytes() } else { 0 };
         incomplete.set(slot, small_input, self.now.instant);
 
         let old_size = large.get(&slot).copied().unwrap_or(0);
@@ -116,11 +119,12 @@ impl<C> ConnectionTable<C> {
             return;
         }
         self.shared.large.set(conn, account, size);
-        if size == 0 {
+        if is_small {
             large.remove(&slot);
         } else {
             large.insert(slot, size);
         }
+        // Remember the account, so that `next_eviction` checks it against its quota.
         if size > old_size && !grown.iter().any(|other| Arc::ptr_eq(other, account)) {
             grown.push(account.clone());
         }
@@ -170,22 +174,25 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn next_eviction(&mut self) -> Option<(ConnId, MemoryLimit)> {
         let large = &self.shared.large;
         let budget = &self.shared.settings.budget;
-        // Another worker can have selected a connection of this one.
+        // If memory use has grown, first close this worker's connections that are already selected
+        // for eviction. Another worker can have selected them, and its message may not be here yet.
         if self.has_grown()
             && let Some(selected) = large.take_selected(self.worker)
         {
             return Some(selected);
         }
 
+        // Then check the tenants whose connections have grown. A tenant stays in the list until it
+        // has no further connection to close.
         while let Some(account) = self.memory.grown.last() {
-            if account.quota() < budget.limit()
-                && let Some(conn) = large.select_in_tenant(account)
-            {
+            let has_own_quota = account.quota() < budget.limit();
+            if has_own_quota && let Some(conn) = large.select_in_tenant(account) {
                 return Some((conn, MemoryLimit::TenantQuota));
             }
             self.memory.grown.pop();
         }
 
+        // Finally, check the budget of the whole node.
         Some((large.select(budget)?, MemoryLimit::Budget))
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use broker::{ConnectionSink, TenantId};
 use broker_api::{ConnId, Notice, ShardId, SlowReceiver};
-use shard_client::{Activity, ConnectionDetails, Host, Output, ShardRouter};
+use shard_client::{Activity, ConnectionDetails, Output, ShardRouter, WorkerSink};
 
 use crate::client_trace::{TraceEvent, format};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot, QUERY_PAGE_SIZE};
@@ -125,7 +125,7 @@ impl<C: Send + 'static> ConnectionTable<C> {
     }
 }
 
-impl<C> Host for ConnectionTable<C> {
+impl<C> WorkerSink for ConnectionTable<C> {
     fn reserve(&mut self) -> ConnId {
         let (slot, generation) = self.slab.reserve();
         ConnId { worker: self.worker, slot, generation }
@@ -202,6 +202,8 @@ impl<C> Host for ConnectionTable<C> {
         }
     }
 
+    /// Reports an activity of a remote connection to the client traces, the counters and the local
+    /// clients that watch connections.
     fn observe(&mut self, conn: ConnId, activity: Activity<'_>) {
         if self.is_traced() {
             self.trace_remote(conn, activity);

@@ -130,7 +130,7 @@ impl RateLimiter {
     }
 
     /// Returns the earliest time at which throttling ends.
-    fn next(&self) -> Option<Instant> {
+    fn resume_at(&self) -> Option<Instant> {
         [self.reads_at, self.writes_at].into_iter().flatten().min()
     }
 
@@ -197,7 +197,7 @@ impl RateLimiters {
 
     pub(crate) fn remove(&mut self, slot: u32) {
         let Some(limiter) = self.by_slot.remove(&slot) else { return };
-        if let Some(until) = limiter.next() {
+        if let Some(until) = limiter.resume_at() {
             // The other connections must not wait for the backlog of a slow consumer that has gone.
             let refund = -as_f64(limiter.held_messages as u64);
             limiter.buckets.take(Instant::now(), Rate::MessagesOut, refund);
@@ -205,29 +205,31 @@ impl RateLimiters {
         }
     }
 
-    /// Applies `count` to a connection's limiter. Returns whether the connection may be read and
-    /// written to, or `None` if it has no limiter.
+    /// Applies `record_usage` to a connection's limiter. Returns whether the connection may be read
+    /// and written to, or `None` if it has no limiter.
     pub(crate) fn charge(
         &mut self,
         slot: u32,
-        count: impl FnOnce(&mut RateLimiter),
+        record_usage: impl FnOnce(&mut RateLimiter),
     ) -> Option<AllowedIo> {
         let limiter = self.by_slot.get_mut(&slot)?;
-        let before = limiter.next();
-        count(limiter);
-        let after = limiter.next();
-        if before != after {
-            if let Some(until) = after {
+        let old_resume_at = limiter.resume_at();
+        record_usage(limiter);
+        let resume_at = limiter.resume_at();
+        // `throttled` is ordered by the time at which a connection resumes, so move its entry.
+        if old_resume_at != resume_at {
+            if let Some(until) = resume_at {
                 self.throttled.insert((until, slot));
             }
-            if let Some(until) = before {
+            if let Some(until) = old_resume_at {
                 self.throttled.remove(&(until, slot));
             }
         }
 
         let allowed = AllowedIo { reads: limiter.can_read(), writes: limiter.can_write() };
-        if after.is_none() && !limiter.has_rate() {
-            // The limiter existed only for pacing, which has ended.
+        let is_throttled = resume_at.is_some();
+        if !is_throttled && !limiter.has_rate() {
+            // Remove a limiter without a rate: it existed only for a temporary pause, now over.
             self.by_slot.remove(&slot);
         }
         Some(allowed)
@@ -281,13 +283,13 @@ mod tests {
         assert!(limiter.can_read() && limiter.can_write());
         limiter.received(start, 5, 0);
         assert!(!limiter.can_read() && limiter.can_write());
-        assert_eq!(limiter.next(), Some(at(500)));
+        assert_eq!(limiter.resume_at(), Some(at(500)));
         limiter.advance(at(499));
         assert!(!limiter.can_read());
         limiter.advance(at(500));
         assert!(limiter.can_read());
         limiter.received(at(500), 1, 0);
-        assert_eq!(limiter.next(), Some(at(600)));
+        assert_eq!(limiter.resume_at(), Some(at(600)));
     }
 
     #[test]
@@ -318,7 +320,7 @@ mod tests {
         other.received(now, 0, 100);
         assert!(other.can_read() && !connect().can_read());
         other.received(now, 10, 0);
-        assert_eq!(other.next(), Some(now + Duration::from_secs(2)));
+        assert_eq!(other.resume_at(), Some(now + Duration::from_secs(2)));
     }
 
     #[test]
@@ -329,7 +331,7 @@ mod tests {
         limiter.fetched(30);
         assert!(limiter.can_write());
         limiter.sent(now, 0, 1);
-        assert_eq!(limiter.next(), Some(now + Duration::from_secs(2)));
+        assert_eq!(limiter.resume_at(), Some(now + Duration::from_secs(2)));
     }
 
     #[test]

@@ -52,24 +52,29 @@ impl LocalSink {
     }
 
     /// Passes output to a client now, or when a quorum has confirmed the leader.
+    /// Until then, the output waits in the gate. Call it only if there is a gate.
     pub(super) fn send_gated(&mut self, conn: ConnId, output: Output) {
-        // Live deliveries that wait for the quorum have the same limit as unread events.
-        let held = self.gate.as_ref().map_or(0, |gate| gate.gate.bytes_of(conn));
-        if held > 0
+        // Drop a live delivery if the gate already holds more for the client than its limit of
+        // unread events.
+        let gated_bytes = self.gate.as_ref().map_or(0, |gate| gate.gate.bytes_of(conn));
+        if gated_bytes > 0
             && matches!(&output, Output::Delivery(delivery) if delivery.is_live())
             && let Some(client) = self.find(conn)
-            && held > client.max_bytes
+            && gated_bytes > client.max_bytes
         {
             client.dropped += 1;
             client.waker.notify_one();
             return;
         }
 
+        // Stall the gate while no quorum is present. It then holds all output, because another
+        // leader may be delivering the same messages.
         if let Some(LocalGate { gate, quorum: Some(quorum) }) = self.gate.as_deref_mut() {
             gate.set_stalled(!(quorum.is_present)());
         }
         match self.gate.as_mut().and_then(|gate| gate.gate.admit(conn, output)) {
             Some(output) => self.push(conn, output),
+            // The gate holds the output, so ask the quorum for a confirmation.
             None => self.begin_round(),
         }
     }

@@ -54,7 +54,7 @@ impl LocalClient {
         }
 
         let now = Instant::now();
-        let (dispatcher, _) = state.of_client();
+        let (dispatcher, _) = state.dispatcher_and_sink();
         let buckets = self.clients.rates().buckets(&dispatcher.rate_limits(self.conn), now);
         if buckets.inbound_debt(now) > DELAY_MAX {
             model::reached_limits::report(LIMIT.name());

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, PoisonError};
 
-use broker::BrokerHost;
+use broker::KernelSlot;
 use broker_api::{
     ConnId, Login, Notice, ReadRequest, Reply, Request, RequestError, RequestId, SessionRequest,
     ShardId, ShardNotice, ShardRequest, StreamDetail, StreamSelector, Subscribe,
@@ -37,8 +37,8 @@ pub(super) struct Proxy {
 
 impl LocalClients {
     /// Creates the clients of a data shard's brokers, whose messages [`Self::run`] then dispatches.
-    pub(crate) fn add_shard(&self, shard: ShardId, host: &Arc<BrokerHost>) -> Arc<Self> {
-        let clients = Self::for_shard(shard, host, self.worker_queues.clone(), self.totals.clone());
+    pub(crate) fn add_shard(&self, shard: ShardId, slot: &Arc<KernelSlot>) -> Arc<Self> {
+        let clients = Self::for_shard(shard, slot, self.worker_queues.clone(), self.totals.clone());
         clients.set_quorum(None);
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, clients.clone());
         clients
@@ -57,7 +57,9 @@ fn can_span_shards(request: &Request) -> bool {
 }
 
 impl LocalState {
-    /// Returns a request if the client's own brokers must get it, and passes it to the proxy otherwise.
+    /// Decides where a local client's request runs. A request that can involve other shards goes to
+    /// the client's proxy in a router, and the result is `None`. Any other request is returned, for
+    /// the caller to execute on this shard.
     pub(super) fn route(
         &mut self,
         conn: ConnId,
@@ -73,7 +75,9 @@ impl LocalState {
             return None;
         }
 
-        // The proxy mirrors the subscriptions, which can get the output of shared consumers.
+        // The request stays here. Copy changes of subscriptions to the proxy, so that the output of
+        // shared consumers can reach them there too. A proxy that is not open yet gets
+        // `proxy.subscriptions` when it opens.
         let Some(client) = self.sink.find(conn) else {
             return Some(request);
         };
@@ -106,7 +110,8 @@ impl LocalState {
         if sink.find(conn).is_some_and(|client| !client.proxy.is_open)
             && let Some(tenants) = dispatcher.get_mut()
         {
-            // The brokers answer with a notice, from which `send_routed` sets `proxy.login`.
+            // Ask for the client's login, which opens the proxy. The brokers answer during this
+            // call with a notice, from which `send_routed` sets `proxy.login`.
             tenants.request(read_clocks(), conn, None, ShardRequest::DescribeLogin.into(), sink);
         }
 
@@ -121,6 +126,7 @@ impl LocalState {
             }
         }
         if !proxy.is_open {
+            // The brokers have supplied no login, so the proxy could not be opened.
             sink.push_reply(conn, id, Reply::Error(RequestError::ShardUnavailable));
             return;
         }

@@ -320,17 +320,7 @@ impl ProtocolTotals {
         if let Reply::Error(error) = reply {
             let reason = reason_label(error);
             if authenticating {
-                let login = match reason {
-                    ReasonLabel::Unavailable => LoginLabel::Unavailable,
-                    ReasonLabel::PermissionDenied
-                    | ReasonLabel::NotFound
-                    | ReasonLabel::Conflict
-                    | ReasonLabel::Invalid
-                    | ReasonLabel::Limit
-                    | ReasonLabel::ResourceExhausted
-                    | ReasonLabel::Unmatched => LoginLabel::Rejected,
-                };
-                add(&self.logins[login as usize], 1);
+                add(&self.logins[failed_login_label(reason) as usize], 1);
             } else {
                 add(&self.refused[reason as usize], 1);
             }
@@ -374,6 +364,8 @@ impl ProtocolTotals {
         let mut from_queues = 0;
         for delivery in deliveries {
             let needs_ack = delivery.tag.is_some();
+            // A delivery comes from a stream if it is a stream consumer's output, which has an
+            // envelope, or if it needs an acknowledgement and does not come from a queue.
             let is_from_consumer = delivery.settled && delivery.message.envelope.is_some();
             let is_from_stream = is_from_consumer || (needs_ack && !delivery.queued);
             manual_ack += usize::from(needs_ack);
@@ -389,6 +381,20 @@ impl ProtocolTotals {
             let redelivered = deliveries.iter().filter(|delivery| delivery.redelivered).count();
             add(&self.redeliveries, redelivered);
         }
+    }
+}
+
+/// Returns the label of a login that has failed for `reason`.
+fn failed_login_label(reason: ReasonLabel) -> LoginLabel {
+    match reason {
+        ReasonLabel::Unavailable => LoginLabel::Unavailable,
+        ReasonLabel::PermissionDenied
+        | ReasonLabel::NotFound
+        | ReasonLabel::Conflict
+        | ReasonLabel::Invalid
+        | ReasonLabel::Limit
+        | ReasonLabel::ResourceExhausted
+        | ReasonLabel::Unmatched => LoginLabel::Rejected,
     }
 }
 

@@ -305,10 +305,11 @@ impl WorkerTracer {
     /// Starts the span of a sampled publish, and makes it the context of the message.
     fn publish(&self, protocol: &'static str, publish: &mut Publish) -> Option<Span> {
         let record = &mut publish.record;
-        let (old, parent) = match find(record) {
-            Some((old, context)) => (Some(old), context),
+        let (old_traceparent, parent) = match find(record) {
+            Some((old_traceparent, context)) => (Some(old_traceparent), context),
             // A context that cannot be parsed is forwarded unchanged.
             None if has_header(record) => return None,
+            // The message has no context. Start a trace if the sampler selects it.
             None => (None, self.tracer.sample_root()?),
         };
         if !parent.is_sampled() {
@@ -317,14 +318,14 @@ impl WorkerTracer {
 
         let subject = name_of(&publish.to);
         let mut span = self.span("publish", SERVER, protocol, subject, parent);
-        let new = Bytes::from(span.context.text());
-        match old {
-            Some(old) => replace(record, &old, &new),
+        let traceparent = Bytes::from(span.context.text());
+        match old_traceparent {
+            Some(old_traceparent) => replace(record, &old_traceparent, &traceparent),
             None => {
                 // This span is the root of a new trace.
                 span.parent = None;
                 let name = Bytes::from_static(HEADER);
-                record.headers.push(Header { name, value: Some(new) });
+                record.headers.push(Header { name, value: Some(traceparent) });
             }
         }
         Some(span)
@@ -332,6 +333,7 @@ impl WorkerTracer {
 
     /// Starts spans for the traced records of a batch and rewrites their contexts in place.
     fn append(&self, protocol: &'static str, append: &mut Append) -> Vec<Span> {
+        // Search the raw bytes for the header name first, to avoid decoding untraced batches.
         let may_be_traced = is_cheap_to_decode(&append.batch)
             && append.batch.windows(HEADER.len()).any(|part| part.eq_ignore_ascii_case(HEADER));
         if !may_be_traced {
@@ -347,27 +349,29 @@ impl WorkerTracer {
         };
         let batch_address = append.batch.as_ptr().addr();
         // The batch is copied only once a context must change.
-        let mut changed = BytesMut::new();
+        let mut rewritten_batch = BytesMut::new();
         let mut spans = Vec::new();
         for record in records {
-            let Some((old, parent)) = find_stored(&record) else { continue };
+            let Some((old_traceparent, parent)) = find_stored(&record) else { continue };
             if !parent.is_sampled() || spans.len() >= RECORDS_MAX {
                 continue;
             }
 
-            if changed.is_empty() {
-                changed.extend_from_slice(&append.batch);
+            if rewritten_batch.is_empty() {
+                rewritten_batch.extend_from_slice(&append.batch);
             }
             let span = self.span("publish", SERVER, protocol, subject.clone(), parent);
             // The old value is a slice of the uncompressed batch, so its address gives its offset.
-            let offset = old.as_ptr().addr().wrapping_sub(batch_address);
-            changed[offset..offset + LENGTH].copy_from_slice(span.context.text().as_bytes());
+            let offset = old_traceparent.as_ptr().addr().wrapping_sub(batch_address);
+            rewritten_batch[offset..offset + LENGTH]
+                .copy_from_slice(span.context.text().as_bytes());
             spans.push(span);
         }
 
-        if !changed.is_empty() {
-            batch::reseal(&mut changed);
-            append.batch = changed.freeze();
+        if !rewritten_batch.is_empty() {
+            // The bytes have changed, so compute the batch's checksum again.
+            batch::reseal(&mut rewritten_batch);
+            append.batch = rewritten_batch.freeze();
         }
         spans
     }
@@ -558,7 +562,14 @@ mod tests {
             let to = Address::shared(Subject::default());
             let tails = headers.map(|headers| encode(&to, record(&publish(headers))));
             let records = (0..).zip(tails.iter().cycle().take(count));
-            batch::build(records.map(|(offset, tail)| (offset, 0, tail)), false)
+            batch::build(
+                records.map(|(offset, tail)| batch::EncodedRecord {
+                    offset,
+                    timestamp_ms: 0,
+                    tail,
+                }),
+                batch::BuiltBy::Client,
+            )
         };
         let read = |batches| {
             let outcome = ReadOutcome {

@@ -91,6 +91,7 @@ fn read_text(bytes: &[u8]) -> ProxyHeader {
     ProxyHeader::Complete(end + 2, addrs)
 }
 
+/// Parses a version 2 header. An invalid one counts as [`ProxyHeader::Missing`].
 fn read_binary(bytes: &[u8]) -> ProxyHeader {
     let Some(mut head) = bytes.get(BINARY.len()..BINARY_HEAD) else { return ProxyHeader::Partial };
     let command = head.get_u8();
@@ -112,7 +113,9 @@ fn read_binary(bytes: &[u8]) -> ProxyHeader {
             let to = Ipv6Addr::from_bits(body.get_u128());
             (from.into(), to.into())
         }
+        // The body is too short for the addresses of its family.
         (COMMAND_PROXY, FAMILY_TCP4 | FAMILY_TCP6) => return ProxyHeader::Missing,
+        // The proxy's own connections and other families are accepted without client addresses.
         _ => return ProxyHeader::Complete(total, None),
     };
 

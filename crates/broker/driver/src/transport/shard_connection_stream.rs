@@ -36,28 +36,31 @@ impl ShardConnectionStream {
         registry.register(&mut self.socket, token, Interest::READABLE | Interest::WRITABLE)
     }
 
-    /// Reads the socket once into `buffer`, and passes the plaintext to `take`. Returns the number
-    /// of bytes that the socket has supplied, which is 0 at the end of the stream.
+    /// Reads the socket once into `buffer`, and passes the plaintext to `on_plaintext`. Returns the
+    /// number of bytes that the socket has supplied, which is 0 at the end of the stream.
     pub(crate) fn read(
         &mut self,
         buffer: &mut [u8],
-        take: &mut dyn FnMut(&[u8]),
+        on_plaintext: &mut dyn FnMut(&[u8]),
     ) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else {
             let count = self.socket.read(buffer)?;
-            take(&buffer[..count]);
+            on_plaintext(&buffer[..count]);
             return Ok(count);
         };
 
-        // Data that arrived with the handshake can still be in the TLS connection.
-        if !take_plaintext(tls, take)? {
+        // First pass on any data that arrived with the handshake and is still in the TLS
+        // connection.
+        let is_open = take_plaintext(tls, on_plaintext)?;
+        if !is_open {
             return Ok(0);
         }
 
         let count = self.socket.read(buffer)?;
         let mut rest = &buffer[..count];
         while !rest.is_empty() {
-            if tls.read_tls(&mut rest)? == 0 || !take_plaintext(tls, take)? {
+            // Decrypt the next part, and report the end of the stream if the peer has closed TLS.
+            if tls.read_tls(&mut rest)? == 0 || !take_plaintext(tls, on_plaintext)? {
                 return Ok(0);
             }
         }

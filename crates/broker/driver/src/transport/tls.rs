@@ -132,7 +132,7 @@ pub(crate) struct Tls {
     /// The peer has sent `close_notify`.
     peer_closed: bool,
     /// A `close_notify` or fatal alert has been queued, and further output is discarded.
-    over: bool,
+    write_closed: bool,
 }
 
 /// The state of a handshake in progress.
@@ -189,7 +189,7 @@ impl Tls {
             handshake: Some(Box::new(handshake)),
             chain_expires_ms: i64::MAX,
             peer_closed: false,
-            over: false,
+            write_closed: false,
         })
     }
 
@@ -274,37 +274,42 @@ impl Tls {
         // Input that makes the library panic must close only this connection.
         let read = || self.read_records(socket, buffers, plaintext);
         catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| {
-            self.over = true;
+            self.write_closed = true;
             Err(TlsReadError::Panicked)
         })
     }
 
+    /// Reads the socket once, and decrypts the complete records into `plaintext`. In the result,
+    /// `bytes` counts the plaintext, and `wire` the bytes from the socket.
     fn read_records(
         &mut self,
         socket: &mut impl Read,
         buffers: &mut TlsBuffers,
         plaintext: &mut [u8],
     ) -> Result<ReadOutcome, TlsReadError> {
+        let end_of_stream = ReadOutcome { bytes: 0, wire: 0, drained: false };
         if self.peer_closed {
-            return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
+            return Ok(end_of_stream);
         }
 
         // The new bytes continue the incomplete record of the previous read.
         buffers.incoming.resize(plaintext.len(), 0);
-        let kept = self.partial.len();
-        if kept >= plaintext.len() {
+        let partial_len = self.partial.len();
+        if partial_len >= plaintext.len() {
             return Err(Error::General("TLS handshake message is too long".to_owned()).into());
         }
-        buffers.incoming[..kept].copy_from_slice(&self.partial);
-        let wire = socket.read(&mut buffers.incoming[kept..])?;
+        buffers.incoming[..partial_len].copy_from_slice(&self.partial);
+        let wire = socket.read(&mut buffers.incoming[partial_len..])?;
         if wire == 0 {
-            return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
+            return Ok(end_of_stream);
         }
-        let drained = kept + wire < plaintext.len();
+        // A read that does not fill the buffer has emptied the socket.
+        let drained = partial_len + wire < plaintext.len();
 
-        let (bytes, used) = self.decrypt(&mut buffers.incoming[..kept + wire], plaintext)?;
+        let (bytes, consumed) =
+            self.decrypt(&mut buffers.incoming[..partial_len + wire], plaintext)?;
         self.partial.clear();
-        self.partial.extend_from_slice(&buffers.incoming[used..kept + wire]);
+        self.partial.extend_from_slice(&buffers.incoming[consumed..partial_len + wire]);
         if self.partial.is_empty() || self.peer_closed {
             // Free the buffer, so that an idle connection holds no memory.
             self.partial = Vec::new();
@@ -351,6 +356,7 @@ impl Tls {
                 Ok(ConnectionState::EncodeTlsData(message)) => {
                     encode(message, &mut self.ciphertext)
                 }
+                // Report the encoded records as sent. They wait in `ciphertext` for a flush.
                 Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
                 Ok(ConnectionState::PeerClosed) => self.peer_closed = true,
                 Err(error) => {
@@ -370,7 +376,7 @@ impl Tls {
 
     /// Queues the alert for an error. Nothing is sent after the alert.
     fn fail(&mut self, rest: &mut [u8]) {
-        self.over = true;
+        self.write_closed = true;
         // Call rustls only while it has output, so that it does not process the bad records again.
         while self.rustls.wants_write()
             && let Ok(ConnectionState::EncodeTlsData(message)) =
@@ -406,7 +412,7 @@ impl Tls {
 
     /// Queues `close_notify` after all pending output.
     pub(crate) fn close(&mut self) {
-        if std::mem::replace(&mut self.over, true) || self.handshake.is_some() {
+        if std::mem::replace(&mut self.write_closed, true) || self.handshake.is_some() {
             return;
         }
         let mut last = [0; 256];
@@ -447,7 +453,8 @@ pub(crate) struct TlsWriter<'a, S> {
 impl<S: Write> Write for TlsWriter<'_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
-        if self.tls.over || bytes.is_empty() {
+        // Discard output after `close_notify`, because no data may follow it.
+        if self.tls.write_closed || bytes.is_empty() {
             return Ok(bytes.len());
         }
 
@@ -456,7 +463,8 @@ impl<S: Write> Write for TlsWriter<'_, S> {
         let count = self.tls.encrypt(chunk, &mut self.buffers.outgoing)?;
         let outgoing = &self.buffers.outgoing[..count];
 
-        // Records that rustls has queued during the encryption must be sent first.
+        // Write to the socket only if no records were queued during the encryption, because those
+        // must be sent first.
         let written = if self.tls.ciphertext.is_empty() {
             match self.socket.write(outgoing) {
                 Ok(written) => written,
@@ -467,6 +475,8 @@ impl<S: Write> Write for TlsWriter<'_, S> {
             0
         };
         self.buffers.written += written;
+        // Keep the unwritten records for the next flush, and report the whole chunk as written,
+        // because it must not be encrypted again.
         self.tls.ciphertext.extend_from_slice(&outgoing[written..]);
         Ok(chunk.len())
     }

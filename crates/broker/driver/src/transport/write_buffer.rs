@@ -71,8 +71,9 @@ impl WriteBuffer {
     /// Prepares the new frames for waiting: copies the small ones, and attaches to each large one
     /// the charge that `charge_at` returns for the address of its end.
     pub(crate) fn charge_frames(&mut self, mut charge_at: impl FnMut(usize) -> Arc<FrameCharge>) {
-        // A message can be split into adjacent slices, any of which keeps all of them alive. They
-        // share one charge. The pieces are visited from last to first, so its range grows downward.
+        // Give slices that are adjacent in memory one charge, because they are parts of one message
+        // and any of them keeps all of it alive. The loop runs backward: `following` is the range
+        // of the later slices, which a piece extends if it ends where that starts.
         let mut following: Option<ChargedRange> = None;
         let new_pieces = std::mem::take(&mut self.new_pieces);
         for piece in self.pieces.iter_mut().rev().take(new_pieces) {

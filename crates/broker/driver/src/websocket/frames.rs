@@ -88,7 +88,8 @@ impl FrameDecoder {
                 consumed += self.read_head(&bytes[consumed..])?;
             }
 
-            // Also runs without further input, so that an empty frame ends immediately.
+            // This is no `else`: a header that was just completed starts its frame, and an empty
+            // frame must end without further input.
             if self.in_frame {
                 let available = bytes.len() - consumed;
                 let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(available);
@@ -123,17 +124,19 @@ impl FrameDecoder {
         // The first pass reads the two bytes that give the header's length, and the second the
         // rest.
         loop {
-            let have = usize::from(self.head_len);
-            let total = if have < 2 { 2 } else { head_bytes(self.head[1]) };
-            let count = (total - have).min(bytes.len() - taken);
-            self.head[have..have + count].copy_from_slice(&bytes[taken..taken + count]);
+            let stored = usize::from(self.head_len);
+            let total = if stored < 2 { 2 } else { head_bytes(self.head[1]) };
+            let count = (total - stored).min(bytes.len() - taken);
+            self.head[stored..stored + count].copy_from_slice(&bytes[taken..taken + count]);
             self.head_len += u8::try_from(count).unwrap_or(0);
             taken += count;
 
-            if have + count < total {
+            if stored + count < total {
                 return Ok(taken);
             }
-            if total > 2 {
+            // A client's header includes a mask, so it is always longer than two bytes.
+            let is_whole_header = total > 2;
+            if is_whole_header {
                 self.begin_frame(total)?;
                 return Ok(taken);
             }

@@ -136,6 +136,7 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
     Some(match outcome {
         Ok(bytes) => HandshakeResponse { bytes, error: None, forwarded_for, proxied, origin },
         Err((status, reason)) => {
+            // The body is the reason and a newline.
             let length = reason.len() + 1;
             let text = format!(
                 "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Type: text/plain\r\n\
@@ -168,7 +169,8 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     if !config.path.is_empty() && path != config.path {
         return Err(("404 Not Found", "no WebSocket endpoint at this path"));
     }
-    if request.method != Some("GET") || request.version != Some(1) {
+    let is_http_1_1 = request.version == Some(1);
+    if request.method != Some("GET") || !is_http_1_1 {
         return Err((
             "405 Method Not Allowed\r\nAllow: GET",
             "a WebSocket upgrade requires GET and HTTP/1.1",
@@ -188,7 +190,8 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
         return Err((BAD, "Sec-WebSocket-Key must be 16 bytes in Base64"));
     }
-    if !config.origins.is_empty() && !origins(headers).all(|origin| is_listed(origin, config)) {
+    let restricts_origins = !config.origins.is_empty();
+    if restricts_origins && !origins(headers).all(|origin| is_listed(origin, config)) {
         return Err(("403 Forbidden", "origin is not allowed"));
     }
 

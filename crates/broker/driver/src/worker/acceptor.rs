@@ -116,6 +116,7 @@ impl Acceptor {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.ready.pop();
                 }
+                // Only this connection has failed, so continue with the next one.
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept connection; retrying");

@@ -10,7 +10,7 @@ use crate::transport::close::CloseReason;
 use crate::worker::Worker;
 
 impl<R: BrokerApi> Worker<R> {
-    /// Puts the report of a connection before the requests of its session, once the handshake is complete.
+    /// Tells the broker who the client is, by putting a report in front of the requests in `out`.
     pub(super) fn report_client(&mut self, slot: u32, out: &mut Outbox) {
         let node = self.table.shared.settings.node.get();
         let conn = self.id(slot);
@@ -22,7 +22,7 @@ impl<R: BrokerApi> Worker<R> {
 
         let connected_at_ms = match connection.phase {
             Phase::Opening | Phase::Open => self.now.unix_ms,
-            // A repeated report has the time of the accept, not that of the repetition.
+            // When the report is repeated, use the time at which the socket was accepted.
             Phase::Reported | Phase::ReportRequested => {
                 i64::from(connection.connected_at_secs) * 1000
             }

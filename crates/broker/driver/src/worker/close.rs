@@ -6,16 +6,20 @@
 
 use std::io::{self, Read};
 use std::net::Shutdown;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use broker_api::{Close, ConnId, Input, Outbox, Session};
 
 use crate::broker_access::BrokerApi;
+use crate::connection::Connection;
 use crate::connection::deferred::SocketClose;
 use crate::limits::memory::MemoryLimit;
 use crate::telemetry::metrics::CloseLabel;
 use crate::transport::close::CloseReason;
+use crate::transport::read_buffer::ReadBuffer;
+use crate::transport::tls::TlsBuffers;
 use crate::worker::Worker;
 use crate::worker::io::READ_BUDGET;
 use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage};
@@ -93,10 +97,12 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Ends the session. The socket stays open until the peer has read the remaining output.
     pub(super) fn close(&mut self, slot: u32, reason: CloseReason, out: &mut Outbox) {
+        // `Gone` means that there is no connection or session left to close.
         if matches!(reason, CloseReason::Gone) {
             return;
         }
 
+        // Write the session's last output, unless the socket has already failed.
         let is_reset = matches!(reason, CloseReason::Reset(_));
         let is_writable = !is_reset && self.flush(slot, out).is_ok();
         out.buffer().clear();
@@ -109,6 +115,7 @@ impl<R: BrokerApi> Worker<R> {
         connection.buffered = None;
         connection.session_bytes = 0;
         if let Some(transport) = &mut connection.transport {
+            // Abandon any handshake that is in progress.
             transport.stage = None;
         }
         connection.close_websocket(&reason);
@@ -127,14 +134,23 @@ impl<R: BrokerApi> Worker<R> {
             self.trace_client_close(conn, &reason);
         }
         self.table.clear_state(slot);
-        self.table.account(slot);
+        // Update the memory charge, now that the session and its buffers are freed.
+        self.table.update_memory_charge(slot);
 
+        self.disconnect_after_requests(slot, &reason, is_writable);
+    }
+
+    /// Disconnects a connection whose session has ended, at once or after its deferred requests.
+    fn disconnect_after_requests(&mut self, slot: u32, reason: &CloseReason, is_writable: bool) {
         let Some(connection) = self.table.slab.get(slot) else { return };
+        // Keep the socket open (linger) unless it cannot be written, or the peer has closed and
+        // nothing is left to send. A TLS connection always has its `close_notify` left.
         let nothing_left = matches!(reason, CloseReason::PeerClosed)
             && connection.write_buffer.is_none()
             && connection.tls.is_none();
         let socket_close =
             if is_writable && !nothing_left { SocketClose::Linger } else { SocketClose::Immediate };
+
         match self.table.deferred.get_mut(&slot) {
             Some(deferred) => {
                 // `resume_close` disconnects after the last of these requests.
@@ -191,7 +207,7 @@ impl<R: BrokerApi> Worker<R> {
 
         if socket_close == SocketClose::Linger {
             self.table.clear_state(slot);
-            self.table.account(slot);
+            self.table.update_memory_charge(slot);
             self.table.arm(slot, Some(self.now.instant + LINGER));
             self.linger(slot);
         } else {
@@ -244,7 +260,7 @@ impl<R: BrokerApi> Worker<R> {
         };
 
         let Some(suppressed) = self.log.admit(self.now.unix_ms) else { return };
-        // The text can contain input from the peer.
+        // Shorten the text and replace control characters, because it can contain the peer's input.
         let printable = |character: char| if character.is_control() { ' ' } else { character };
         let cause: String = cause.chars().take(CAUSE_CHARS_MAX).map(printable).collect();
         let (_, reason) = CloseLabel::ALL[reason.label() as usize];
@@ -259,52 +275,24 @@ impl<R: BrokerApi> Worker<R> {
     /// input until the peer closes or the linger time expires. Closing immediately would reset the
     /// connection, and the peer could lose the output.
     pub(super) fn linger(&mut self, slot: u32) {
-        let Some(connection) = self.table.slab.get(slot) else { return };
-        if std::mem::take(&mut connection.timer_due) {
+        if self.advance_linger(slot).is_break() {
             self.remove(slot);
-            return;
+        }
+    }
+
+    /// Does the reads and writes of a lingering connection. Returns `Break` if it must be removed.
+    fn advance_linger(&mut self, slot: u32) -> ControlFlow<()> {
+        let Some(connection) = self.table.slab.get(slot) else { return ControlFlow::Continue(()) };
+        if std::mem::take(&mut connection.timer_due) {
+            return ControlFlow::Break(());
         }
 
-        if !connection.blocked && !connection.write_closed {
-            match connection.finish(&mut self.tls_buffers) {
-                Ok(true) => connection.write_buffer = None,
-                Ok(false) => connection.blocked = true,
-                Err(_) => {
-                    self.remove(slot);
-                    return;
-                }
-            }
-        }
-        if connection.write_buffer.is_none() && !connection.write_closed {
-            connection.write_closed = true;
-            if connection.socket.shutdown(Shutdown::Write).is_err() {
-                self.remove(slot);
-                return;
-            }
-        }
-
-        let mut budget = READ_BUDGET;
-        while connection.readable && budget > 0 {
-            match connection.socket.read(self.read_buffer.prepare(&[])) {
-                Ok(0) if connection.write_buffer.is_none() => {
-                    self.remove(slot);
-                    return;
-                }
-                // The peer has closed its side, but can still read the remaining output.
-                Ok(0) => connection.readable = false,
-                Ok(count) => budget = budget.saturating_sub(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    connection.readable = false;
-                }
-                Err(_) => {
-                    self.remove(slot);
-                    return;
-                }
-            }
-        }
+        finish_output(connection, &mut self.tls_buffers)?;
+        discard_input(connection, &mut self.read_buffer)?;
         if connection.readable {
             self.table.queue(slot);
         }
+        ControlFlow::Continue(())
     }
 
     /// Closes the socket of a connection whose session has ended, and frees its slot. Any deferred
@@ -327,6 +315,45 @@ impl<R: BrokerApi> Worker<R> {
             self.release_slot(connection.admission);
         }
     }
+}
+
+/// Writes the remaining output. Once all of it is written, shuts down the sending side. Returns
+/// `Break` if the socket has failed.
+fn finish_output(connection: &mut Connection, tls_buffers: &mut TlsBuffers) -> ControlFlow<()> {
+    if !connection.blocked && !connection.write_closed {
+        match connection.finish(tls_buffers) {
+            Ok(true) => connection.write_buffer = None,
+            Ok(false) => connection.blocked = true,
+            Err(_) => return ControlFlow::Break(()),
+        }
+    }
+
+    if connection.write_buffer.is_none() && !connection.write_closed {
+        connection.write_closed = true;
+        if connection.socket.shutdown(Shutdown::Write).is_err() {
+            return ControlFlow::Break(());
+        }
+    }
+    ControlFlow::Continue(())
+}
+
+/// Discards input, up to the read budget. Returns `Break` if the socket has failed, or if the peer
+/// has closed (a read of 0 bytes) and no output remains.
+fn discard_input(connection: &mut Connection, read_buffer: &mut ReadBuffer) -> ControlFlow<()> {
+    let mut budget = READ_BUDGET;
+    while connection.readable && budget > 0 {
+        match connection.socket.read(read_buffer.prepare(&[])) {
+            Ok(0) if connection.write_buffer.is_none() => return ControlFlow::Break(()),
+            // The peer has closed its side, but can still read the remaining output.
+            Ok(0) => connection.readable = false,
+            Ok(count) => budget = budget.saturating_sub(count),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                connection.readable = false;
+            }
+            Err(_) => return ControlFlow::Break(()),
+        }
+    }
+    ControlFlow::Continue(())
 }
 
 /// Returns the reason to report for a close. A peer that the session has asked to leave may just

@@ -84,7 +84,8 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Runs one iteration of the event loop. Returns `false` once the worker has shut down.
     pub(super) fn iterate(&mut self, events: &mut Events, mode: PollMode) -> bool {
-        // No connection has this slot, so the broker returns the default tenant's account.
+        // Refresh the account to which new connections are charged: that of the default tenant. The
+        // broker returns it for an id that no connection has.
         let unknown =
             broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
         self.table.set_default_account(self.broker.memory_account(unknown));
@@ -127,7 +128,7 @@ impl<R: BrokerApi> Worker<R> {
         self.receive();
         #[cfg(feature = "cluster")]
         self.read_shard_conns();
-        self.expire();
+        self.run_timers();
         #[cfg(feature = "cluster")]
         self.process_remote();
         self.process_ready();
@@ -135,7 +136,9 @@ impl<R: BrokerApi> Worker<R> {
         self.write_shard_conns();
         self.table.flush_to_worker_queues();
 
-        if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
+        let is_shutting_down = self.table.shared.draining.load(Ordering::Acquire);
+        let has_finished_drain = is_shutting_down && self.continue_drain();
+        if has_finished_drain {
             self.close_all();
             #[cfg(feature = "cluster")]
             self.flush_shard_conns();
@@ -153,7 +156,7 @@ impl<R: BrokerApi> Worker<R> {
         let idle = self.now.instant.saturating_duration_since(poll_start);
         self.latency.record(busy, idle);
 
-        self.handshakes = 0;
+        self.tls_handshake_steps = 0;
         self.table.begin_iteration(self.now);
         #[cfg(feature = "cluster")]
         self.check_quorums();
@@ -165,11 +168,13 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Updates the overload level from the loop latency and the memory pressure.
-    fn update_load(&mut self, level: PressureLevel) {
+    fn update_load(&mut self, memory_pressure: PressureLevel) {
         let before = self.load;
         let after = self.latency.load();
+        // Each level names the work that is reduced from there on. `Transient` lowers the limits
+        // for transient messages, and `Retained` makes the broker defer retained messages.
         self.table.is_overloaded =
-            after >= OverloadLevel::Transient || level >= PressureLevel::RejectPublishes;
+            after >= OverloadLevel::Transient || memory_pressure >= PressureLevel::RejectPublishes;
         if before == after {
             return;
         }
@@ -182,6 +187,7 @@ impl<R: BrokerApi> Worker<R> {
             self.broker.set_overloaded(defers_retained);
         }
 
+        // Log only the start and the end of an overload.
         if before == OverloadLevel::Normal || after == OverloadLevel::Normal {
             tracing::info!(
                 worker = self.table.worker,
@@ -192,8 +198,9 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Returns the poll timeout, or `None` to wait indefinitely.
     pub(super) fn timeout(&self) -> Option<Duration> {
-        let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
-        if !self.table.with_inbox.is_empty() || accepts || self.announcement.is_pending() {
+        let can_accept_now =
+            self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
+        if !self.table.with_inbox.is_empty() || can_accept_now || self.announcement.is_pending() {
             return Some(Duration::ZERO);
         }
         if !self.table.worker_queues.may_sleep(self.table.worker) {
@@ -202,19 +209,22 @@ impl<R: BrokerApi> Worker<R> {
         if !self.table.ready.is_empty() {
             return Some(if self.is_congested() { BACKOFF } else { Duration::ZERO });
         }
-        if self.draining.is_some() {
+        let is_shutting_down = self.draining.is_some();
+        if is_shutting_down {
+            // Wake up regularly to check whether the connections have finished.
             return Some(BACKOFF);
         }
 
-        let accept = self.acceptor.as_ref().and_then(Acceptor::retry_at);
+        let accept_retry_at = self.acceptor.as_ref().and_then(Acceptor::retry_at);
         let table = &self.table;
-        let frames = table.incomplete_check_interval().map(|interval| self.now.instant + interval);
+        let incomplete_frames_check_at =
+            table.incomplete_check_interval().map(|interval| self.now.instant + interval);
         let deadlines = [
             table.timers.next(),
             table.rate_limiters.next(),
             self.broker.deadline(),
-            accept,
-            frames,
+            accept_retry_at,
+            incomplete_frames_check_at,
             self.revocation.due,
         ];
         let next = deadlines.into_iter().flatten().min()?;
@@ -264,6 +274,7 @@ impl<R: BrokerApi> Worker<R> {
         let instant = self.now.instant;
         acceptor.accept(instant, |stream, info, worker| {
             let stream = Socket::System(stream);
+            // Count the connection against the limits. A refused socket is closed by its drop.
             let Some(info) = table.shared.admit(info) else { return };
             if worker == usize::from(table.worker) {
                 for_this_worker.push((stream, info));
@@ -285,12 +296,14 @@ impl<R: BrokerApi> Worker<R> {
         info: ListenerInfo,
         bridged: Option<Box<BridgedPeer>>,
     ) {
+        // Refuse the connection in lame duck mode, and return its place in the connection limit.
         if self.lame_duck.is_some() && !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
             self.release_slot(info.admission);
             return;
         }
 
         let accepted = Accepted { stream, info, bridged };
+        // Without a leader, the connection is set aside and adopted later. This does not block.
         #[cfg(feature = "cluster")]
         let Some(accepted) = self.wait_for_leader(accepted) else { return };
         let (slot, generation) = self.table.slab.vacant();
@@ -384,6 +397,7 @@ impl<R: BrokerApi> Worker<R> {
         self.table.receive(&mut incoming);
 
         for message in incoming.drain(..) {
+            // In a cluster, the router takes its own messages and returns the others.
             #[cfg(feature = "cluster")]
             let Some(message) = self.on_shard_conn_message(message) else { continue };
             match message {
@@ -421,7 +435,7 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Handles the timers of connections, rate limiters and the broker that are due.
-    fn expire(&mut self) {
+    fn run_timers(&mut self) {
         for _ in 0..TIMERS {
             let Some(slot) = self.table.timers.pop_due(self.now.instant) else { break };
             let Some(connection) = self.table.slab.get(slot) else { continue };
@@ -457,36 +471,11 @@ impl<R: BrokerApi> Worker<R> {
     fn process_ready(&mut self) {
         self.slice_length = TimeSlice::length(self.table.ready.len(), self.slice_max);
         if !self.table.ready.is_empty() && !self.table.is_congested() {
-            self.broker.begin_batch();
-            let mut batch_due = self.now.instant + BATCH_DELAY_MAX;
-            // A connection that is queued again waits for the next iteration.
-            for _ in 0..self.table.ready.len() {
-                // Checked before each socket, because many sockets can fill the write queue in one
-                // iteration.
-                if self.broker.is_congested() {
-                    break;
-                }
-
-                let Some(slot) = self.table.ready.pop_front() else { break };
-                if let Some(connection) = self.table.slab.get(slot) {
-                    connection.queued = false;
-                }
-
-                let started_at = Instant::now();
-                if started_at >= batch_due {
-                    self.broker.end_batch(&mut self.table);
-                    self.broker.begin_batch();
-                    batch_due = started_at + BATCH_DELAY_MAX;
-                }
-                self.process(slot, Some(started_at));
-                if self.table.should_drain() {
-                    self.drain_inboxes(None);
-                }
-            }
-            // The disk works while the inboxes are written to the sockets.
-            self.broker.end_batch(&mut self.table);
+            self.process_ready_queue();
         }
 
+        // Drain the inboxes without reading the sockets. This takes several rounds, because a
+        // session can respond with requests that fill inboxes again.
         for _ in 0..ROUNDS {
             if self.table.with_inbox.is_empty() {
                 break;
@@ -495,6 +484,41 @@ impl<R: BrokerApi> Worker<R> {
                 self.process(slot, None);
             }
         }
+    }
+
+    /// Gives each ready connection one time slice, until the broker is congested.
+    #[inline]
+    fn process_ready_queue(&mut self) {
+        // The requests of many connections share one batch of writes. The loop ends the batch
+        // after `BATCH_DELAY_MAX`, so that the first of them do not wait too long.
+        self.broker.begin_batch();
+        let mut batch_due = self.now.instant + BATCH_DELAY_MAX;
+        // A connection that is queued again waits for the next iteration.
+        for _ in 0..self.table.ready.len() {
+            // Checked before each socket, because many sockets can fill the write queue in one
+            // iteration.
+            if self.broker.is_congested() {
+                break;
+            }
+
+            let Some(slot) = self.table.ready.pop_front() else { break };
+            if let Some(connection) = self.table.slab.get(slot) {
+                connection.queued = false;
+            }
+
+            let started_at = Instant::now();
+            if started_at >= batch_due {
+                self.broker.end_batch(&mut self.table);
+                self.broker.begin_batch();
+                batch_due = started_at + BATCH_DELAY_MAX;
+            }
+            self.process(slot, Some(started_at));
+            if self.table.should_drain() {
+                self.drain_inboxes(None);
+            }
+        }
+        // End the batch now, so that the disk works while the inboxes are drained.
+        self.broker.end_batch(&mut self.table);
     }
 
     fn is_congested(&self) -> bool {
@@ -508,9 +532,9 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Notifies all sessions of the shutdown on the first call. Returns `true` once their output is
     /// flushed or the drain has timed out.
-    fn is_drained(&mut self) -> bool {
+    fn continue_drain(&mut self) -> bool {
         let now = self.now.instant;
-        let Some(since) = self.draining else {
+        let Some(drain_started_at) = self.draining else {
             self.draining = Some(now);
             self.acceptor = None;
             for slot in self.table.slab.slots() {
@@ -520,18 +544,20 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         };
 
-        let waiting = self.table.slab.iter().any(|connection| {
+        let has_unfinished = self.table.slab.iter().any(|connection| {
             let busy = connection.write_buffer.is_some()
                 || connection.inbox.is_some()
                 || connection.has_deferred;
-            let lingers = connection.session.is_none() && now < since + CLOSE_TIMEOUT;
+            let has_session = connection.session.is_some();
+            // Give the peer of an ended session a short time to close its side.
+            let lingers = !has_session && now < drain_started_at + CLOSE_TIMEOUT;
             // A session can delay its own close with a short timer.
             let deadline = connection.session.as_ref().and_then(|session| session.deadline());
             let is_closing = deadline.is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT);
-            let awaits_replies = connection.in_flight > 0 && now < since + CLOSE_TIMEOUT;
+            let awaits_replies = connection.in_flight > 0 && now < drain_started_at + CLOSE_TIMEOUT;
             busy || lingers || is_closing || awaits_replies
         });
-        !waiting || now >= since + DRAIN_TIMEOUT
+        !has_unfinished || now >= drain_started_at + DRAIN_TIMEOUT
     }
 
     /// Closes the remaining connections.
@@ -671,7 +697,7 @@ mod tests {
             .for_each(|(_, slot)| worker.table.timers.set(slot, None, Some(tick)));
         worker.now.instant += Duration::from_secs(1);
         let remain = [(); 2].map(|()| {
-            worker.expire();
+            worker.run_timers();
             worker.table.timers.next().is_some()
         });
         assert_eq!(remain, [true, false]);

@@ -13,7 +13,7 @@ use broker_api::{Close, ConnId, Input, Notice, Outbox, Peer, Session};
 use bytes::Bytes;
 
 use crate::broker_access::{BrokerApi, NewConnection};
-use crate::connection::Phase;
+use crate::connection::{Connection, Phase};
 use crate::shared::Settings;
 use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
@@ -34,6 +34,7 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn open(&mut self, slot: u32, out: &mut Outbox) -> Result<bool, CloseReason> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         if let Some(stage) = connection.handshake_stage() {
+            // Clear the timer's flag, because the deadline is checked on every call anyway.
             connection.timer_due = false;
             if self.now.instant >= stage.deadline {
                 return Err(CloseReason::Closed(Close::Timeout));
@@ -52,50 +53,69 @@ impl<R: BrokerApi> Worker<R> {
                 Err(CloseReason::Tls("TLS handshake timed out".to_owned()))
             }
             HandshakeProgress::SendGreeting => {
-                self.feed(slot, Input::Opened, out)?;
-                let greeting = out.take_bytes();
-                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-                if let Some(tls) = &mut connection.tls {
-                    tls.send_plain(&greeting);
-                    // The next flush writes the greeting only if there is a write buffer.
-                    connection.write_buffer.get_or_insert_default();
-                }
+                self.send_plain_greeting(slot, out)?;
                 Ok(false)
             }
-            HandshakeProgress::Done { greeted } => {
-                // The upgrade is the only stage that can remain after TLS.
-                let is_websocket =
-                    self.table.slab.get(slot).is_some_and(|c| c.handshake_stage().is_some());
-                if is_websocket && !self.upgrade_websocket(slot)? {
-                    return Ok(false);
-                }
-
-                // The handshake has used the revocation lists from the time of the accept.
-                self.check_revocation(slot)?;
-                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-                connection.phase = Phase::Open;
-                // A session that has sent a plaintext greeting has had this input already.
-                if !greeted || is_websocket {
-                    self.feed(slot, Input::Opened, out)?;
-                }
-                Ok(true)
-            }
+            HandshakeProgress::Done { greeted } => self.open_after_tls(slot, greeted, out),
         }
+    }
+
+    /// Opens the session early and queues its greeting, for a client that waits for a plaintext
+    /// greeting before it starts TLS.
+    fn send_plain_greeting(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        self.feed(slot, Input::Opened, out)?;
+        let greeting = out.take_bytes();
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        if let Some(tls) = &mut connection.tls {
+            tls.send_plain(&greeting);
+            // Create an empty write buffer, because `flush` skips a connection without one.
+            connection.write_buffer.get_or_insert_default();
+        }
+        Ok(())
+    }
+
+    /// Completes the opening once no TLS handshake is pending. Returns `false` while a WebSocket
+    /// upgrade is in progress.
+    fn open_after_tls(
+        &mut self,
+        slot: u32,
+        greeted: bool,
+        out: &mut Outbox,
+    ) -> Result<bool, CloseReason> {
+        // The upgrade is the only stage that can remain after TLS.
+        let is_websocket = self.table.slab.get(slot).is_some_and(|c| c.handshake_stage().is_some());
+        if is_websocket && !self.upgrade_websocket(slot)? {
+            return Ok(false);
+        }
+
+        // Check the certificate again, because the handshake has used the revocation lists
+        // from the time of the accept.
+        self.check_revocation(slot)?;
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        connection.phase = Phase::Open;
+        // Open the session, unless that was done for its plaintext greeting. A WebSocket
+        // session has only just been created, so `greeted` does not apply to it.
+        if !greeted || is_websocket {
+            self.feed(slot, Input::Opened, out)?;
+        }
+        Ok(true)
     }
 
     /// Advances the TLS handshake, if there is one.
     fn tls_handshake(&mut self, slot: u32) -> Result<HandshakeProgress, CloseReason> {
         let draining = self.is_draining();
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        // Read until the handshake is complete or a plaintext greeting is due instead.
         while connection.tls.as_ref().is_some_and(|tls| tls.is_handshaking() && !tls.must_greet()) {
             if draining {
                 return Err(CloseReason::Closed(Close::Draining));
             }
-            if !connection.readable || self.handshakes >= MAX_HANDSHAKE_STEPS {
+            // Handshakes are expensive, so all connections share a limit of steps per iteration.
+            if !connection.readable || self.tls_handshake_steps >= MAX_HANDSHAKE_STEPS {
                 break;
             }
 
-            self.handshakes += 1;
+            self.tls_handshake_steps += 1;
             let buffer = self.read_buffer.prepare(&[]);
             if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer, u64::MAX)?
                 && outcome.bytes > 0
@@ -125,23 +145,11 @@ impl<R: BrokerApi> Worker<R> {
         let shared = self.table.shared.clone();
         let now = self.now.instant;
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-        if !connection.readable {
-            return Ok(false);
-        }
+        let Some(first_byte) = peek_byte(connection)? else { return Ok(false) };
 
-        let mut first = [0];
-        match connection.socket.peek(&mut first) {
-            Ok(0) => return Err(CloseReason::PeerClosed),
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                connection.readable = false;
-                return Ok(false);
-            }
-            Err(error) => return Err(CloseReason::Reset(error)),
-        }
-
+        // Without a provider, the connection continues in plaintext.
         let provider =
-            if first == [HANDSHAKE_RECORD] { shared.settings.tls.as_ref() } else { None };
+            if first_byte == HANDSHAKE_RECORD { shared.settings.tls.as_ref() } else { None };
         if let Some(provider) = provider {
             let handler = shared.settings.protocols.get(usize::from(connection.protocol));
             let config = with_alpn(
@@ -159,7 +167,7 @@ impl<R: BrokerApi> Worker<R> {
             stage.detects_tls = false;
             stage.listener.encrypted = provider.is_some();
         }
-        self.start_session(slot)?;
+        self.start_session_if_ready(slot)?;
         Ok(true)
     }
 
@@ -175,6 +183,7 @@ impl<R: BrokerApi> Worker<R> {
         let count = match connection.socket.peek(buffer) {
             Ok(0) => return Err(CloseReason::PeerClosed),
             Ok(count) => count,
+            // Parse an empty input, which counts as a partial header.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(error) => return Err(CloseReason::Reset(error)),
         };
@@ -190,6 +199,7 @@ impl<R: BrokerApi> Worker<R> {
                 Err(CloseReason::Closed(Close::Violation(message)))
             }
             ProxyHeader::Complete(length, addrs) => {
+                // Consume the header, which was only peeked at so far.
                 connection.socket.read_exact(&mut buffer[..length]).map_err(CloseReason::Reset)?;
                 if let Some(transport) = &mut connection.transport {
                     transport.addrs = addrs.unwrap_or(transport.addrs);
@@ -197,7 +207,7 @@ impl<R: BrokerApi> Worker<R> {
                         stage.expects_proxy_header = false;
                     }
                 }
-                self.start_session(slot)?;
+                self.start_session_if_ready(slot)?;
                 Ok(true)
             }
         }
@@ -225,6 +235,7 @@ impl<R: BrokerApi> Worker<R> {
             }
         };
 
+        // Discard the request, and queue the response even if it is a rejection.
         connection.buffered = None;
         connection.has_unparsed = false;
         connection.write_buffer.get_or_insert_default().push_copy(&response.bytes);
@@ -236,24 +247,27 @@ impl<R: BrokerApi> Worker<R> {
             transport.upgrade();
             apply_upgrade_headers(transport, &response, &shared.settings);
         }
-        self.start_session(slot)?;
+        self.start_session_if_ready(slot)?;
         Ok(true)
     }
 
     /// Creates the session of a connection once no handshake remains.
-    fn start_session(&mut self, slot: u32) -> Result<(), CloseReason> {
+    fn start_session_if_ready(&mut self, slot: u32) -> Result<(), CloseReason> {
         let conn = self.id(slot);
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        // A connection without a handshake stage has already got its session.
         let Some(transport) = &mut connection.transport else { return Ok(()) };
         let Some(stage) = transport.stage else { return Ok(()) };
-        if stage.detects_tls || (stage.listener.websocket && !transport.is_framed()) {
+        let awaits_upgrade = stage.listener.websocket && !transport.is_framed();
+        if stage.detects_tls || awaits_upgrade {
             return Ok(());
         }
 
         let addrs = transport.addrs;
         let port = connection.socket.local_addr().map_or(0, |address| address.port());
         let session = if self.is_address_allowed(addrs) {
-            self.new_session(conn, stage.listener, addrs, port, None)
+            let first_stream_prefix = None;
+            self.new_session(conn, stage.listener, addrs, port, first_stream_prefix)
         } else {
             None
         };
@@ -282,15 +296,15 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Creates the session for a client that connected to `port`. For an additional QUIC stream,
-    /// `first` holds the start of the first stream. Returns `None` if the broker rejects the
-    /// connection.
+    /// `first_stream_prefix` holds the start of the first stream. Returns `None` if the broker
+    /// rejects the connection.
     pub(super) fn new_session(
         &mut self,
         conn: ConnId,
         info: ListenerInfo,
         SocketAddrs { remote, local }: SocketAddrs,
         port: u16,
-        first: Option<Bytes>,
+        first_stream_prefix: Option<Bytes>,
     ) -> Option<Box<dyn Session>> {
         let shared = self.table.shared.clone();
         let settings = &shared.settings;
@@ -300,10 +314,11 @@ impl<R: BrokerApi> Worker<R> {
 
         let is_remote = !remote.ip().to_canonical().is_loopback();
         let over_limit = info.admission.over_limit;
-        // A client over the limit of its port is rejected when it authenticates.
+        // Require a login from a client over the limit of its port, because the login is where the
+        // broker rejects it.
         let auth_required =
             info.requires_auth || over_limit || (is_remote && settings.remote_login);
-        let new = NewConnection {
+        let registration = NewConnection {
             address: remote,
             port,
             protocol: u8::try_from(info.protocol).unwrap_or(u8::MAX),
@@ -314,7 +329,7 @@ impl<R: BrokerApi> Worker<R> {
             routing: handler.shard_routing(),
             identity: None,
         };
-        if !self.broker.on_connect(self.now, conn, new) {
+        if !self.broker.on_connect(self.now, conn, registration) {
             shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
@@ -322,8 +337,8 @@ impl<R: BrokerApi> Worker<R> {
         let encrypted = info.encrypted;
         let node = Arc::clone(&settings.node.get());
         let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
-        Some(match first {
-            Some(first) => handler.open_stream(self.now, peer, first),
+        Some(match first_stream_prefix {
+            Some(first_stream_prefix) => handler.open_stream(self.now, peer, first_stream_prefix),
             None if info.websocket => handler.open_websocket(self.now, peer),
             None => handler.open(self.now, peer),
         })
@@ -373,6 +388,24 @@ impl<R: BrokerApi> Worker<R> {
     }
 }
 
+/// Returns the next byte of the socket without consuming it, or `None` if none has arrived.
+fn peek_byte(connection: &mut Connection) -> Result<Option<u8>, CloseReason> {
+    if !connection.readable {
+        return Ok(None);
+    }
+
+    let mut first = [0];
+    match connection.socket.peek(&mut first) {
+        Ok(0) => Err(CloseReason::PeerClosed),
+        Ok(_) => Ok(Some(first[0])),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            connection.readable = false;
+            Ok(None)
+        }
+        Err(error) => Err(CloseReason::Reset(error)),
+    }
+}
+
 /// Derives the client's address, and whether it must log in, from its WebSocket upgrade request.
 fn apply_upgrade_headers(
     transport: &mut TransportState,
@@ -388,14 +421,17 @@ fn apply_upgrade_headers(
     } else if response.proxied
         && let Some(stage) = &mut transport.stage
     {
-        // The request was proxied, but no trusted proxy named the client, so it may be remote.
+        // Treat the client as remote, because it came through a proxy and no trusted proxy has
+        // named its address.
         stage.listener.requires_auth |= settings.remote_login;
     }
 
-    // A page of another site must not get the trust of the machine that its browser runs on.
+    // Require a login from a web page of another site, because it must not get the trust of the
+    // machine that its browser runs on.
     let is_foreign = match response.origin {
         OriginKind::Trusted => false,
-        // DNS rebinding can point the host of a foreign page at the loopback interface.
+        // Distrust a matching host on the loopback interface, because DNS rebinding can point the
+        // host of a foreign page there.
         OriginKind::SameHost => transport.addrs.remote.ip().to_canonical().is_loopback(),
         OriginKind::Foreign => true,
     };

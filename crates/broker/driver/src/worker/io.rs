@@ -16,12 +16,13 @@ use model::log_throttle::KeyedLogThrottle;
 
 use crate::broker_access::BrokerApi;
 use crate::clock::{expiry_margin_ms, extend_expiry};
-use crate::connection::{HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState, Phase};
+use crate::connection::{Connection, HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState, Phase};
 use crate::limits::overload::OverloadLevel;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
 use crate::telemetry::metrics::{add, fetched_count};
 use crate::transport::close::CloseReason;
 use crate::transport::read_buffer::MAX_PREFIX_BYTES;
+use crate::transport::tls::TlsBuffers;
 use crate::transport::write_buffer::{WriteBuffer, is_flushed, is_retryable};
 use crate::worker::Worker;
 
@@ -53,7 +54,7 @@ impl<R: BrokerApi> Worker<R> {
     /// Processes the pending work of a connection. The socket is read only if `reads_from` gives the
     /// start of its time slice.
     pub(super) fn process(&mut self, slot: u32, reads_from: Option<Instant>) {
-        let reads = reads_from.is_some();
+        let may_read = reads_from.is_some();
         let Some(connection) = self.table.slab.get(slot) else { return };
         let has_ended = connection.session.is_none() && connection.handshake_stage().is_none();
         if has_ended && !connection.has_deferred {
@@ -61,20 +62,23 @@ impl<R: BrokerApi> Worker<R> {
             return;
         }
 
-        // Calls can nest, because a request can drain the inboxes of other connections.
+        // Start this connection's time slice, and save the current one to restore it below. Calls
+        // can nest, because a request can drain the inboxes of other connections.
         let slice = TimeSlice::new(self.slice_length, reads_from);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.slice.end_if(self.table.is_suspended(slot));
         self.processing.push(slot);
 
         if has_ended {
-            self.resume_close(slot, reads);
+            // The session is gone, but its deferred requests must run before the disconnect.
+            self.resume_close(slot, may_read);
         } else {
             let mut out = self.outboxes.pop().unwrap_or_default();
-            let outcome =
-                self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
+            let outcome = self
+                .feed_inputs(slot, may_read, &mut out)
+                .and_then(|()| self.flush(slot, &mut out));
             match outcome {
-                Ok(()) => self.finish_connection(slot),
+                Ok(()) => self.finish_time_slice(slot),
                 Err(CloseReason::Memory(limit)) => self.evict_slot(slot, limit, &mut out),
                 Err(reason) => self.close(slot, reason, &mut out),
             }
@@ -85,24 +89,32 @@ impl<R: BrokerApi> Worker<R> {
         self.processing.pop();
         self.slice = outer_slice;
         if self.table.has_grown() {
+            // A large connection has grown, so close the largest ones if memory is now short.
             self.shed();
         }
     }
 
     /// Feeds the session until it has no more input, or its read budget or time slice is used up.
-    fn feed_inputs(&mut self, slot: u32, reads: bool, out: &mut Outbox) -> Result<(), CloseReason> {
+    /// If `may_read` is `false`, neither the socket is read nor deferred requests are executed.
+    fn feed_inputs(
+        &mut self,
+        slot: u32,
+        may_read: bool,
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
         let max_in_flight =
             self.table.shared.settings.limits.max_inflight_requests.load(Ordering::Relaxed);
-        let limit =
+        let full_budget =
             if self.load == OverloadLevel::Reading { READ_BUDGET_OVERLOADED } else { READ_BUDGET };
-        let mut budget = if reads { limit } else { 0 };
+        let mut read_budget = if may_read { full_budget } else { 0 };
 
         loop {
             let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
             let accepts_input = connection.accepts_input(max_in_flight);
-            // A connection in the ready queue gets its time slice there, and no second one here.
-            let has_time = !self.slice.is_over() && (reads || !connection.queued);
-            let parses = accepts_input && has_time && !connection.has_deferred;
+            // If this call only drains the inbox, leave the parsing of a queued connection to its
+            // turn in the ready queue, so that it does not get two time slices.
+            let has_time = !self.slice.is_over() && (may_read || !connection.queued);
+            let may_parse = accepts_input && has_time && !connection.has_deferred;
 
             // Each pass handles the first kind of input that is available.
             if connection.phase == Phase::Opening {
@@ -117,17 +129,18 @@ impl<R: BrokerApi> Worker<R> {
                     self.table.recycle_inbox(inbox);
                     outcome?;
                 }
-            } else if connection.has_deferred && has_time && reads {
+            } else if connection.has_deferred && has_time && may_read {
                 self.dispatch_deferred(slot);
-            } else if connection.has_unparsed && parses {
+            } else if connection.has_unparsed && may_parse {
                 let buffered = connection.buffered.take().unwrap_or_default();
                 self.feed_buffered(slot, *buffered, out)?;
                 self.slice.spend(CHECK_UNITS);
-            } else if connection.readable && parses && budget > 0 {
-                budget = budget.saturating_sub(self.read(slot, out)?);
+            } else if connection.readable && may_parse && read_budget > 0 {
+                read_budget = read_budget.saturating_sub(self.read(slot, out)?);
                 self.slice.spend(CHECK_UNITS);
             } else if connection.broken && !accepts_input && !connection.has_deferred {
-                // No read will report the end of this socket, because it is not being read.
+                // Close a broken socket here if it is not being read, because no read will report
+                // its end.
                 return Err(CloseReason::PeerClosed);
             } else {
                 return Ok(());
@@ -148,7 +161,7 @@ impl<R: BrokerApi> Worker<R> {
         if output <= self.table.pending_limit(slot) {
             return Ok(());
         }
-        self.table.account(slot);
+        self.table.update_memory_charge(slot);
         match self.shed() {
             Some(limit) => Err(CloseReason::Memory(limit)),
             None => Ok(()),
@@ -178,40 +191,51 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Handles an expired deadline: that of a stalled write, or that of the session.
     fn on_timeout(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        self.check_stalled_write(slot, out)?;
+
         let now = self.now.instant;
-        let limit = self.table.shared.settings.stalled_max;
-        let is_due =
-            |output: &WriteBuffer| output.stalled_since.is_some_and(|since| since + limit <= now);
-        let is_throttled = self.table.rate_limiters.is_write_throttled(slot);
-        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-
-        if let Some(output) = connection.write_buffer.as_deref_mut().filter(|output| is_due(output))
-        {
-            if is_throttled || !connection.blocked {
-                // The server is holding the output back, so the peer is not at fault.
-                output.stalled_since = Some(now);
-            } else {
-                // A socket is reported writable only when much of its buffer is free. Try a write,
-                // because a slow reader may have freed a little.
-                connection.blocked = false;
-                self.flush(slot, out)?;
-                let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-                if connection.write_buffer.as_deref().is_some_and(is_due) {
-                    return Err(CloseReason::Stalled);
-                }
-            }
-        }
-
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         let Some(session) = &mut connection.session else { return Ok(()) };
         if session.deadline().is_none_or(|deadline| deadline > now) {
             return Ok(());
         }
         if connection.readable || connection.has_deferred {
-            // The client may only seem silent, because its input has not been handled yet.
+            // Tell the session that input is waiting, so that it does not take the client for
+            // silent.
             session.on_read_delayed(self.now);
         }
         self.feed(slot, Input::Timeout, out)
+    }
+
+    /// Fails if the peer has accepted none of the pending output for `stalled_max`.
+    fn check_stalled_write(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        let now = self.now.instant;
+        let stall_timeout = self.table.shared.settings.stalled_max;
+        let has_stalled_too_long = |output: &WriteBuffer| {
+            output.stalled_since.is_some_and(|since| since + stall_timeout <= now)
+        };
+        let is_throttled = self.table.rate_limiters.is_write_throttled(slot);
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        let Some(output) = connection.write_buffer.as_deref_mut() else { return Ok(()) };
+        if !has_stalled_too_long(output) {
+            return Ok(());
+        }
+
+        if is_throttled || !connection.blocked {
+            // Restart the timeout, because the server is holding the output back, not the peer.
+            output.stalled_since = Some(now);
+            return Ok(());
+        }
+
+        // A socket is reported writable only when much of its buffer is free. Try a write,
+        // because a slow reader may have freed a little.
+        connection.blocked = false;
+        self.flush(slot, out)?;
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        if connection.write_buffer.as_deref().is_some_and(has_stalled_too_long) {
+            return Err(CloseReason::Stalled);
+        }
+        Ok(())
     }
 
     /// Feeds one input to the session and dispatches the resulting requests.
@@ -264,6 +288,28 @@ impl<R: BrokerApi> Worker<R> {
         connection.near_capacity = out.take_deliveries_paused();
         connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
 
+        self.record_session_drops(slot, out);
+
+        let Ok(result) = outcome else {
+            out.requests.clear();
+            return Err(CloseReason::Panicked);
+        };
+        if needs_report && result.is_ok() {
+            // The broker has yet to learn who the client is, or has asked for that again.
+            self.report_client(slot, out);
+        }
+        extend_expiries(out);
+
+        // Dispatch the requests before checking the result, so that those of a closing session are
+        // still executed.
+        self.dispatch_requests(slot, out);
+        result.map_err(CloseReason::Closed)?;
+        if out.has_overflowed() { Err(CloseReason::Slow) } else { Ok(()) }
+    }
+
+    /// Records the messages that a session reports in `out` as dropped or too large.
+    #[inline]
+    fn record_session_drops(&mut self, slot: u32, out: &mut Outbox) {
         for (message, cause) in out.dropped.drain(..) {
             self.table.on_dropped(slot, &message, cause);
         }
@@ -273,25 +319,6 @@ impl<R: BrokerApi> Worker<R> {
         if !out.dropped_publishes.is_empty() {
             self.on_dropped_publishes(slot, out);
         }
-
-        let Ok(result) = outcome else {
-            out.requests.clear();
-            return Err(CloseReason::Panicked);
-        };
-        if needs_report && result.is_ok() {
-            self.report_client(slot, out);
-        }
-        let margin_ms = expiry_margin_ms();
-        if margin_ms > 0 {
-            for (_, request) in &mut out.requests {
-                extend_expiry(request, margin_ms);
-            }
-        }
-
-        // The requests that precede a session's close are still executed.
-        self.dispatch_requests(slot, out);
-        result.map_err(CloseReason::Closed)?;
-        if out.has_overflowed() { Err(CloseReason::Slow) } else { Ok(()) }
     }
 
     /// Counts and logs the messages of [`Outbox::drop_publishes`].
@@ -365,6 +392,7 @@ impl<R: BrokerApi> Worker<R> {
         self.table.shared.counters.count_delivered(&inbox.deliveries);
 
         let mut rest = inbox.deliveries.as_slice();
+        // Feed a large inbox one message at a time, so that the output can be flushed in between.
         let batch = if inbox.bytes > BATCHED_BYTES_MAX { 1 } else { DELIVERY_BATCH };
         let mut fed_deliveries = 0;
         for entry in inbox.events.drain(..) {
@@ -424,7 +452,7 @@ impl<R: BrokerApi> Worker<R> {
         let is_slow = matches!(forced_close, Err(CloseReason::Slow));
         match self.feed(slot, Input::Notice(notice), out) {
             Ok(()) => forced_close,
-            // A session has no reason of its own for a slow consumer.
+            // Replace the session's reason with `Slow`, which a session cannot express itself.
             Err(CloseReason::Closed(_)) if is_slow => forced_close,
             Err(reason) => Err(reason),
         }
@@ -459,8 +487,9 @@ impl<R: BrokerApi> Worker<R> {
     ) -> Result<(), CloseReason> {
         let mut rest = deliveries;
         while !rest.is_empty() {
-            // The deliveries of one message stay together, because a shard connection sends them as
-            // one. Those from queues are independent of each other.
+            // Extend an input past `batch` until the next message begins, because a shard
+            // connection sends the deliveries of one message as one. An input may end before any
+            // queue delivery.
             let is_boundary = |end: &usize| {
                 rest[*end].queued || !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message)
             };
@@ -497,36 +526,50 @@ impl<R: BrokerApi> Worker<R> {
             return Ok(0);
         };
 
-        let count = read.bytes;
+        let plaintext_len = read.bytes;
         // An incomplete TLS record yields no data; the buffered input stays as it is.
-        let buffered = if count == 0 { None } else { connection.buffered.take() };
+        let buffered = if plaintext_len == 0 { None } else { connection.buffered.take() };
         connection.received += read.wire as u64;
         if let Some(totals) = self.totals(slot) {
             add(&totals.received_bytes, read.wire);
         }
-        if count == 0 {
+        if plaintext_len == 0 {
             return Ok(read.wire);
         }
         if !self.table.rate_limiters.is_empty() {
             let now = self.now.instant;
-            self.table.charge(slot, |limiter| limiter.received(now, 0, count));
+            self.table.charge(slot, |limiter| limiter.received(now, 0, plaintext_len));
         }
 
         if is_short {
-            let mut input = self.read_buffer.take(prefix_len + count);
+            let input = self.read_buffer.take(prefix_len + plaintext_len);
             drop(buffered);
-            self.feed(slot, Input::Bytes(&mut input), out)?;
-            if input.len() < prefix_len + count {
-                self.table.on_input_consumed(slot);
-            }
-            // The rest is copied, so that it does not keep the worker's read buffer alive.
-            self.keep_unparsed(slot, BytesMut::from(input.as_ref()));
+            self.feed_read_buffer(slot, input, out)?;
         } else {
             let mut buffered = buffered.unwrap_or_default();
-            buffered.extend_from_slice(self.read_buffer.peek(count));
+            buffered.extend_from_slice(self.read_buffer.peek(plaintext_len));
             self.feed_buffered(slot, *buffered, out)?;
         }
-        Ok(count)
+        Ok(plaintext_len)
+    }
+
+    /// Feeds a part of the worker's read buffer to the session, and keeps what it leaves unparsed.
+    #[inline]
+    fn feed_read_buffer(
+        &mut self,
+        slot: u32,
+        mut input: BytesMut,
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
+        let input_len = input.len();
+        self.feed(slot, Input::Bytes(&mut input), out)?;
+        if input.len() < input_len {
+            self.table.on_input_consumed(slot);
+        }
+
+        // The rest is copied, so that it does not keep the worker's read buffer alive.
+        self.keep_unparsed(slot, BytesMut::from(input.as_ref()));
+        Ok(())
     }
 
     /// Feeds input from the connection's own buffer.
@@ -560,40 +603,16 @@ impl<R: BrokerApi> Worker<R> {
     /// Writes the session's output and buffers the part that the socket does not accept.
     pub(super) fn flush(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        // Add the WebSocket frame header, if the connection needs one.
         connection.frame(out);
-        if out.has_no_frames() && (connection.blocked || connection.write_buffer.is_none()) {
+        let can_write_earlier_output = !connection.blocked && connection.write_buffer.is_some();
+        if out.has_no_frames() && !can_write_earlier_output {
             return Ok(());
         }
 
         let unsent_before = connection.pending_bytes() + out.outbound_bytes();
-        let mut ready = std::mem::take(out.ready());
-        let buffer = out.buffer();
-        let mut output = connection.write_buffer.take();
-        if connection.blocked {
-            // The connection may also be blocked by its outbound rate limit.
-            output.get_or_insert_default();
-        }
-
-        let socket = &mut connection.socket;
-        let blocked = connection.blocked;
-        let outcome = match &mut connection.tls {
-            None => write(socket, blocked, &mut ready, buffer, &mut output),
-            Some(tls) => {
-                let socket = &mut tls.over(socket, &mut self.tls_buffers);
-                match write(socket, blocked, &mut ready, buffer, &mut output) {
-                    // The TLS writer can still hold encrypted bytes.
-                    Ok(true) => is_flushed(socket),
-                    other => other,
-                }
-            }
-        };
-        buffer.clear();
-        *out.ready() = ready;
-
-        let is_complete = outcome.map_err(CloseReason::Reset)?;
-        connection.blocked = !is_complete;
-        connection.write_buffer = if is_complete { None } else { Some(output.unwrap_or_default()) };
-
+        write_output(connection, &mut self.tls_buffers, out)?;
+        // Count the bytes on the wire. With TLS, only the TLS writer knows their number.
         let written = match connection.tls {
             None => unsent_before - connection.pending_bytes(),
             Some(_) => self.tls_buffers.take_written(),
@@ -606,6 +625,13 @@ impl<R: BrokerApi> Worker<R> {
             output.stalled_since = Some(self.now.instant);
         }
 
+        self.record_sent_bytes(slot, written);
+        Ok(())
+    }
+
+    /// Adds written bytes to the metrics, and charges them to the connection's rate limit.
+    #[inline]
+    fn record_sent_bytes(&mut self, slot: u32, written: usize) {
         if let Some(totals) = self.totals(slot) {
             add(&totals.sent_bytes, written);
         }
@@ -613,31 +639,27 @@ impl<R: BrokerApi> Worker<R> {
             let now = self.now.instant;
             self.table.charge(slot, |limiter| limiter.sent(now, 0, written));
         }
-        Ok(())
     }
 
     /// Ends the processing of a connection for this iteration: updates flow control, arms its
     /// timer, and requeues it if input remains.
-    fn finish_connection(&mut self, slot: u32) {
+    fn finish_time_slice(&mut self, slot: u32) {
         let conn = self.id(slot);
         let limits = &self.table.shared.settings.limits;
         let max_in_flight = limits.max_inflight_requests.load(Ordering::Relaxed);
 
-        // A login or a failover can have changed the connection's account.
+        // Look up the memory account again before updating the charge, because a login or a
+        // failover can have changed it.
         match self.broker.memory_account(conn) {
             Some(account) => self.table.set_account(slot, account),
             None => self.table.clear_account(slot),
         }
-        self.table.account(slot);
+        self.table.update_memory_charge(slot);
 
         self.update_output_full(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
-        let output = connection.pending_bytes();
-        if output > HIGH_WATER_BYTES {
-            connection.above_high_water = true;
-        } else if output < LOW_WATER_BYTES {
-            connection.above_high_water = false;
-        }
+        // Pause the broker's deliveries while the output or the session's send queue is too full.
+        update_high_water(connection);
         let flow_paused = connection.above_high_water || connection.near_capacity;
         if connection.flow_paused != flow_paused {
             connection.flow_paused = flow_paused;
@@ -646,7 +668,7 @@ impl<R: BrokerApi> Worker<R> {
 
         let Some(connection) = self.table.slab.get(slot) else { return };
         let deadline = connection.deadline(self.table.shared.settings.stalled_max);
-        // A deadline in the past must not make the worker spin.
+        // Arm the timer at least 1 ms ahead, so that a past deadline cannot make the worker spin.
         let soonest = self.now.instant + Duration::from_millis(1);
         let deadline = deadline.map(|deadline| deadline.max(soonest));
         let has_input = (connection.readable || connection.has_unparsed)
@@ -660,6 +682,72 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn id(&self, slot: u32) -> ConnId {
         self.table.id(slot)
     }
+}
+
+/// Extends the expiry times of new messages by the possible error while the clocks of a cluster
+/// disagree, so that none expires early.
+#[inline]
+fn extend_expiries(out: &mut Outbox) {
+    let margin_ms = expiry_margin_ms();
+    if margin_ms > 0 {
+        for (_, request) in &mut out.requests {
+            extend_expiry(request, margin_ms);
+        }
+    }
+}
+
+/// Records whether a connection has too much pending output. Between the two water marks the state
+/// stays as it is, so that it does not oscillate.
+#[inline]
+fn update_high_water(connection: &mut Connection) {
+    let output = connection.pending_bytes();
+    if output > HIGH_WATER_BYTES {
+        connection.above_high_water = true;
+    } else if output < LOW_WATER_BYTES {
+        connection.above_high_water = false;
+    }
+}
+
+/// Writes as much output as the socket accepts. If some remains, it is kept in the connection's
+/// write buffer, and the connection is marked as blocked.
+#[inline]
+fn write_output(
+    connection: &mut Connection,
+    tls_buffers: &mut TlsBuffers,
+    out: &mut Outbox,
+) -> Result<(), CloseReason> {
+    // The bytes go out in this order: `output` from earlier calls, the session's `ready`
+    // frames, and its `buffer`. `write` leaves all that it cannot send in `output`.
+    let mut ready = std::mem::take(out.ready());
+    let buffer = out.buffer();
+    let mut output = connection.write_buffer.take();
+    if connection.blocked {
+        // Create a write buffer, so that `write` appends to it and leaves the socket alone. A
+        // connection that is blocked by its outbound rate limit may have none yet.
+        output.get_or_insert_default();
+    }
+
+    let socket = &mut connection.socket;
+    let blocked = connection.blocked;
+    let outcome = match &mut connection.tls {
+        None => write(socket, blocked, &mut ready, buffer, &mut output),
+        Some(tls) => {
+            let socket = &mut tls.over(socket, tls_buffers);
+            match write(socket, blocked, &mut ready, buffer, &mut output) {
+                // All plaintext was accepted. Also flush the TLS writer's encrypted bytes.
+                Ok(true) => is_flushed(socket),
+                other => other,
+            }
+        }
+    };
+    buffer.clear();
+    // Return the emptied vector, so that its allocation is reused.
+    *out.ready() = ready;
+
+    let is_complete = outcome.map_err(CloseReason::Reset)?;
+    connection.blocked = !is_complete;
+    connection.write_buffer = if is_complete { None } else { Some(output.unwrap_or_default()) };
+    Ok(())
 }
 
 /// Writes the pending output, then the new frames. Returns `true` if everything was written.

@@ -97,6 +97,8 @@ impl<R: BrokerApi> Worker<R> {
         });
 
         let LameDuck { connections, notified, disconnected } = &mut **state;
+        // Sends a notice to the connections from index `done` toward `target`, a limited number per
+        // call, and advances `done`.
         let mut send_up_to = |done: &mut usize, target: usize, notice: Notice| {
             let end = target.clamp(*done, *done + CONNECTIONS_PER_ITERATION);
             // The table ignores the ids of connections that have closed.
@@ -107,8 +109,8 @@ impl<R: BrokerApi> Worker<R> {
         };
         send_up_to(notified, connections.len(), Notice::LameDuck);
 
-        // A client is disconnected only after it has been notified.
-        let due = (connections.len() * step).div_ceil(LAME_DUCK_STEPS);
-        send_up_to(disconnected, due.min(*notified), Notice::Draining);
+        // Disconnect the clients that are due with `Draining`, but only those already notified.
+        let disconnect_target = (connections.len() * step).div_ceil(LAME_DUCK_STEPS);
+        send_up_to(disconnected, disconnect_target.min(*notified), Notice::Draining);
     }
 }

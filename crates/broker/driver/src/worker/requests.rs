@@ -20,6 +20,7 @@ impl<R: BrokerApi> Worker<R> {
 
         let conn = self.id(slot);
         let mut requests = std::mem::take(&mut out.requests);
+        // Count the requests for the metrics, which also finds out whether one is a login.
         let authenticating =
             self.totals(slot).is_some_and(|totals| totals.count_requests(&requests));
         let mut has_deferred = false;
@@ -46,23 +47,29 @@ impl<R: BrokerApi> Worker<R> {
         self.table.round_trip.publishes(&mut requests);
 
         let mut requests = RequestQueue::from(requests);
-        // New requests must not overtake deferred ones.
+        // Execute as many as fit in the time slice, and defer the rest. If earlier requests are
+        // deferred, defer all of them, to keep the order.
         if !has_deferred {
             self.execute_slice(conn, &mut requests);
         }
-        if !requests.is_empty()
-            && let Some(connection) = self.table.slab.get(slot)
-        {
-            if !connection.has_deferred {
-                connection.has_deferred = true;
-                self.table.shared.counters.yields.fetch_add(1, Ordering::Relaxed);
-            }
-            self.table.deferred.entry(slot).or_default().append(&mut requests);
+        if !requests.is_empty() {
+            self.defer_requests(slot, &mut requests);
         }
 
         // The outbox gets the allocation back.
         requests.clear();
         out.requests = requests.into();
+    }
+
+    /// Moves requests to the end of those that wait for the connection's next time slice.
+    #[inline]
+    fn defer_requests(&mut self, slot: u32, requests: &mut RequestQueue) {
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        if !connection.has_deferred {
+            connection.has_deferred = true;
+            self.table.shared.counters.yields.fetch_add(1, Ordering::Relaxed);
+        }
+        self.table.deferred.entry(slot).or_default().append(requests);
     }
 
     /// Executes deferred requests until the time slice is over. Returns the empty queue if none
@@ -94,23 +101,28 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Executes a run of publishes or one request, and charges it to the time slice.
     pub(super) fn execute_next(&mut self, conn: ConnId, requests: &mut RequestQueue) {
-        let before = requests.len();
+        let initial_len = requests.len();
         let is_publish = matches!(requests.front(), Some((_, Request::Publish(_))));
         self.table.delivered = 0;
         if is_publish {
             self.broker.publish_run(self.now, conn, requests, &mut self.table);
         }
-        // A request that has started no run is executed singly.
-        if requests.len() == before
-            && let Some((token, request)) = requests.pop_front()
-        {
+        // `publish_run` removes the requests that it executes. If none is gone, execute one singly.
+        let has_executed_run = requests.len() != initial_len;
+        if !has_executed_run && let Some((token, request)) = requests.pop_front() {
             self.execute(conn, token, request);
         }
 
-        let units =
-            if is_publish { before - requests.len() + self.table.delivered } else { CHECK_UNITS };
+        // Each publish and each of its deliveries costs one unit. Any other request can be slow, so
+        // it costs enough to make the time slice check the clock.
+        let units = if is_publish {
+            initial_len - requests.len() + self.table.delivered
+        } else {
+            CHECK_UNITS
+        };
         // Only the outermost connection drains the inboxes, which limits the recursion.
-        if self.processing.len() == 1 && self.table.should_drain() {
+        let is_outermost = self.processing.len() == 1;
+        if is_outermost && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));
         }
         self.slice.spend(units);
@@ -130,7 +142,7 @@ impl<R: BrokerApi> Worker<R> {
         } else {
             if matches!(request, Request::Write(WriteRequest::PublishAtomic(_))) {
                 // The broker takes over the charge for these messages.
-                self.table.account(conn.slot);
+                self.table.update_memory_charge(conn.slot);
             }
             #[cfg(feature = "round-trip")]
             let request = self.table.round_trip.request(request);

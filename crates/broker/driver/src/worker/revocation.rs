@@ -55,13 +55,20 @@ impl<R: BrokerApi> Worker<R> {
 
         let has_new_lists = scan.version != version;
         let has_expired_chain = scan.next_expiry_ms <= self.now.unix_ms;
-        if scan.slots.is_empty() && (has_new_lists || has_expired_chain) {
+        let is_scanning = !scan.slots.is_empty();
+        if !is_scanning && (has_new_lists || has_expired_chain) {
             scan.has_new_lists = has_new_lists;
             scan.version = version;
             scan.next_expiry_ms = i64::MAX;
             scan.slots = self.table.slab.slots();
         }
 
+        self.continue_revocation_scan();
+    }
+
+    /// Checks the remaining connections of a scan for about `SCAN_TIME`. Schedules the next check
+    /// once none remains.
+    fn continue_revocation_scan(&mut self) {
         let end = Instant::now() + SCAN_TIME;
         while let Some(slot) = self.revocation.slots.pop() {
             let Some(connection) = self.table.slab.get(slot) else { continue };
@@ -72,7 +79,9 @@ impl<R: BrokerApi> Worker<R> {
             let Some(tls) = &connection.tls else { continue };
 
             let scan = &mut self.revocation;
-            if !scan.has_new_lists && self.now.unix_ms < tls.chain_expires_ms {
+            // Check a chain again only if it has expired or there are new revocation lists.
+            let is_still_valid = !scan.has_new_lists && self.now.unix_ms < tls.chain_expires_ms;
+            if is_still_valid {
                 scan.next_expiry_ms = scan.next_expiry_ms.min(tls.chain_expires_ms);
             } else if let Err(reason) = self.check_revocation(slot) {
                 self.close(slot, reason, &mut Outbox::new());
@@ -83,6 +92,7 @@ impl<R: BrokerApi> Worker<R> {
             }
         }
 
+        // The scan is complete, so free the memory of its list.
         self.revocation.slots = Vec::new();
         self.revocation.due = Some(self.now.instant + CHECK_INTERVAL);
     }

@@ -81,12 +81,12 @@ struct ShardState {
     quorum: Option<Quorum>,
     reports: Arc<ShardConnectionReports>,
     /// The number of shard connections that were attached since the last report.
-    attached: u32,
+    attached_since_report: u32,
 }
 
 impl ShardState {
     fn new(reports: Arc<ShardConnectionReports>) -> Self {
-        Self { quorum: None, reports, attached: 0 }
+        Self { quorum: None, reports, attached_since_report: 0 }
     }
 }
 
@@ -131,7 +131,7 @@ impl WorkerShardConnections {
             return;
         }
 
-        // The TLS connection can already hold the first frames.
+        // Start as readable, because the TLS connection can already hold the first frames.
         let socket = ShardConnectionSocket {
             stream,
             token,
@@ -244,10 +244,11 @@ impl WorkerShardConnections {
 
         for (shard, state) in &mut self.shards {
             let Some(mut report) = state.reports.of(worker) else { continue };
-            // A shard connection can have been attached and lost since the last report.
-            let had_shard_conn = report.is_connected_to_leader || state.attached > 0;
+            // Signal the loss of the shard connection, so that a new one is dialed. One that was
+            // attached and lost since the last report counts too.
+            let had_shard_conn = report.is_connected_to_leader || state.attached_since_report > 0;
             report.stats = stats;
-            report.attaching -= std::mem::take(&mut state.attached);
+            report.attaching -= std::mem::take(&mut state.attached_since_report);
             report.is_available = router.is_shard_available(*shard);
             report.completed_step =
                 router.gateway(*shard).and_then(Gateway::completed_handover_step);
@@ -293,8 +294,8 @@ impl<R: BrokerApi> Worker<R> {
         self.table.shard_conns = Some(Box::default());
     }
 
-    /// Handles a message from the worker queue, or returns it if a single node handles it the same
-    /// way.
+    /// Handles a message from the worker queue that concerns the shard router. Returns any other
+    /// message, which the caller must handle. A single node has no router, so it gets all back.
     #[inline]
     pub(super) fn on_shard_conn_message(
         &mut self,
@@ -339,6 +340,9 @@ impl<R: BrokerApi> Worker<R> {
         None
     }
 
+    /// Applies a command for `shard` to this worker's router and sockets. `Accept` and `AcceptPeer`
+    /// bring a socket that another node has dialed, and `Attach` and `AttachPeer` one that this
+    /// node has dialed.
     fn on_shard_conn_command(&mut self, shard: ShardId, command: ShardConnectionCommand) {
         let (Some(shard_conns), Some(router)) = (&mut self.shard_conns, self.broker.router())
         else {
@@ -351,7 +355,10 @@ impl<R: BrokerApi> Worker<R> {
                 shard_conns.add_socket(id, stream, self.poll.registry(), router);
             }
             ShardConnectionCommand::Attach(leader, stream) => {
-                shard_conns.shards.entry(shard).and_modify(|state| state.attached += 1);
+                shard_conns
+                    .shards
+                    .entry(shard)
+                    .and_modify(|state| state.attached_since_report += 1);
                 let id = router.dial(self.now, shard, &leader);
                 shard_conns.add_socket(id, stream, self.poll.registry(), router);
             }
@@ -473,8 +480,8 @@ impl<R: BrokerApi> Worker<R> {
             return;
         };
 
-        // A poll reports a limited number of sockets. All are therefore read before a deadline is
-        // checked, so that none is mistaken for silent.
+        // When a deadline is due, read every socket, so that none is mistaken for silent. A poll
+        // reports only a limited number of the readable ones.
         let is_due =
             router.shard_conn_deadline().is_some_and(|deadline| deadline <= self.now.instant);
         let readable =
@@ -500,7 +507,8 @@ impl<R: BrokerApi> Worker<R> {
         };
         let Some(socket) = shard_conns.sockets.get_mut(&id) else { return false };
         if let Some(table) = &mut self.table.shard_conns {
-            // A publisher that the deliveries of this read slow down is reached through this shard.
+            // Record the shard being read. If its deliveries reach a slow subscriber, the request
+            // to slow down their publisher goes back to this shard.
             table.reading = id.shard();
         }
 
@@ -512,7 +520,8 @@ impl<R: BrokerApi> Worker<R> {
         socket.is_readable = false;
         match read {
             Ok(0) => router.close_shard_conn(id, ShardConnectionError::Ended),
-            // After a short read the socket is drained, and the poll reports the next byte.
+            // Read again if the buffer was filled, or to see the end of the stream after a hangup.
+            // Otherwise the socket is drained, and the poll reports the next byte.
             Ok(count) => socket.is_readable = count == READ_BYTES || socket.has_hangup,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => socket.is_readable = true,
@@ -546,6 +555,7 @@ impl<R: BrokerApi> Worker<R> {
             if now >= started_at + REMOTE_TIME {
                 break;
             }
+            // End a long batch of writes early, so that its first requests do not wait too long.
             if now >= batch_due {
                 self.broker.end_batch(&mut self.table);
                 self.broker.begin_batch();
@@ -555,14 +565,15 @@ impl<R: BrokerApi> Worker<R> {
         self.broker.end_batch(&mut self.table);
     }
 
-    /// Ends an iteration: writes the shard connections, and asks for the confirmation that answers
-    /// wait for.
+    /// Ends an iteration: carries out what the router has asked for (confirmations of leadership
+    /// and new peer connections), writes its output to the sockets, and updates the reports.
     pub(super) fn write_shard_conns(&mut self) {
         let (Some(shard_conns), Some(router)) = (&mut self.shard_conns, self.broker.router())
         else {
             return;
         };
 
+        // Slow down the publishers that have no socket on this worker, each only once.
         if let Some(table) = &mut self.table.shard_conns {
             table.paced.sort_unstable();
             table.paced.dedup();
@@ -572,6 +583,7 @@ impl<R: BrokerApi> Worker<R> {
         }
 
         router.poll(self.now, &mut self.table);
+        // Ask the quorum of each shard with waiting answers whether this node still leads it.
         while let Some((shard, round)) = router.take_confirm() {
             if let Some(state) = shard_conns.shards.get(&shard)
                 && let Some(quorum) = &state.quorum
@@ -582,7 +594,7 @@ impl<R: BrokerApi> Worker<R> {
         while let Some((shard_conn, to)) = router.take_dial()
             && let Some(dialer) = &shard_conns.dialer
         {
-            // The receiver ends only at shutdown.
+            // Request a peer connection. Sending fails only at shutdown, when none is needed.
             let _ = dialer.send(PeerDial { to, worker: self.table.worker, shard_conn });
         }
 
@@ -607,7 +619,7 @@ impl<R: BrokerApi> Worker<R> {
         let until_work = if can_progress {
             Some(Duration::ZERO)
         } else if router.has_ready() || router.has_work() {
-            // The work waits for the end of a congestion.
+            // A congestion prevents the work, so check again after a short pause.
             Some(BACKOFF)
         } else {
             let waiting = shard_conns.waiting.front().map(|(until, _)| *until);
@@ -634,7 +646,8 @@ impl<R: BrokerApi> Worker<R> {
             }
             shard_conns.write(router);
 
-            // The socket of direct routes stays until the other worker has read it to its end.
+            // Drop a socket of direct routes only when the other worker has closed it too, or at
+            // the timeout. Closing it earlier could discard the bytes in flight.
             let elapsed = started_at.elapsed();
             shard_conns.sockets.retain(|id, socket| {
                 if !id.is_direct() {
@@ -648,6 +661,8 @@ impl<R: BrokerApi> Worker<R> {
                 !has_drained
             });
 
+            // Stop once all sockets of direct routes are gone, and the others are flushed or timed
+            // out.
             let is_done = |(id, socket): (&ShardConnectionId, &ShardConnectionSocket)| {
                 !id.is_direct() && (socket.has_sent_all(*id, router) || elapsed >= FLUSH_TIMEOUT)
             };

@@ -4,7 +4,7 @@ use broker_api::{ConnId, Now};
 
 use super::Gateway;
 use crate::client::Client;
-use crate::host::Host;
+use crate::host::WorkerSink;
 use crate::resume::ResumeStep;
 
 /// The number of connections that one poll tells that their brokers are gone.
@@ -42,7 +42,7 @@ impl Gateway {
         &mut self,
         now: Now,
         conn: ConnId,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> bool {
         let Some(is_lost) = self.resumption.is_lost(conn) else { return false };
         if is_lost {
@@ -55,7 +55,7 @@ impl Gateway {
 
     /// Interrupts or closes some of the connections that have lost their brokers, and restores some
     /// of those that wait.
-    pub(super) fn continue_failover(&mut self, now: Now, host: &mut dyn Host) {
+    pub(super) fn continue_failover(&mut self, now: Now, host: &mut dyn WorkerSink) {
         for _ in 0..LOST_PER_POLL {
             let Some(conn) = self.lost.pop_front() else { break };
             if self.departed.remove(&conn) {
@@ -76,6 +76,7 @@ impl Gateway {
 
         self.begin_batch();
         for _ in 0..STEPS_PER_POLL {
+            // `None` does not end the loop, because some work produces no step.
             if let Some((conn, step)) = self.resumption.next_step(now, host) {
                 self.take_step(now, conn, step, host);
             }
@@ -91,7 +92,7 @@ impl Gateway {
         self.resumption.has_steps() && self.is_available() && !self.is_congested()
     }
 
-    fn take_step(&mut self, now: Now, conn: ConnId, step: ResumeStep, host: &mut dyn Host) {
+    fn take_step(&mut self, now: Now, conn: ConnId, step: ResumeStep, host: &mut dyn WorkerSink) {
         match step {
             ResumeStep::Connect(client) => self.reconnect(now, conn, client, host),
             ResumeStep::Request((id, request)) => self.send(now, conn, id, request, host),
@@ -104,7 +105,7 @@ impl Gateway {
     }
 
     /// Registers a waiting connection, with the checks that its worker has made for a new one.
-    fn reconnect(&mut self, now: Now, conn: ConnId, client: Client, host: &mut dyn Host) {
+    fn reconnect(&mut self, now: Now, conn: ConnId, client: Client, host: &mut dyn WorkerSink) {
         let address = client.address.ip();
         let is_allowed =
             self.tenants().is_none_or(|tenants| tenants.is_address_allowed(address, now.unix_ms));

@@ -17,9 +17,9 @@ use super::Leader;
 use super::served::{LeaderSink, RemoteConnection, TURN_UNITS};
 use crate::client::Client;
 use crate::error::ShardConnectionError;
-use crate::frame::{CREDIT_STEP, ToBroker, ToLeader, VERSION, request_cost};
+use crate::frame::{CREDIT_STEP, FromLeader, ToLeader, VERSION, request_cost};
 use crate::framing::{FRAME_BYTES_MAX, Target, decode};
-use crate::host::{Activity, Host, Output};
+use crate::host::{Activity, Output, WorkerSink};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, ShardConnectionId};
 
@@ -28,7 +28,7 @@ const REQUEST_UNITS: usize = 8;
 
 /// The cost of the requests without credit above which a shard connection ends. The last requests
 /// of closed sessions can exceed the window, but not by this much.
-const OWED_BYTES_MAX: usize = 4 * FRAME_BYTES_MAX;
+const SPENT_CREDIT_MAX: usize = 4 * FRAME_BYTES_MAX;
 
 impl Leader {
     /// Handles bytes from a broker node.
@@ -37,7 +37,7 @@ impl Leader {
         now: Now,
         id: ShardConnectionId,
         mut input: &[u8],
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         while let Some(shard_conn) = self.connections.shard_conns.get_mut(&id)
             && let Some((target, body)) = shard_conn.transport.read(now.instant, &mut input)?
@@ -60,7 +60,7 @@ impl Leader {
         &mut self,
         id: ShardConnectionId,
         frame: ToLeader,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else {
             debug_assert!(false, "the frame has just been read from this shard connection");
@@ -71,13 +71,14 @@ impl Leader {
             ToLeader::Hello { version: VERSION } => {
                 let epoch = self.connections.epoch.ok_or(ShardConnectionError::NotLeader)?;
                 shard_conn.transport.is_open = true;
-                shard_conn.transport.send(Target::SHARD_CONNECTION, &ToBroker::Welcome { epoch });
+                shard_conn.transport.send(Target::SHARD_CONNECTION, &FromLeader::Welcome { epoch });
             }
             ToLeader::Hello { version } => return Err(ShardConnectionError::Version(version)),
             ToLeader::KeepAlive => {}
             ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
             ToLeader::Pace(publisher) => host.pace(publisher),
             ToLeader::Described(query, described) => {
+                // Translate each target into its connection id, and skip the unknown ones.
                 let by_id = |(target, details)| {
                     Some((*shard_conn.connections.get::<Target>(&target)?, details))
                 };
@@ -101,7 +102,7 @@ impl Leader {
         id: ShardConnectionId,
         target: Target,
         body: Cow<'_, [u8]>,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         let connections = &mut self.connections;
         let Some(shard_conn) = connections.shard_conns.get_mut(&id) else {
@@ -109,12 +110,13 @@ impl Leader {
             return Ok(());
         };
 
-        // Only requests take credit. A frame that cannot be decoded counts as a request.
+        // Each request costs its sender credit, which is returned after the request is executed or
+        // dropped. Count an undecodable frame as a request.
         let cost = request_cost(body.len());
         let frame = decode(body);
         if matches!(frame, Ok(ToLeader::Request(..)) | Err(_)) {
-            shard_conn.owed += cost;
-            if shard_conn.owed > OWED_BYTES_MAX {
+            shard_conn.spent_credit += cost;
+            if shard_conn.spent_credit > SPENT_CREDIT_MAX {
                 return Err(ShardConnectionError::Backlog);
             }
         }
@@ -134,16 +136,17 @@ impl Leader {
                 } else {
                     // The connection was refused or has failed. Its request is dropped, so the
                     // credit is free at once.
-                    shard_conn.credit += cost;
+                    shard_conn.credit_to_return += cost;
                 }
             }
+            // An undecodable frame ends only its own client connection.
             (Err(error), Some(conn)) => {
-                shard_conn.credit += cost;
+                shard_conn.credit_to_return += cost;
                 connections.fail(conn, &error);
             }
             (Err(_), None) => {
-                shard_conn.credit += cost;
-                shard_conn.transport.send(target, &ToBroker::Refused);
+                shard_conn.credit_to_return += cost;
+                shard_conn.transport.send(target, &FromLeader::Refused);
             }
             (Ok(ToLeader::Connect(client)), None) => self.accept(now, id, target, &client, host),
             (Ok(ToLeader::Pause(paused)), Some(conn)) => self.set_paused(now, conn, paused, host),
@@ -151,7 +154,7 @@ impl Leader {
                 shard_conn.connections.remove(&target);
                 self.begin_close(conn);
             }
-            // The connection was refused.
+            // Ignore the frames that were in flight when the connection was refused.
             (Ok(ToLeader::Pause(_) | ToLeader::Disconnect), None) => {}
             (Ok(_), _) => {
                 return Err(ShardConnectionError::Violation("a frame does not fit its connection"));
@@ -161,7 +164,7 @@ impl Leader {
     }
 
     /// Reserves an id whose slot the brokers do not use.
-    fn reserve(&self, host: &mut dyn Host) -> ConnId {
+    fn reserve(&self, host: &mut dyn WorkerSink) -> ConnId {
         let mut conn = host.reserve();
         let mut taken = Vec::new();
         while self.connections.slots.is_taken(conn) {
@@ -169,7 +172,7 @@ impl Leader {
             conn = host.reserve();
         }
 
-        // An earlier release would let the host return the same slot again.
+        // An earlier release would let the worker return the same slot again.
         for unused in taken {
             host.release(unused);
         }
@@ -183,7 +186,7 @@ impl Leader {
         id: ShardConnectionId,
         target: Target,
         client: &Client,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let conn = self.reserve(host);
         let is_allowed = self.dispatcher.get().is_some_and(|tenants| {
@@ -194,8 +197,8 @@ impl Leader {
         let is_accepted = is_allowed
             && self.register(now, conn, client, Some(Box::new(RemoteConnection::new(id, target))));
         if !is_accepted && self.is_closed() {
-            // The shard connection ends at the next poll, and the connection may continue with the
-            // next leader.
+            // The brokers have closed. Send no refusal, so that the client can continue with the
+            // next leader once the next poll has ended the shard connection.
             host.release(conn);
             return;
         }
@@ -208,7 +211,7 @@ impl Leader {
             Some(tenants) if is_accepted => tenants,
             Some(_) | None => {
                 host.release(conn);
-                shard_conn.transport.send(target, &ToBroker::Refused);
+                shard_conn.transport.send(target, &FromLeader::Refused);
                 return;
             }
         };
@@ -219,10 +222,11 @@ impl Leader {
         let tenant = tenants.tenant_of(conn);
         host.observe(conn, Activity::Connected { node, client, tenant });
 
-        // The connection's node needs its initial state. The next poll sends the tenant.
+        // Send the initial state to the client's node: its rate limits, its tenant (which the next
+        // poll sends for the connections in `changed`), and whether publishing is blocked.
         let limits = tenants.rate_limits(conn);
         if !limits.is_empty() {
-            shard_conn.transport.send(target, &ToBroker::RateLimit(limits));
+            shard_conn.transport.send(target, &FromLeader::RateLimit(limits));
         }
         self.connections.changed.push(conn);
         if tenants.is_publishing_blocked(conn) {
@@ -274,21 +278,22 @@ impl Leader {
     }
 
     /// Executes some requests of the next remote connection, and ends it after its last one.
-    pub(crate) fn run_turn(&mut self, now: Now, host: &mut dyn Host) {
+    pub(crate) fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) {
         let Some(conn) = self.connections.ready.pop_front() else { return };
-        let mut units = 0;
-        while units < TURN_UNITS {
-            let executed =
+        let mut work_units = 0;
+        while work_units < TURN_UNITS {
+            let work_done =
                 self.execute_run(now, conn, host).or_else(|| self.execute_next(now, conn, host));
             // The connection has no more requests, or is blocked.
-            let Some(spent) = executed else { break };
-            units += spent;
+            let Some(spent) = work_done else { break };
+            work_units += spent;
         }
 
         let Some(remote) = self.connections.slots.remote(conn) else {
             debug_assert!(false, "a remote connection is removed only at the end of its turn");
             return;
         };
+        // The connection has left `ready`. `schedule_remote` adds it again if work remains.
         remote.is_ready = false;
         if remote.requests.is_empty() {
             debug_assert!(remote.costs.is_empty(), "only waiting requests have a cost");
@@ -307,8 +312,9 @@ impl Leader {
             remote.costs.shrink_to_fit();
         }
 
-        if remote.credit >= CREDIT_STEP {
-            let credit = ToBroker::Credit(std::mem::take(&mut remote.credit));
+        // Return the credit of executed requests in large steps, so that the node can send more.
+        if remote.credit_to_return >= CREDIT_STEP {
+            let credit = FromLeader::Credit(std::mem::take(&mut remote.credit_to_return));
             self.connections.send_control(conn, &credit);
         }
         self.connections.schedule_remote(conn);
@@ -316,12 +322,14 @@ impl Leader {
 
     /// Executes a run of a remote connection's publishes, and returns its units of work. Returns
     /// `None` if the next request must be executed singly.
-    fn execute_run(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Option<usize> {
+    fn execute_run(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Option<usize> {
         let connections = &mut self.connections;
-        let tenants = match self.dispatcher.get_mut() {
-            Some(tenants) if connections.epoch.is_some() => tenants,
-            Some(_) | None => return None,
-        };
+        let is_leading = connections.epoch.is_some();
+        let tenants = self.dispatcher.get_mut()?;
+        if !is_leading {
+            return None;
+        }
+
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let waiting = &mut served.remote.as_deref_mut()?.requests;
         if !matches!(waiting.front(), Some((_, Request::Publish(_)))) || host.is_traced() {
@@ -335,37 +343,39 @@ impl Leader {
         tenants.publish_run(now, conn, &mut requests, &mut LeaderSink(connections, host));
         connections.slots.remote(conn)?.requests = requests;
 
-        let count = connections.release_credit(conn);
-        (count > 0).then_some(count + connections.delivered)
+        // Free the credit of the publishes that the brokers have taken, which can be none.
+        let executed_count = connections.release_credit(conn);
+        (executed_count > 0).then_some(executed_count + connections.delivered)
     }
 
     /// Executes the next request of a remote connection, and returns its units of work.
     /// Returns `None` if the connection has no request or is blocked.
-    fn execute_next(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Option<usize> {
+    fn execute_next(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Option<usize> {
         let connections = &mut self.connections;
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let remote = served.remote.as_deref_mut()?;
         let (id, request) = remote.requests.pop_front()?;
         connections.release_credit(conn);
 
-        // After the end of the epoch, the request is dropped.
+        let is_leading = connections.epoch.is_some();
         let brokers = self.dispatcher.get_mut();
-        let tenants = if connections.epoch.is_some() { brokers } else { None };
+        let tenants = if is_leading { brokers } else { None };
         let is_closed = tenants.as_ref().is_none_or(|tenants| tenants.is_closed());
         if is_closed && is_unacknowledged(&request) {
+            // Count the message as lost, because its sender will not repeat it.
             connections.dropped_messages += 1;
         }
-        let Some(tenants) = tenants else { return Some(1) };
+        let Some(tenants) = tenants else {
+            // This node no longer leads, so drop the request. That costs one unit of work.
+            return Some(1);
+        };
 
-        // A trace sees only the messages that pass the leader, so it revokes direct routes.
-        if let Request::Shard(shard_request) = &request
-            && let ShardRequest::Direct(
-                DirectRequest::Open(DirectRouteId { number, .. }, _)
-                | DirectRequest::Report(number, _),
-            ) = &**shard_request
+        // While a client trace runs, revoke each direct route that is opened or reported. Its
+        // messages bypass the leader, so the trace would miss them.
+        if let Some(number) = opened_or_reported_route(&request)
             && host.is_traced()
         {
-            connections.send(conn, Output::Notice(DirectNotice::Revoked(*number).into()), host);
+            connections.send(conn, Output::Notice(DirectNotice::Revoked(number).into()), host);
         }
 
         let is_light =
@@ -393,10 +403,23 @@ impl Leader {
             if !targets.is_empty() {
                 shard_conn
                     .transport
-                    .send(Target::SHARD_CONNECTION, &ToBroker::Describe(query, targets));
+                    .send(Target::SHARD_CONNECTION, &FromLeader::Describe(query, targets));
                 asked += 1;
             }
         }
         asked
     }
+}
+
+/// Returns the number of the direct route that a request opens or reports on.
+#[inline]
+fn opened_or_reported_route(request: &Request) -> Option<u32> {
+    if let Request::Shard(shard_request) = request
+        && let ShardRequest::Direct(
+            DirectRequest::Open(DirectRouteId { number, .. }, _) | DirectRequest::Report(number, _),
+        ) = &**shard_request
+    {
+        return Some(*number);
+    }
+    None
 }

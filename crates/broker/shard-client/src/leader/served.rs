@@ -7,10 +7,10 @@ use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, RequestQueue};
 use security::RateLimit;
 
 use crate::downlink::{Downlink, UnsentOutput};
-use crate::frame::ToBroker;
+use crate::frame::FromLeader;
 use crate::framing::Target;
 use crate::gate::QuorumGate;
-use crate::host::{Activity, Host, Output};
+use crate::host::{Activity, Output, WorkerSink};
 use crate::transport::ShardConnectionId;
 
 /// The output of one connection in the gate above which the connection is throttled.
@@ -54,7 +54,7 @@ pub(super) struct RemoteConnection {
     /// The cost of the waiting requests that still counts against the shard connection.
     pub(super) shard_conn_cost: usize,
     /// The cost of the executed requests for which the connection has not got its credit back.
-    pub(super) credit: usize,
+    pub(super) credit_to_return: usize,
     /// The connection is in the ready queue.
     pub(super) is_ready: bool,
     /// No more requests will arrive.
@@ -76,7 +76,7 @@ impl RemoteConnection {
             requests: VecDeque::new(),
             costs: VecDeque::new(),
             shard_conn_cost: 0,
-            credit: 0,
+            credit_to_return: 0,
             is_ready: false,
             is_closing: false,
             has_failed: false,
@@ -196,11 +196,12 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Sends output to a connection of any worker, through the gate.
+    /// The gate holds output that could be stale until a quorum confirms that this node leads.
     #[inline]
-    pub(super) fn send(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
+    pub(super) fn send(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
         if conn.worker != self.worker {
-            // A deposed leader publishes the wills of clients that continue with the next one, so
-            // its transient messages must not be delivered.
+            // Drop the transient messages of a deposed leader, because they include the wills of
+            // clients that in fact continue with the next leader.
             if self.is_deposed && output.transient().is_some() {
                 self.dropped_messages += 1;
             } else {
@@ -209,20 +210,23 @@ impl Connections {
             return;
         }
 
-        if self.epoch.is_none() {
-            // The connection is about to be disconnected.
+        let is_leading = self.epoch.is_some();
+        if !is_leading {
+            // Drop the output, because the connection is about to be disconnected.
             if output.is_at_most_once() {
                 self.dropped_messages += 1;
             }
             return;
         }
         if matches!(output, Output::Notice(Notice::BrokerClosed)) {
-            // The next poll decides whether this is a failover, which the connection may survive.
+            // Keep the notice back until the next poll, which decides whether this is a failover
+            // that the connection may survive.
             self.closed.push(conn);
             return;
         }
 
-        // A full gate takes no transient message that would wait behind other output.
+        // If the gate is full, drop a transient message that would have to wait there behind the
+        // connection's earlier output.
         if self.gate.memory() > GATE_BYTES_MAX
             && output.transient().is_some()
             && self.gate.bytes_of(conn) > 0
@@ -232,6 +236,7 @@ impl Connections {
         }
         match self.gate.admit(conn, output) {
             Some(output) => self.send_admitted(conn, output, host),
+            // The gate holds the output. Throttle the connection if too much of it waits there.
             None if self.gate.bytes_of(conn) > HELD_BYTES_MAX => self.throttle(conn, host),
             None => {}
         }
@@ -239,10 +244,16 @@ impl Connections {
 
     /// Sends output that has passed the gate to a connection of this worker.
     #[inline]
-    pub(super) fn send_admitted(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
+    pub(super) fn send_admitted(
+        &mut self,
+        conn: ConnId,
+        output: Output,
+        host: &mut dyn WorkerSink,
+    ) {
         // Output can outlive its connection, in the gate or on its way from another worker.
         let Some(served) = self.slots.get_mut(conn) else { return };
         let Some(remote) = served.remote.as_deref_mut() else {
+            // The client is connected to this node.
             output.send(conn, host);
             return;
         };
@@ -257,6 +268,8 @@ impl Connections {
             return;
         }
 
+        // If the shard connection cannot keep up, slow down the publisher of a transient message.
+        // If it overflows, also drop the message.
         if shard_conn.is_slow()
             && let Some(message) = output.transient()
         {
@@ -270,7 +283,8 @@ impl Connections {
         }
 
         if matches!(output, Output::Notice(Notice::PublishingBlocked(_))) {
-            // This notice follows every change of the tenant.
+            // Make the next poll check the connection's tenant, because the brokers send this
+            // notice whenever a connection changes its tenant.
             self.changed.push(conn);
         }
         host.observe(conn, Activity::Output(&output));
@@ -282,7 +296,7 @@ impl Connections {
     }
 
     /// Reports a dropped transient message to the counters and to the worker of its receiver.
-    fn drop_transient(&mut self, conn: ConnId, output: &Output, host: &mut dyn Host) {
+    fn drop_transient(&mut self, conn: ConnId, output: &Output, host: &mut dyn WorkerSink) {
         let Some(message) = output.transient() else {
             debug_assert!(false, "only transient messages are dropped");
             return;
@@ -295,11 +309,12 @@ impl Connections {
             host.on_overflow(conn);
             return;
         };
-        // One unsent report covers all further drops.
+        // Queue a report only if the previous one, which ends at `overflow_end`, has been sent. An
+        // unsent report covers this drop too.
         if let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn)
             && remote.overflow_end <= shard_conn.transport.sent()
         {
-            shard_conn.transport.send(remote.target, &ToBroker::Overflow);
+            shard_conn.transport.send(remote.target, &FromLeader::Overflow);
             remote.overflow_end = shard_conn.transport.position();
         }
     }
@@ -312,13 +327,13 @@ impl Connections {
         {
             remote.has_failed = true;
             tracing::warn!("closing a connection of another node: {cause}");
-            self.send_control(conn, &ToBroker::Notice(Notice::BrokerClosed));
+            self.send_control(conn, &FromLeader::Notice(Notice::BrokerClosed));
         }
     }
 
     /// Sends a frame that needs no order with the output to a remote connection. Returns `false` for
     /// any other connection.
-    pub(super) fn send_control(&mut self, conn: ConnId, frame: &ToBroker) -> bool {
+    pub(super) fn send_control(&mut self, conn: ConnId, frame: &FromLeader) -> bool {
         if conn.worker != self.worker {
             return false;
         }
@@ -329,7 +344,7 @@ impl Connections {
         true
     }
 
-    fn throttle(&mut self, conn: ConnId, host: &mut dyn Host) {
+    fn throttle(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
         if let Some(served) = self.slots.get_mut(conn)
             && !served.is_throttled
         {
@@ -365,17 +380,17 @@ impl Connections {
         // The shard connection can have got its credit earlier, while this connection was blocked.
         let shard_conn_cost = cost.min(remote.shard_conn_cost);
         remote.shard_conn_cost -= shard_conn_cost;
-        remote.credit += cost;
+        remote.credit_to_return += cost;
         debug_assert!(cost <= self.waiting_bytes, "the sum covers all waiting requests");
         self.waiting_bytes -= cost;
         if let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) {
-            shard_conn.credit += shard_conn_cost;
+            shard_conn.credit_to_return += shard_conn_cost;
         }
         count
     }
 
     /// Makes the requests of a connection run or wait, according to its state.
-    pub(super) fn schedule(&mut self, conn: ConnId, host: &mut dyn Host) {
+    pub(super) fn schedule(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
         let Some(served) = self.slots.get(conn) else {
             debug_assert!(false, "only a served connection is scheduled");
             return;
@@ -387,7 +402,10 @@ impl Connections {
         }
     }
 
-    /// Queues a remote connection that has work, or frees the shared credit of a blocked one.
+    /// Adds a remote connection that has work to the `ready` list, unless it is blocked.
+    ///
+    /// Each request uses credit twice: that of its own connection, and that which all connections
+    /// of the shard connection share. For a blocked connection, this frees the shared credit.
     pub(super) fn schedule_remote(&mut self, conn: ConnId) {
         let Some(served) = self.slots.get_mut(conn) else {
             debug_assert!(false, "only a served connection is scheduled");
@@ -408,14 +426,15 @@ impl Connections {
         } else if self.waiting_bytes < PARKED_BYTES_MAX
             && let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn)
         {
-            // The connection's own window limits its requests, so the others need not wait for it.
-            shard_conn.credit += std::mem::take(&mut remote.shard_conn_cost);
+            // Return the shared credit of the blocked requests early, so that the other connections
+            // can keep sending. This connection's own credit still limits its requests.
+            shard_conn.credit_to_return += std::mem::take(&mut remote.shard_conn_cost);
         }
     }
 }
 
 /// The sink of the brokers on the leader.
-pub(super) struct LeaderSink<'a>(pub(super) &'a mut Connections, pub(super) &'a mut dyn Host);
+pub(super) struct LeaderSink<'a>(pub(super) &'a mut Connections, pub(super) &'a mut dyn WorkerSink);
 
 impl ConnectionSink for LeaderSink<'_> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
@@ -436,7 +455,7 @@ impl ConnectionSink for LeaderSink<'_> {
     }
 
     fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
-        if self.0.send_control(conn, &ToBroker::RateLimit(limits.to_vec())) {
+        if self.0.send_control(conn, &FromLeader::RateLimit(limits.to_vec())) {
             // The memory quota of the tenant may have changed as well.
             self.0.changed.push(conn);
         } else {

@@ -208,12 +208,14 @@ impl ResumableConnection {
             + self.tags.memory()
     }
 
-    /// Records a request of the session, and returns it as the brokers must get it.
+    /// Prepares a request of the session for sending, and records what a failover needs to know
+    /// about it. Returns the request to send, with this connection's own number in place of `id`.
     pub(super) fn send(&mut self, id: Option<RequestId>, mut request: Request) -> NumberedRequest {
         if let Request::Shard(shard_request) = &mut request {
             self.publishes_directly |= matches!(**shard_request, ShardRequest::PublishDirectly);
             if let ShardRequest::EndRead(read) = &mut **shard_request {
-                // The brokers know the read by its number. No request has the number 0.
+                // Translate the session's id of the read into the number that the brokers know.
+                // If the read is not in flight, use 0, which matches no request.
                 let sent = self.sent.iter().find(|sent| sent.id == Some(*read));
                 *read = RequestId(sent.map_or(0, |sent| sent.number));
             }
@@ -226,19 +228,22 @@ impl ResumableConnection {
         }
         self.forget_cancelled(&request);
 
+        // A request whose reply neither the session nor this node needs is not tracked.
         if id.is_none() && !needs_reply(&request) {
             return (None, request);
         }
 
+        // Ask for a claim, with which the next leader can verify that the session is ours.
         if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
-        let recovery = Recovery::of(&request, !matches!(self.attachment, Attachment::None));
-        self.number(id, recovery, request)
+        let has_session = !matches!(self.attachment, Attachment::None);
+        let recovery = Recovery::of(&request, has_session);
+        self.track_until_reply(id, recovery, request)
     }
 
     /// Gives a request the next number, and keeps its recovery until the reply arrives.
-    fn number(
+    fn track_until_reply(
         &mut self,
         id: Option<RequestId>,
         recovery: Recovery,
@@ -283,7 +288,7 @@ impl ResumableConnection {
 
     /// Returns `true` if a new request requeues a message that has ended with an earlier leader.
     #[inline]
-    pub(super) fn requeues_lost(&self, request: &Request) -> bool {
+    pub(super) fn requeues_lost_message(&self, request: &Request) -> bool {
         let is_waiting = self.phase == Phase::Waiting;
         self.client.routing.needs_handover
             && requeues(request, |tag| tag == DeliveryTag::LOST || (is_waiting && !tag.is_stable()))
@@ -341,7 +346,7 @@ impl ResumableConnection {
     ) -> Result<(), Failure> {
         let position = self.sent.binary_search_by_key(&number, |sent| sent.number).ok();
         let answered = position.and_then(|position| self.sent.remove(position));
-        // An interruption or a failure forgets the requests in flight.
+        // Ignore the reply to a request that an interruption or a failure has already ended.
         let Some(SentRequest { id, recovery, bytes, .. }) = answered else { return Ok(()) };
         debug_assert!(self.saved_bytes >= bytes, "a sent request is charged until its reply");
         self.saved_bytes -= bytes;
@@ -350,10 +355,12 @@ impl ResumableConnection {
         }
 
         match recovery {
-            Recovery::Repeat(request) => self.confirm(*request, &reply),
+            Recovery::Repeat(request) => self.record_effect(*request, &reply),
             Recovery::Fail | Recovery::Close | Recovery::LastMessage => {}
             Recovery::Login(client) => self.on_login(client, &reply),
             Recovery::Attach(attach) => self.on_attached(*attach, &reply),
+            // The remaining requests are the node's own. They have no `id`, so the session gets no
+            // reply.
             Recovery::RestoreLogin => return self.on_login_restored(&reply),
             Recovery::RestoreTenant => {
                 if !matches!(reply, Reply::Done) {
@@ -378,8 +385,9 @@ impl ResumableConnection {
         Ok(())
     }
 
-    /// Records the effect of a request on the subscriptions and the session.
-    fn confirm(&mut self, request: Request, reply: &Reply) {
+    /// Records how an answered request has changed the state that a failover must restore: the
+    /// login, the tenant, the session and the subscriptions.
+    fn record_effect(&mut self, request: Request, reply: &Reply) {
         match (&request, reply) {
             (Request::Session(SessionRequest::Unsubscribe(number)), _) => {
                 self.remove_subscription(*number);
@@ -400,6 +408,7 @@ impl ResumableConnection {
             _ => {}
         }
 
+        // This case is outside the match, because it consumes the request.
         if let Request::Session(SessionRequest::Subscribe(subscribe)) = request
             && matches!(reply, Reply::Subscribed)
         {
@@ -471,7 +480,8 @@ impl ResumableConnection {
         Ok(())
     }
 
-    /// Continues with the session, and acknowledges the messages whose receipts it has.
+    /// Handles the new leader's reply to the request that attaches the session again. On success,
+    /// answers the held publishes that were already executed, and starts the next phase.
     fn on_session_restored(
         &mut self,
         reply: &Reply,
@@ -488,7 +498,8 @@ impl ResumableConnection {
             return Err(("the leader has refused the claim of its session", Notice::BrokerClosed));
         };
 
-        // A receipt in the session's state shows that an earlier leader has executed the publish.
+        // Do not repeat a publish that an earlier leader has executed: answer it here instead. Its
+        // receipt, the row that it writes to the session's state, shows whether that has happened.
         let rows: BTreeMap<_, _> = attached.state.iter().map(|(key, value)| (key, value)).collect();
         self.retain_held(|held| {
             let Request::Publish(publish) = &held.request else { return true };
@@ -536,6 +547,7 @@ impl ResumableConnection {
         self.phase = Phase::Waiting;
         output(Output::Notice(Notice::Interrupted));
 
+        // Put the repeatable requests in front of the held ones, in their order. Fail the others.
         let mut repeated = Vec::new();
         for SentRequest { id, recovery, bytes, .. } in std::mem::take(&mut self.sent) {
             self.saved_bytes -= bytes;
@@ -552,7 +564,8 @@ impl ResumableConnection {
             remove_transient_tags(&mut held.request);
         }
 
-        // The acknowledgements go first, because the writes that make them durable rely on them.
+        // Repeat the acknowledgements that may not be durable. Put them ahead of the other held
+        // requests, which can include the writes that make them durable.
         let in_doubt = self.take_acks_in_doubt();
         let tags = self.tags.interrupt(in_doubt);
         if !tags.is_empty() {
@@ -560,6 +573,7 @@ impl ResumableConnection {
             self.hold_first(None, Request::Session(SessionRequest::Settle(settle)));
         }
 
+        // Before anything else, tell the next leader that this connection publishes directly.
         if self.publishes_directly {
             self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
         }
@@ -615,6 +629,7 @@ impl ResumableConnection {
                     self.phase = Phase::Attaching { is_sent: true };
                     (attach.decode(), Recovery::RestoreSession)
                 }
+                // This phase and the next restore one entry per call, beginning at the key `from`.
                 Phase::LimitingPrefetch(from) => {
                     let Some((&prefetch_id, &size)) = self.prefetch_limits.range(from..).next()
                     else {
@@ -646,12 +661,13 @@ impl ResumableConnection {
             };
 
             let request = request.ok_or(("its state cannot be decoded", Notice::BrokerClosed))?;
-            return Ok(Some(self.number(None, recovery, request)));
+            return Ok(Some(self.track_until_reply(None, recovery, request)));
         }
     }
 
     /// Sends the first held request, or makes the connection active if there is none.
     fn release(&mut self) -> Option<NumberedRequest> {
+        // A closed connection stays in this phase until its last messages have their replies.
         if self.held.is_empty() && self.awaits_last_message() {
             return None;
         }
@@ -664,10 +680,11 @@ impl ResumableConnection {
         };
         self.queued_bytes -= bytes;
 
-        // The exchange of the message can have ended with the previous leader.
+        // Ask for a reply to an unconfirmed message of a closed connection, so that the node can
+        // report its loss. Its exchange can have ended with the previous leader.
         let routing = &self.client.routing;
         if self.is_closed && routing.needs_handover && is_unconfirmed(&request, routing) {
-            return Some(self.number(None, Recovery::LastMessage, request));
+            return Some(self.track_until_reply(None, Recovery::LastMessage, request));
         }
         Some(self.send(id, request))
     }

@@ -1,4 +1,4 @@
-//! The host that the brokers and the shard connections see. It shows their output to [`Resumption`]
+//! The sink that the brokers and the shard connections see. It shows their output to [`Resumption`]
 //! first.
 
 use std::sync::Arc;
@@ -14,32 +14,61 @@ use super::Resumption;
 use super::connection::Phase;
 use super::tags::DeliveryAction;
 use crate::client::ConnectionDetails;
-use crate::host::{Activity, Host};
+use crate::host::{Activity, WorkerSink};
 
 /// A worker together with its connections that can survive a failover.
-pub(crate) struct InterceptingHost<'a> {
+pub(crate) struct InterceptingSink<'a> {
     resumption: &'a mut Resumption,
-    host: &'a mut dyn Host,
+    host: &'a mut dyn WorkerSink,
 }
 
 impl Resumption {
     /// Wraps a worker for a call that can make output.
     #[inline]
-    pub(crate) fn intercept<'a>(&'a mut self, host: &'a mut dyn Host) -> InterceptingHost<'a> {
-        InterceptingHost { resumption: self, host }
+    pub(crate) fn intercept<'a>(
+        &'a mut self,
+        host: &'a mut dyn WorkerSink,
+    ) -> InterceptingSink<'a> {
+        InterceptingSink { resumption: self, host }
     }
 }
 
-impl InterceptingHost<'_> {
+impl InterceptingSink<'_> {
     /// Returns `true` if a connection is being restored.
     fn is_restoring(&self, conn: ConnId) -> bool {
         let connection = self.resumption.connections.get(&conn);
         connection
             .is_some_and(|connection| !matches!(connection.phase, Phase::Active | Phase::Failed))
     }
+
+    /// Returns why a notice fails a resumable connection, or `None` if it can be passed on.
+    fn failure_reason(&self, conn: ConnId, notice: &Notice) -> Option<&'static str> {
+        // During a handover, the brokers close the connections that the next leader cannot
+        // continue.
+        if *notice == Notice::BrokerClosed
+            && self.resumption.handover.is_some()
+            && let Some(connection) = self.resumption.connections.get(&conn)
+            && connection.phase == Phase::Active
+        {
+            return Some("it consumes through a queue, a binding or messages that are not stored");
+        }
+
+        let ends_connection = if *notice == Notice::SessionTakenOver {
+            // An open session handles the takeover itself. A closed one cannot, so end it here.
+            self.resumption.connections.get(&conn).is_some_and(|connection| connection.is_closed)
+        } else {
+            matches!(notice, Notice::Kicked | Notice::BrokerClosed)
+        };
+        if ends_connection && self.is_restoring(conn) {
+            return Some("the leader has ended it");
+        }
+        None
+    }
 }
 
-impl ConnectionSink for InterceptingHost<'_> {
+impl ConnectionSink for InterceptingSink<'_> {
+    /// Passes a delivery to the session, unless the session has had it from an earlier leader. In
+    /// that case, it queues corrections: requests that this node sends in the session's place.
     fn deliver(&mut self, conn: ConnId, mut delivery: Delivery) {
         let Some(tag) = delivery.tag else {
             self.host.deliver(conn, delivery);
@@ -61,10 +90,10 @@ impl ConnectionSink for InterceptingHost<'_> {
             }
         }
 
-        // The session does not see this delivery, so it still counts on the credit.
-        if delivery.deliveries.is_some()
-            && let &[number] = delivery.matched.as_slice()
-        {
+        // The session does not see this delivery, so give the consumer back the credit that it
+        // used.
+        let has_delivery_count = delivery.deliveries.is_some();
+        if has_delivery_count && let &[number] = delivery.matched.as_slice() {
             let refund = QueueRequest::Credit { number, change: CreditChange::Add(1) };
             self.resumption.corrections.push_back((conn, refund.into()));
         }
@@ -78,6 +107,8 @@ impl ConnectionSink for InterceptingHost<'_> {
         }
     }
 
+    /// Records what a notice says about a resumable connection, and passes it on. A notice that
+    /// ends the connection during a handover or a restoration fails the connection instead.
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         if let Notice::ConsumerCancelled(number) = notice {
             self.resumption.update(conn, |connection| connection.remove_subscription(number));
@@ -88,32 +119,17 @@ impl ConnectionSink for InterceptingHost<'_> {
             && let Some(connection) = self.resumption.connections.get_mut(&conn)
         {
             if connection.is_between_tenants() {
-                // The router would move the connection to the user's own tenant and back.
+                // Hide this intermediate login, because the router would move the connection to the
+                // user's own tenant and back.
                 return;
             }
             connection.has_other_home = login.home != ShardId::META;
         }
 
-        if notice == Notice::BrokerClosed
-            && self.resumption.handover.is_some()
-            && let Some(connection) = self.resumption.connections.get(&conn)
-            && connection.phase == Phase::Active
-        {
-            let reason = "it consumes through a queue, a binding or messages that are not stored";
-            return self.resumption.fail(conn, (reason, notice), self.host);
+        match self.failure_reason(conn, &notice) {
+            Some(reason) => self.resumption.fail(conn, (reason, notice), self.host),
+            None => self.host.notice(conn, notice),
         }
-
-        let ends_connection = if notice == Notice::SessionTakenOver {
-            // A closed connection has no session that could act on the notice.
-            self.resumption.connections.get(&conn).is_some_and(|connection| connection.is_closed)
-        } else {
-            matches!(notice, Notice::Kicked | Notice::BrokerClosed)
-        };
-        if ends_connection && self.is_restoring(conn) {
-            return self.resumption.fail(conn, ("the leader has ended it", notice), self.host);
-        }
-
-        self.host.notice(conn, notice);
     }
 
     fn flush(&mut self) {
@@ -138,7 +154,7 @@ impl ConnectionSink for InterceptingHost<'_> {
     }
 }
 
-impl Host for InterceptingHost<'_> {
+impl WorkerSink for InterceptingSink<'_> {
     fn reserve(&mut self) -> ConnId {
         self.host.reserve()
     }

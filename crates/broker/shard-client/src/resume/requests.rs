@@ -35,9 +35,12 @@ pub(super) enum Recovery {
 }
 
 impl Recovery {
-    /// Classifies a request. `has_session` tells whether its connection is attached to a session.
+    /// Decides how to recover if the leader is lost before it replies to `request`. `has_session`
+    /// tells whether the connection is attached to a session.
     #[expect(clippy::wildcard_enum_match_arm, reason = "a request is not repeated unless listed")]
     pub(super) fn of(request: &Request, has_session: bool) -> Self {
+        // Where `copy` fails below, the request cannot be kept, so a failover closes the
+        // connection.
         let repeat = |request| Self::Repeat(Box::new(request));
 
         match request {

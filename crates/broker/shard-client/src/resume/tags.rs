@@ -46,20 +46,26 @@ impl Tags {
         tag: DeliveryTag,
         delivery: &mut Delivery,
     ) -> DeliveryAction {
+        // Track only stable tags, because the others do not name the same message on the next
+        // leader.
         if !tag.is_stable() {
             return DeliveryAction::Deliver;
         }
 
-        // A queue marks its messages itself. A session gets the records of a log in order.
+        // A session gets the records of a log in order, so an offset that it has passed is a
+        // redelivery. Skip the messages of a queue, because the queue marks them itself.
         if !delivery.queued {
-            let below = self.received_below.entry(tag.source).or_default();
-            delivery.redelivered |= self.was_interrupted && tag.offset < *below;
-            *below = u64::max(*below, tag.offset + 1);
+            let first_unseen_offset = self.received_below.entry(tag.source).or_default();
+            delivery.redelivered |= self.was_interrupted && tag.offset < *first_unseen_offset;
+            *first_unseen_offset = u64::max(*first_unseen_offset, tag.offset + 1);
         }
 
-        match self.states.insert(tag, TagState::Current) {
+        let previous_state = self.states.insert(tag, TagState::Current);
+        match previous_state {
             None | Some(TagState::Current) => DeliveryAction::Deliver,
+            // The session still has this delivery from an earlier leader.
             Some(TagState::Earlier) => DeliveryAction::Drop,
+            // The new leader has missed the session's acknowledgement, so repeat it.
             Some(TagState::Acknowledged) => {
                 self.states.remove(&tag);
                 DeliveryAction::Acknowledge
@@ -67,9 +73,13 @@ impl Tags {
         }
     }
 
-    /// Records a settlement. A message that the session gives back to an earlier leader is removed
-    /// from it, because the current one may be delivering that message anew. A rejection stays, and
-    /// its redelivery is not suppressed, because an acknowledgement would lose the dead letter.
+    /// Records a settlement, and removes the tags from it that the current leader must not get.
+    ///
+    /// For a message that only an earlier leader has delivered, the outcome decides:
+    /// - An acknowledgement is sent. It is also remembered, to suppress a redelivery.
+    /// - A rejection is sent but not remembered, because a suppressed redelivery is acknowledged,
+    ///   which would lose the dead letter.
+    /// - Any other outcome is not sent, because the leader may be delivering the message anew.
     pub(super) fn on_settle(&mut self, settle: &mut Settle) {
         let is_ack = settle.outcome == Settlement::Ack;
         settle.tags.retain(|tag| match self.states.remove(tag) {

@@ -129,14 +129,20 @@ pub(super) struct Attachment {
     pub(super) is_resumable: bool,
     pub(super) is_suspended: bool,
     /// The kernel has got the [`Connection::introduction`].
-    pub(super) is_marked: bool,
+    pub(super) is_publisher_introduced: bool,
     /// The version of the placements at the last barrier for [`HoldReason::Move`].
     pub(super) barrier_version: u64,
 }
 
 impl Attachment {
     pub(super) fn new(shard: ShardId, is_resumable: bool) -> Self {
-        Self { shard, is_resumable, is_suspended: false, is_marked: false, barrier_version: 0 }
+        Self {
+            shard,
+            is_resumable,
+            is_suspended: false,
+            is_publisher_introduced: false,
+            barrier_version: 0,
+        }
     }
 }
 

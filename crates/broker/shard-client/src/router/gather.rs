@@ -2,6 +2,10 @@
 //!
 //! A long poll waits on every shard. When one part has records, the others are told to reply at
 //! once, so no delayed request is left behind.
+//!
+//! A gather is the [`SplitRequest`] that collects the replies. A tail request follows a stream. It
+//! is either a start, which finds the offset of each partition, or a poll, which reads from known
+//! offsets.
 
 use std::time::{Duration, Instant};
 
@@ -61,9 +65,8 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
 
-        // A query that waits for records must not wait for its shard, and adds no load to it.
-        let is_poll = matches!(merge, Merge::Read(..) | Merge::Tail(..));
-        let items = if let Merge::Read(items, _) = &merge { items.len() } else { parts.len() };
+        let is_long_poll = matches!(merge, Merge::Read(..) | Merge::Tail(..));
+        let item_count = if let Merge::Read(items, _) = &merge { items.len() } else { parts.len() };
         let gather = SplitRequest {
             id,
             merge,
@@ -72,7 +75,7 @@ impl ShardRouter {
             attempts,
             is_ending: false,
             timer: None,
-            bytes: GATHER_BYTES + items * ITEM_BYTES,
+            bytes: GATHER_BYTES + item_count * ITEM_BYTES,
         };
         self.last_id += 1;
         let number = self.last_id;
@@ -82,9 +85,12 @@ impl ShardRouter {
         if parts.is_empty() {
             return self.finish(cx, conn, number);
         }
+
+        // The parts of a long poll never queue for their shard. They skip the queue of an available
+        // shard, and fail at once for an unavailable one.
         for (index, (shard, request)) in parts.into_iter().enumerate() {
             let outgoing = OutgoingRequest::for_waiter(Waiter::Part(number, index), request);
-            if !is_poll {
+            if !is_long_poll {
                 self.send(cx, shard, conn, outgoing);
             } else if self.paths.is_available(shard) {
                 self.transmit(cx, shard, conn, outgoing);
@@ -190,6 +196,8 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         let mut shards = std::mem::take(&mut connection.unflushed);
+        // The first attempt always includes the home. A repetition does only if it has got new
+        // requests.
         let needs_home = attempts == 0 || shards.contains(&home);
         shards.retain(|shard| *shard != home);
         if self.paths.is_available(home) && needs_home {
@@ -199,7 +207,7 @@ impl ShardRouter {
         self.scatter(cx, conn, id, attempts, Merge::Barrier, parts.collect());
     }
 
-    /// Records the reply to a part.
+    /// Records the reply to a part, and decides whether the split request ends now or waits on.
     pub(super) fn on_part(
         &mut self,
         cx: &mut Context<'_>,
@@ -208,9 +216,10 @@ impl ShardRouter {
         index: usize,
         reply: Reply,
     ) {
-        // The parts of a cancelled tail request still reply.
+        // Ignore the late replies to the parts of a cancelled tail request.
         let Some(gather) = self.gather(conn, number) else { return };
-        let is_unanswered = split::is_unanswered(&reply);
+        let is_moved_or_unavailable = split::is_moved_or_unavailable(&reply);
+        let has_result = !is_moved_or_unavailable;
         let has_moved = matches!(reply, Reply::Moved(..));
         let (_, part_reply) = &mut gather.parts[index];
         debug_assert!(part_reply.is_none(), "each part has one reply");
@@ -222,25 +231,35 @@ impl ShardRouter {
         match &gather.merge {
             // The first result or move ends the long poll on the other shards. A failure does not:
             // the client asks again for those partitions after the poll.
-            Merge::Read(..) if !is_complete && (has_moved || !is_unanswered) => {
+            Merge::Read(..) if !is_complete && (has_moved || has_result) => {
                 self.end_parts(cx, conn, number)
             }
-            // The timer delays the repetition, unless the other parts have records to report.
-            Merge::Tail(..) if is_unanswered && !gather.is_ending => {
+            // A part of a tail request has failed. Repeat the request when the timer expires,
+            // unless all parts have replied and there are records to report.
+            Merge::Tail(..) if is_moved_or_unavailable && !gather.is_ending => {
                 self.set_timer(conn, number, now + TAIL_RETRY_DELAY);
                 if is_complete && self.has_records(conn, number) {
                     self.finish(cx, conn, number);
                 }
             }
-            Merge::Tail(tail, _) if !gather.is_ending => {
-                let is_polling = matches!(tail.from, StartPosition::Offsets(_));
-                // A start needs the offsets of all shards. It has a timer if a part has failed.
-                if is_complete && (is_polling || gather.timer.is_none()) {
+            // A tail request that continues from known offsets has a result. Give the remaining
+            // parts a short time to add theirs.
+            Merge::Tail(Tail { from: StartPosition::Offsets(_), .. }, _) if !gather.is_ending => {
+                if is_complete {
                     self.finish(cx, conn, number);
-                } else if is_polling {
+                } else {
                     self.set_timer(conn, number, now + TAIL_LINGER);
                 }
             }
+            // A tail request that is just starting needs the offsets of all shards. If a part has
+            // failed, leave the request to the retry timer that was set above.
+            Merge::Tail(..) if !gather.is_ending => {
+                let has_failed_part = gather.timer.is_some();
+                if is_complete && !has_failed_part {
+                    self.finish(cx, conn, number);
+                }
+            }
+            // In all other cases, finish when the last part has replied.
             _ if is_complete => self.finish(cx, conn, number),
             Merge::Read(..)
             | Merge::Tail(..)
@@ -298,6 +317,7 @@ impl ShardRouter {
         }
         gather.is_ending = true;
 
+        // A tail request is ended by unsubscribing, and a read by an `EndRead` for each part.
         if let Merge::Tail(tail, _) = &gather.merge {
             for shard in gather.unanswered() {
                 let request = Request::Session(SessionRequest::Unsubscribe(tail.number));
@@ -341,12 +361,13 @@ impl ShardRouter {
                 split::merge_read(items, max_bytes, replies_of(parts).collect())
             }
             Merge::Tail(tail, shards) => {
-                let is_polling = matches!(tail.from, StartPosition::Offsets(_));
+                let has_known_offsets = matches!(tail.from, StartPosition::Offsets(_));
                 let by_shard = parts.into_iter().filter_map(|(shard, reply)| Some((shard, reply?)));
                 match split::merge_tail(&tail, &shards, by_shard.collect()) {
                     Some(reply) => reply,
-                    // A poll is repeated without a limit. Only the attempts of a start count.
-                    None if is_polling => return self.tail(cx, conn, id, 0, tail),
+                    // There is nothing to report, so send the request again: without a limit if it
+                    // continues from known offsets, and otherwise up to `ATTEMPTS_MAX` times.
+                    None if has_known_offsets => return self.tail(cx, conn, id, 0, tail),
                     None if attempts < ATTEMPTS_MAX => {
                         return self.tail(cx, conn, id, attempts + 1, tail);
                     }
@@ -355,7 +376,7 @@ impl ShardRouter {
             }
             Merge::Barrier => return self.finish_barrier(cx, conn, id, attempts),
             Merge::First => match replies_of(parts).next() {
-                Some(reply) if !split::is_unanswered(&reply) => reply,
+                Some(reply) if !split::is_moved_or_unavailable(&reply) => reply,
                 Some(_) | None => Reply::Done,
             },
             Merge::Listing(detail) => match replies_of(parts).next() {
@@ -383,7 +404,7 @@ impl ShardRouter {
         } else if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
             self.barrier(cx, conn, id, attempts + 1);
         } else if id == RequestId::NONE {
-            // Only the barrier of a closed connection has this id.
+            // Only the barrier of a closed connection has this id. Let the next poll remove it.
             self.closing.insert((cx.now.instant, conn));
         } else {
             self.paths.emit(cx, conn, Output::Reply(id, Reply::Done));

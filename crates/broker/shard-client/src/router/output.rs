@@ -1,4 +1,8 @@
 //! Handles the output of the gateways: replies, notices, and the loss of a shard.
+//!
+//! A connection logs in on its entry shard, and has its session on its home. It is attached to each
+//! shard that it uses, which adopts its login. A mirror is a further shard with a copy of its
+//! subscriptions. A proxy is a connection that stands for a client inside a shard's kernel.
 
 use std::time::Duration;
 
@@ -10,7 +14,7 @@ use super::ShardRouter;
 use super::connection::{
     Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned, Waiter,
 };
-use super::path::{Context, Event};
+use super::path::{Context, Event, QueuedEvent};
 use super::send::HOPS_MAX;
 use crate::destination::can_be_split;
 use crate::host::Output;
@@ -39,7 +43,7 @@ enum Effect {
 impl ShardRouter {
     #[inline]
     pub(super) fn handle_events(&mut self, cx: &mut Context<'_>) {
-        while let Some((shard, conn, event)) = self.paths.events.pop_front() {
+        while let Some(QueuedEvent { shard, conn, event }) = self.paths.events.pop_front() {
             if self.connections.get(conn).is_some() {
                 if let Some(event) = self.delay_output(shard, conn, event) {
                     self.on_connection_event(cx, shard, conn, event);
@@ -50,6 +54,7 @@ impl ShardRouter {
         }
     }
 
+    /// Handles an event that the gateway of `shard` has produced for a connection.
     #[inline]
     fn on_connection_event(
         &mut self,
@@ -74,15 +79,20 @@ impl ShardRouter {
                 self.update_suspension(cx, conn);
             }
             Event::RateLimit(limits) => {
+                // Accept limits only from the shard of the login (`entry`) and from the home.
                 if shard == connection.entry || shard == connection.home() {
                     cx.host.set_rate_limit(conn, &limits);
                 }
             }
+            // Before the login, a refusal concerns the client itself. After it, treat the refusal
+            // as the loss of this one shard.
             Event::Refused if connection.login.is_none() => cx.host.on_refused(conn),
             Event::Refused => self.on_lost(cx, shard, conn, DetachReason::Refused),
         }
     }
 
+    /// Matches a shard's reply with its pending request. Completes the request, or redirects it if
+    /// the shard has returned it with [`Reply::Moved`].
     #[inline]
     #[expect(clippy::wildcard_enum_match_arm, reason = "all other replies are final")]
     fn on_reply(
@@ -107,11 +117,12 @@ impl ShardRouter {
         };
 
         match reply {
-            // A part for several partitions fails instead, because they can be on several shards.
+            // Send a returned request on. The exception is a part for several partitions, which can
+            // now be on different shards: `Moved` becomes its final reply.
             Reply::Moved(to, request)
                 if !(matches!(waiter, Waiter::Part(..)) && can_be_split(&request)) =>
             {
-                // The next transmission derives this waiter from the request again.
+                // Reset this waiter, because `transmit` derives it from the request again.
                 let waiter =
                     if let Waiter::Unacknowledged(_) = waiter { Waiter::None } else { waiter };
                 let outgoing = OutgoingRequest::for_waiter(waiter, *request);
@@ -122,7 +133,8 @@ impl ShardRouter {
         }
     }
 
-    /// Passes the final reply of a request to its receiver.
+    /// Passes the final reply of a request to `waiter`: the session, a split request, or the step
+    /// of the router that has sent the request.
     #[inline]
     pub(super) fn complete(
         &mut self,
@@ -133,6 +145,7 @@ impl ShardRouter {
         mut reply: Reply,
     ) {
         match waiter {
+            // The session expects no reply to this publish, so report a denial as a notice.
             Waiter::Unacknowledged(to)
                 if matches!(reply, Reply::Error(RequestError::PermissionDenied)) =>
             {
@@ -141,7 +154,8 @@ impl ShardRouter {
             Waiter::None | Waiter::Unacknowledged(_) => {}
             Waiter::Session(id) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
             Waiter::Repeated(id) => {
-                // Any other error would claim that the request had no effect.
+                // Report every error as an unknown outcome, because the first attempt may have
+                // succeeded.
                 if let Reply::Error(error) = &mut reply {
                     *error = RequestError::UnknownOutcome;
                 }
@@ -151,7 +165,7 @@ impl ShardRouter {
             Waiter::Subscribe(id, number) => self.on_subscribe_reply(cx, conn, id, number, reply),
             Waiter::Any(id, _) => {
                 if self.connections.get(conn).is_some_and(|connection| connection.home() != shard) {
-                    mark_unknown_streams(&mut reply);
+                    report_unknown_streams_as_unavailable(&mut reply);
                 }
                 self.paths.emit(cx, conn, Output::Reply(id, reply));
             }
@@ -159,7 +173,7 @@ impl ShardRouter {
             // The remaining requests are the router's own.
             Waiter::Adopt if matches!(reply, Reply::Done) => {}
             Waiter::Adopt => self.on_adoption_failed(cx, shard, conn, &reply),
-            Waiter::Hold(HoldReason::Relay) => self.on_stage(cx, shard, conn, &reply),
+            Waiter::Hold(HoldReason::Relay) => self.on_stage_reply(cx, shard, conn, &reply),
             Waiter::Hold(hold) => self.end_hold(cx, conn, hold),
             Waiter::Move => {
                 if let Some(connection) = self.connections.get_mut(conn) {
@@ -268,7 +282,7 @@ impl ShardRouter {
             | Notice::BrokersChanged => true,
         };
 
-        // A local client gets its notices from its own kernel.
+        // Pass nothing on for a proxy, because its local client gets notices from its own kernel.
         if is_for_session && !is_proxy {
             cx.host.notice(conn, notice);
         }
@@ -277,13 +291,8 @@ impl ShardRouter {
     /// Records the login of a connection, and passes it on to the connection's other shards.
     fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, mut login: Login) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        // Shard 0 does not keep these names.
-        if let Some(old) = &connection.login
-            && login.identity.is_none()
-            && login.unverified_user.is_empty()
-        {
-            login.client.clone_from(&old.client);
-            login.unverified_user.clone_from(&old.unverified_user);
+        if let Some(old) = &connection.login {
+            keep_client_names(&mut login, old);
         }
 
         if connection.login.as_ref() == Some(&login) {
@@ -297,14 +306,17 @@ impl ShardRouter {
         if connection.hold == Some(HoldReason::Login) {
             connection.hold = None;
         }
-        // Each shard gets a new introduction before the next publish.
-        connection.attachments.iter_mut().for_each(|attachment| attachment.is_marked = false);
+        // Each shard must learn the new identity of the publisher before the next publish.
+        connection
+            .attachments
+            .iter_mut()
+            .for_each(|attachment| attachment.is_publisher_introduced = false);
 
         let entry = connection.entry;
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
         let others: Vec<_> = attached.filter(|shard| *shard != entry).collect();
         if has_new_tenant {
-            // The subscriptions and the other attachments belong to the former tenant.
+            // Drop the subscriptions and the other attachments, which belong to the former tenant.
             connection.mirrors.clear();
             let numbers: Vec<_> = connection.subscriptions.keys().copied().collect();
             for number in numbers {
@@ -323,19 +335,22 @@ impl ShardRouter {
         self.release_held(cx, conn);
     }
 
-    /// Continues without a shard whose gateway keeps the connection for the next leader.
+    /// Handles the loss of a shard's leader for a connection that the gateway will restore on the
+    /// next one. If the shard is the home, notifies the session and ends the requests that need
+    /// not wait.
     fn on_interrupted(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         if let Some(attachment) = connection.attachment(shard) {
-            // The next leader needs the connection's introduction too.
-            attachment.is_marked = false;
+            // The next leader must also learn the identity of the publisher.
+            attachment.is_publisher_introduced = false;
         }
         if shard != connection.home() {
             return;
         }
 
         cx.host.notice(conn, Notice::Interrupted);
-        // A barrier stays behind the writes that the next leader will get.
+        // Find out whether writes wait for the next leader. If so, keep the barriers waiting too,
+        // because that leader can still redirect those writes to other shards.
         let has_writes = connection.waits_for.contains(&shard)
             || self.paths.get(shard).is_some_and(|path| path.gateway.holds_write(conn));
         connection.is_home_drained = !has_writes;
@@ -343,7 +358,8 @@ impl ShardRouter {
         // The requests that can do without the home end now. The others wait for its next leader.
         let can_end =
             |number: &u64| connection.gathers.get(number).is_some_and(|gather| gather.can_end());
-        let ended: Vec<u64> = connection.gathers.keys().copied().filter(can_end).collect();
+        let splits_without_home: Vec<u64> =
+            connection.gathers.keys().copied().filter(can_end).collect();
         let need_not_wait = |pending: &PendingRequest| {
             let waiter = &pending.waiter;
             let is_barrier =
@@ -351,7 +367,7 @@ impl ShardRouter {
             pending.shard == shard
                 && ((is_barrier && !has_writes)
                     || matches!(waiter, Waiter::Any(..))
-                    || matches!(waiter, Waiter::Part(number, _) if ended.contains(number)))
+                    || matches!(waiter, Waiter::Part(number, _) if splits_without_home.contains(number)))
         };
         for pending in connection.take_pending_if(need_not_wait) {
             self.fail(cx, conn, pending, Effect::None);
@@ -409,6 +425,8 @@ impl ShardRouter {
         reason: DetachReason,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        // Count the closed connection once. A data shard's gateway counts its resumable ones
+        // itself.
         let is_counted_by_gateway = shard != ShardId::META
             && connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
         let was_open = connection.kind != ConnectionKind::Closing;
@@ -422,6 +440,8 @@ impl ShardRouter {
     }
 
     /// Detaches a connection from a lost shard, and tells its session if that concerns it.
+    /// A mirror is a shard other than the home that has a copy of the connection's subscriptions. A
+    /// proxy is a connection that acts for a local client.
     fn continue_without(
         &mut self,
         cx: &mut Context<'_>,
@@ -434,12 +454,13 @@ impl ShardRouter {
         let is_mirror = connection.mirrors.contains(&shard);
         let is_proxy = connection.kind == ConnectionKind::Proxy;
         if shard == connection.entry {
+            // Send future logins to the metadata shard instead.
             connection.entry = ShardId::META;
         }
 
         let has_partitions = is_home || shard != ShardId::META;
         let is_affected = if is_proxy {
-            // Only the pulls of a local client end without a reply.
+            // Tell a local client only about a mirror, where its pulls end without a reply.
             is_mirror
         } else {
             connection.routing.works_without_home || connection.routing.receives_consumer_output
@@ -449,7 +470,8 @@ impl ShardRouter {
         }
 
         self.detach(cx, shard, conn, reason);
-        // Any other shard is attached again by the next request for it.
+        // Attach again to a shard that can send output unasked. Any other shard is attached by the
+        // next request for it.
         let is_always_needed = is_mirror || (!is_proxy && (is_home || shard == ShardId::META));
         if is_always_needed {
             self.attach_later(cx, shard, conn);
@@ -473,19 +495,22 @@ impl ShardRouter {
     fn detach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, reason: DetachReason) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.attachments.retain(|attachment| attachment.shard != shard);
-        // A request that still waits can be for this shard, and the next barrier must cover it.
-        if connection.waiting_bytes == 0 {
+        // The next barrier can skip this shard, unless a waiting request may still be sent to it.
+        let has_waiting_requests = connection.waiting_bytes > 0;
+        if !has_waiting_requests {
             connection.unflushed.retain(|other| *other != shard);
         }
         let lost = connection.take_pending_if(|pending| pending.shard == shard);
         self.paths.disconnect(cx, shard, conn);
         self.update_suspension(cx, conn);
 
+        // A shard that has refused the connection has executed none of its requests.
         let effect = if reason == DetachReason::Refused { Effect::None } else { Effect::Unknown };
         let mut repeated = Vec::new();
         for mut pending in lost {
             self.state_bytes -= pending.copy_bytes();
             let can_repeat = reason == DetachReason::Failed && pending.hops < HOPS_MAX;
+            // Only a request of which a copy was kept can be repeated.
             match pending.copy.take() {
                 Some((request, _)) if can_repeat => repeated.push(repetition_of(pending, *request)),
                 Some(_) | None => self.fail(cx, conn, pending, effect),
@@ -497,6 +522,7 @@ impl ShardRouter {
     }
 
     /// Ends a request in flight whose reply will not arrive, or is not waited for.
+    /// `effect` tells whether the shard may have executed it.
     fn fail(
         &mut self,
         cx: &mut Context<'_>,
@@ -506,13 +532,15 @@ impl ShardRouter {
     ) {
         let PendingRequest { shard, waiter, is_query, .. } = pending;
         let reply = match waiter {
+            // Any shard can answer this request, so try another one.
             Waiter::Any(id, request) if !self.paths.is_available(shard) => {
                 return self.send_to_any(cx, conn, id, *request);
             }
-            // Its failure would only end the attachment, which has already ended.
+            // Ignore a failed adoption, because the attachment has already ended.
             Waiter::Adopt => return,
-            // The subscription is sent again with the next attachment.
+            // Report success, because the next attachment sends the subscription again.
             Waiter::Subscribe(..) => Reply::Subscribed,
+            // The request may have changed something, so do not report it as not executed.
             _ if effect == Effect::Unknown && !is_query => {
                 Reply::Error(RequestError::UnknownOutcome)
             }
@@ -526,6 +554,14 @@ impl ShardRouter {
             | Waiter::Hold(_) => Reply::Error(RequestError::ShardUnavailable),
         };
         self.complete(cx, shard, conn, waiter, reply);
+    }
+}
+
+/// Keeps the client's names if a new login lacks them, because shard 0 does not store them.
+fn keep_client_names(login: &mut Login, old: &Login) {
+    if login.identity.is_none() && login.unverified_user.is_empty() {
+        login.client.clone_from(&old.client);
+        login.unverified_user.clone_from(&old.unverified_user);
     }
 }
 
@@ -544,7 +580,7 @@ fn repetition_of(pending: PendingRequest, request: Request) -> OutgoingRequest {
 }
 
 /// Reports the streams that a shard other than the home does not know as unavailable.
-fn mark_unknown_streams(reply: &mut Reply) {
+fn report_unknown_streams_as_unavailable(reply: &mut Reply) {
     if let Reply::Streams(streams) = reply {
         for stream in
             streams.iter_mut().filter(|outcome| outcome.error == Some(RequestError::NotFound))

@@ -1,4 +1,4 @@
-//! The gateway of each shard with the requests that wait for it, and the host that the gateways see.
+//! The gateway of each shard with the requests that wait for it, and the sink of the gateways.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use super::connection::OutgoingRequest;
 use super::direct::Delayed;
 use crate::client::{Client, ConnectionDetails};
 use crate::gateway::Gateway;
-use crate::host::{Activity, Host, Output};
+use crate::host::{Activity, Output, WorkerSink};
 
 /// The time and the worker of one call of the router.
 pub(super) struct Context<'a> {
     pub(super) now: Now,
-    pub(super) host: &'a mut dyn Host,
+    pub(super) host: &'a mut dyn WorkerSink,
 }
 
 /// Something that a gateway has reported about a connection of this worker.
@@ -28,6 +28,14 @@ pub(super) enum Event {
     Suspended(bool),
     RateLimit(Vec<RateLimit>),
     Refused,
+}
+
+/// An event that the router has yet to handle.
+#[derive(Debug)]
+pub(super) struct QueuedEvent {
+    pub(super) shard: ShardId,
+    pub(super) conn: ConnId,
+    pub(super) event: Event,
 }
 
 /// A request that waits until its shard is available and not congested.
@@ -96,7 +104,7 @@ pub(super) struct ShardPaths {
     worker: u16,
     /// The paths by ascending shard. The first is that of shard 0.
     paths: Vec<ShardPath>,
-    pub(super) events: VecDeque<(ShardId, ConnId, Event)>,
+    pub(super) events: VecDeque<QueuedEvent>,
     /// The local client for which each proxy stands.
     pub(super) owners: HashMap<ConnId, (ShardId, ConnId)>,
     /// The connections whose output waits for the end of direct routes.
@@ -185,7 +193,7 @@ impl ShardPaths {
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
-        call: impl FnOnce(&mut Gateway, &mut dyn Host),
+        call: impl FnOnce(&mut Gateway, &mut dyn WorkerSink),
     ) {
         if let Ok(at) = self.position(shard) {
             self.call_at(cx, at, call);
@@ -197,14 +205,14 @@ impl ShardPaths {
         &mut self,
         cx: &mut Context<'_>,
         at: usize,
-        call: impl FnOnce(&mut Gateway, &mut dyn Host) -> R,
+        call: impl FnOnce(&mut Gateway, &mut dyn WorkerSink) -> R,
     ) -> R {
         let Self { worker, paths, events, owners, delayed } = self;
         let ShardPath { shard, gateway, .. } = &mut paths[at];
         let worker = *worker;
         let shard = *shard;
         let host = &mut *cx.host;
-        call(gateway, &mut ShardHost { worker, shard, events, owners, delayed, host })
+        call(gateway, &mut ShardWorkerSink { worker, shard, events, owners, delayed, host })
     }
 
     /// Registers a connection on a shard. Returns `false` if the shard does not take it.
@@ -253,13 +261,13 @@ impl ShardPaths {
 }
 
 /// The worker as the gateway of one shard sees it.
-struct ShardHost<'a> {
+struct ShardWorkerSink<'a> {
     worker: u16,
     shard: ShardId,
-    events: &'a mut VecDeque<(ShardId, ConnId, Event)>,
+    events: &'a mut VecDeque<QueuedEvent>,
     owners: &'a HashMap<ConnId, (ShardId, ConnId)>,
     delayed: &'a HashMap<ConnId, Delayed>,
-    host: &'a mut dyn Host,
+    host: &'a mut dyn WorkerSink,
 }
 
 /// Whether the router must see the output for a connection of this worker.
@@ -269,7 +277,12 @@ enum Routing {
     Optional,
 }
 
-impl ShardHost<'_> {
+impl ShardWorkerSink<'_> {
+    #[inline]
+    fn queue_event(&mut self, conn: ConnId, event: Event) {
+        self.events.push_back(QueuedEvent { shard: self.shard, conn, event });
+    }
+
     /// Passes output on, or queues it if the router must see it or if other events precede it.
     #[inline]
     fn output(&mut self, conn: ConnId, output: Output, routing: Routing) {
@@ -279,12 +292,12 @@ impl ShardHost<'_> {
         } else if !is_own || (routing == Routing::Optional && self.events.is_empty()) {
             output.send(conn, self.host);
         } else {
-            self.events.push_back((self.shard, conn, Event::Output(output)));
+            self.queue_event(conn, Event::Output(output));
         }
     }
 }
 
-impl ConnectionSink for ShardHost<'_> {
+impl ConnectionSink for ShardWorkerSink<'_> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
         let needs_router = (!self.owners.is_empty() && self.owners.contains_key(&conn))
             || (!self.delayed.is_empty() && self.delayed.contains_key(&conn));
@@ -305,11 +318,11 @@ impl ConnectionSink for ShardHost<'_> {
     }
 
     fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
-        self.events.push_back((self.shard, conn, Event::RateLimit(limits.to_vec())));
+        self.queue_event(conn, Event::RateLimit(limits.to_vec()));
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
-        self.events.push_back((self.shard, conn, Event::Suspended(is_suspended)));
+        self.queue_event(conn, Event::Suspended(is_suspended));
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
@@ -317,7 +330,7 @@ impl ConnectionSink for ShardHost<'_> {
     }
 }
 
-impl Host for ShardHost<'_> {
+impl WorkerSink for ShardWorkerSink<'_> {
     fn reserve(&mut self) -> ConnId {
         self.host.reserve()
     }
@@ -331,7 +344,7 @@ impl Host for ShardHost<'_> {
     }
 
     fn on_refused(&mut self, conn: ConnId) {
-        self.events.push_back((self.shard, conn, Event::Refused));
+        self.queue_event(conn, Event::Refused);
     }
 
     fn on_overflow(&mut self, conn: ConnId) {

@@ -7,6 +7,10 @@
 //! elsewhere. A later request must not overtake it when the placement arrives. So the first request
 //! that uses a newer placement waits for a barrier on the home. So does a publish that could
 //! overtake a matching subscription.
+//!
+//! The home is the shard with the connection's session. A placement names the shard of each
+//! partition of a stream. A barrier is a request whose reply shows that a shard has started all
+//! earlier ones.
 
 use broker_api::{
     ConnId, Destination, ReadRequest, Reply, Request, RequestId, SessionRequest, ShardId,
@@ -41,7 +45,7 @@ enum Route {
     /// The request can concern several shards.
     Several,
     /// The connection's login is needed first.
-    Unknown,
+    AwaitsLogin,
 }
 
 /// Returns a number that stays the same for one connection, and differs between most connections.
@@ -105,20 +109,26 @@ impl ShardRouter {
         let destination = request.destination(connection.routing.publishes_directly);
         let home = connection.home();
         let tenant = connection.tenant();
+        let has_login = connection.login.is_some();
 
-        // The home must learn the publisher of a message, to keep it from its own subscriptions.
-        let passes_home = connection.has_no_local
+        // Send the writes of a connection with a `no_local` subscription through the home, which
+        // must know their publisher to keep them from that subscription.
+        let must_go_through_home = connection.has_no_local
             && connection.kind != ConnectionKind::Proxy
             && broker::is_routed_write(request)
             && (self.paths.is_available(home) || self.can_return(home, conn, connection));
+        // `Route::Unplaced` leads to the home.
         let route_to = |placed: &KnownPlacement, shard: Option<ShardId>| match shard {
-            Some(shard) if !passes_home => self.placed_route(conn, connection, placed, shard),
+            Some(shard) if !must_go_through_home => {
+                self.placed_route(conn, connection, placed, shard)
+            }
             Some(_) | None => Route::Unplaced,
         };
 
         Some(match destination {
             Destination::Login => Route::Shard { shard: connection.entry, is_essential: true },
-            _ if connection.login.is_none() => Route::Unknown,
+            // All other requests must wait for the login, which determines the tenant.
+            _ if !has_login => Route::AwaitsLogin,
             Destination::Meta => Route::Shard { shard: ShardId::META, is_essential: false },
             Destination::Home
             | Destination::Receiver
@@ -155,6 +165,8 @@ impl ShardRouter {
         placed: &KnownPlacement,
         shard: ShardId,
     ) -> Route {
+        // A former shard can still return earlier writes, unless it has got a barrier since the
+        // move.
         for &(former, move_version) in &placed.former {
             if former == shard {
                 continue;
@@ -175,7 +187,8 @@ impl ShardRouter {
         // `route_session` and `route_directly` return the request unless they have sent or held it.
         let Some(outgoing) = self.route_session(cx, conn, outgoing) else { return };
         let Some(route) = self.find_route(conn, &outgoing.request) else { return };
-        // The records of a partition have no order with live messages.
+        // Offer the request to a direct route between workers, which carries live messages. Skip
+        // that for the records of a partition, because they have no order with live messages.
         let outgoing = match route {
             Route::Placed(..) | Route::AfterMove(_) => Some(outgoing),
             Route::Shard { .. }
@@ -183,13 +196,26 @@ impl ShardRouter {
             | Route::Any
             | Route::Monitoring
             | Route::Several
-            | Route::Unknown => self.route_directly(cx, conn, outgoing),
+            | Route::AwaitsLogin => self.route_directly(cx, conn, outgoing),
         };
-        let Some(mut outgoing) = outgoing else { return };
+        if let Some(outgoing) = outgoing {
+            self.follow_route(cx, conn, route, outgoing);
+        }
+    }
 
+    /// Sends a request on the route that was found for it, or holds it for a barrier or the login.
+    #[inline]
+    fn follow_route(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        route: Route,
+        mut outgoing: OutgoingRequest,
+    ) {
         let version = self.placements.version();
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
+        // A home that is available again can get writes, so it no longer counts as free of them.
         if connection.is_home_drained && self.paths.is_available(home) {
             connection.is_home_drained = false;
         }
@@ -200,7 +226,9 @@ impl ShardRouter {
                 self.send(cx, shard, conn, outgoing);
             }
             Route::Placed(shard, placed_version) => {
-                // The home can still have an earlier request that this one must not overtake.
+                // Wait for a barrier if the home can still have an earlier request: one that was
+                // sent before this placement was known, or a subscription that matches this
+                // publish.
                 let can_overtake =
                     connection.unplaced_since.is_some_and(|since| since < placed_version)
                         || (connection.precedes_subscription(&outgoing.request)
@@ -217,12 +245,15 @@ impl ShardRouter {
                     self.send(cx, shard, conn, outgoing);
                 }
             }
+            // A partition has left `former`. Hold the request for a barrier on that shard, so that
+            // it cannot overtake the writes that were sent there.
             Route::AfterMove(former) => {
                 if let Some(attachment) = connection.attachment(former) {
                     attachment.barrier_version = version;
                 }
-                // That shard sends the writes of a user with denies through the home. Version 0
-                // precedes every placement, so a barrier on the home follows.
+                // Force a barrier on the home afterwards, because the former shard sends the writes
+                // of a user with deny rules through it. Version 0 does that: it precedes every
+                // placement.
                 connection.unplaced_since = Some(0);
                 self.hold(cx, conn, HoldReason::Move(former), outgoing);
             }
@@ -237,7 +268,8 @@ impl ShardRouter {
                     self.send(cx, home, conn, outgoing);
                 }
             }
-            // The gateway asks for a report again when it has restored the connection.
+            // Without the home, the request just succeeds. But the gateway of a resumable
+            // connection must see a report, so that it asks for a new one after the failover.
             Route::Monitoring
                 if self.paths.is_available(home)
                     || (is_report(&outgoing.request) && connection.is_resumable_on(home)) =>
@@ -246,7 +278,7 @@ impl ShardRouter {
             }
             Route::Monitoring => self.complete(cx, home, conn, outgoing.waiter, Reply::Done),
             Route::Several => self.route_to_several(cx, conn, outgoing),
-            Route::Unknown => self.hold(cx, conn, HoldReason::Login, outgoing),
+            Route::AwaitsLogin => self.hold(cx, conn, HoldReason::Login, outgoing),
         }
     }
 
@@ -314,7 +346,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known(conn) else { return };
         let home = connection.home();
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
-        // Shard 0 has no copy of the streams.
+        // Skip shard 0, because it has no copy of the streams.
         let others = attached.chain(self.shards()).filter(|shard| *shard != ShardId::META);
         let is_available = |shard: &ShardId| self.paths.is_available(*shard);
         let shard = [home].into_iter().chain(others).find(is_available).unwrap_or(home);
@@ -351,8 +383,12 @@ impl ShardRouter {
             (Request::Read(ReadRequest::Inspect(inspect)), Some(id)) => {
                 self.list(cx, conn, id, inspect)
             }
-            (Request::Shard(_), Some(id)) => self.barrier(cx, conn, id, 0),
-            // A query without an id has no effect.
+            (Request::Shard(_), Some(id)) => {
+                // The only shard request that concerns several shards is a barrier.
+                let attempts = 0;
+                self.barrier(cx, conn, id, attempts);
+            }
+            // Drop a query without an id, because nobody would get its reply.
             _ => {}
         }
     }

@@ -1,5 +1,9 @@
 //! Sends requests to a shard: attaches their connection, and keeps them while the shard cannot take
 //! them.
+//!
+//! The home is the shard with the connection's session. A request has moved if a shard has returned
+//! it because its partition is elsewhere, and `hops` counts these moves. A request is essential if
+//! its connection must close when it cannot be sent.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +16,7 @@ use super::connection::{
     Attachment, Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned,
     Waiter,
 };
-use super::path::{Context, Event, WaitingRequest};
+use super::path::{Context, Event, QueuedEvent, WaitingRequest};
 use crate::destination::{can_be_split, is_query, request_bytes};
 use crate::host::Output;
 use crate::resume::{is_unacknowledged, repeatable_copy};
@@ -60,8 +64,8 @@ fn copy_for_failover(
     request: &Request,
     is_essential: bool,
 ) -> Option<(Box<Request>, usize)> {
-    // The gateway of the home repeats requests itself. A client that does not publish directly
-    // follows the leaders of its partitions, so it must hear of the failure.
+    // Keep no copy for the home, whose gateway repeats requests itself. Keep none for a client that
+    // follows the leaders of its partitions either, because it must hear of the failure.
     let has_session = is_essential && connection.session.is_some();
     let is_repeated_by_router = shard != connection.home()
         && connection.kind == ConnectionKind::Resumable
@@ -77,7 +81,8 @@ fn copy_for_failover(
 }
 
 impl ShardRouter {
-    /// Sends a request to a shard, or queues it for that shard.
+    /// Sends a request to a shard, or queues it until the shard can take it. Fails it instead if
+    /// the shard has been down for [`WAIT_MAX`] and the request is not essential.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -87,30 +92,32 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        // The session of a Kafka producer with `acks=0` waits for the reply, but its client does not.
-        let needs_flush = matches!(outgoing.waiter, Waiter::None)
-            || (matches!(outgoing.request, Request::Write(_))
-                && is_unacknowledged(&outgoing.request));
-        if needs_flush && !connection.unflushed.contains(&shard) {
+        // Record the shard, so that the session's next barrier also waits for this request.
+        if needs_later_barrier(&outgoing) && !connection.unflushed.contains(&shard) {
             connection.unflushed.push(shard);
         }
 
         let Some(path) = self.paths.get(shard) else {
-            // This node has yet to learn of the shard.
+            // Try again later, because this node has yet to learn of the shard.
             return self.delay(cx, conn, Some(shard), outgoing);
         };
-        // The request must not overtake one of its connection that waits for this shard.
-        let is_first = connection.waiting_bytes == 0 || path.waiting.is_empty();
+
+        // Keep the order: if an earlier request of this connection may be in the shard's queue, put
+        // this one behind it.
+        let has_waiting_requests = connection.waiting_bytes > 0;
+        let must_queue = has_waiting_requests && !path.waiting.is_empty();
+        // During a failover, the gateway keeps a resumable connection's requests for the next
+        // leader.
         let gateway_takes_request =
             path.is_ready() || (!path.gateway.is_available() && connection.is_resumable_on(shard));
-        if is_first && gateway_takes_request {
+        if !must_queue && gateway_takes_request {
             return self.transmit(cx, shard, conn, outgoing);
         }
 
         let now = cx.now.instant;
-        let is_lost = !path.gateway.is_available()
+        let is_down_too_long = !path.gateway.is_available()
             && path.down_since.is_some_and(|since| now >= since + WAIT_MAX);
-        if is_first && is_lost && !outgoing.is_essential {
+        if !must_queue && is_down_too_long && !outgoing.is_essential {
             return self.reject(cx, shard, conn, outgoing);
         }
 
@@ -123,6 +130,8 @@ impl ShardRouter {
     }
 
     /// Passes a request to the gateway of a shard, ahead of any that wait.
+    /// Attaches the connection first if necessary, and records the request as pending if a reply is
+    /// expected.
     #[inline]
     pub(super) fn transmit(
         &mut self,
@@ -137,11 +146,14 @@ impl ShardRouter {
         if !is_attached {
             return self.reject(cx, shard, conn, outgoing);
         }
-        self.prepare(cx, shard, conn, &mut outgoing);
+        self.before_transmit(cx, shard, conn, &mut outgoing);
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let OutgoingRequest { mut waiter, request, hops, is_essential, .. } = outgoing;
-        if hops > 0
+        // A moved publish gets an id below, so a denial arrives as a reply. Keep the address, to
+        // turn that reply into the notice that the session expects.
+        let was_moved = hops > 0;
+        if was_moved
             && matches!(waiter, Waiter::None)
             && let Request::Publish(publish) = &request
         {
@@ -149,7 +161,7 @@ impl ShardRouter {
         }
 
         // A request that has moved needs an id, so that its hops are counted.
-        let needs_id = hops > 0 || !matches!(waiter, Waiter::None);
+        let needs_id = was_moved || !matches!(waiter, Waiter::None);
         let id = if needs_id {
             self.last_id += 1;
             let id = self.last_id;
@@ -165,9 +177,10 @@ impl ShardRouter {
         self.paths.request(cx, shard, conn, id, request);
     }
 
-    /// Does what must precede a request on its shard.
+    /// Runs just before `outgoing` is passed to the gateway. Sends the shard what it must know to
+    /// execute this kind of request, or shortens the wait of a read.
     #[inline]
-    fn prepare(
+    fn before_transmit(
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
@@ -178,19 +191,21 @@ impl ShardRouter {
         let is_home = shard == connection.home();
 
         if outgoing.is_authorized && !is_home && broker::is_routed_write(&outgoing.request) {
+            // Another shard has authorized this write, so tell this one not to return it to the
+            // home.
             self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
         } else if matches!(outgoing.request, Request::Publish(_)) {
             // The connection introduces itself once, before its first publish on the shard.
             if let Some(attachment) = connection.attachment(shard)
-                && !attachment.is_marked
+                && !attachment.is_publisher_introduced
             {
-                attachment.is_marked = true;
+                attachment.is_publisher_introduced = true;
                 if let Some(request) = connection.introduction(shard) {
                     self.paths.request(cx, shard, conn, None, request.into());
                 }
             }
         } else if matches!(outgoing.request, Request::Consumer(_)) {
-            // A consumer sends its output only to the subscriptions on its own shard.
+            // Copy the subscriptions to the shard, because a consumer delivers only to those there.
             if !is_home {
                 self.mirror(cx, shard, conn);
             }
@@ -198,7 +213,7 @@ impl ShardRouter {
             && let Waiter::Part(number, _) = &outgoing.waiter
             && connection.gathers.get(number).is_none_or(|gather| gather.is_ending)
         {
-            // Another part has already ended the long poll.
+            // Do not wait for records, because another part of the split read has ended the poll.
             read.wait_ms = 0;
         }
     }
@@ -227,6 +242,7 @@ impl ShardRouter {
         let now = cx.now;
         let is_paused = connection.is_paused;
 
+        // Bring the shard up to date: `adopt` sends the login, and the other state follows.
         self.adopt(cx, shard, conn);
         if is_paused {
             self.paths.call(cx, shard, |gateway, host| gateway.set_paused(now, conn, true, host));
@@ -247,7 +263,8 @@ impl ShardRouter {
         }
     }
 
-    /// Fails a request that was not executed.
+    /// Fails a request that could not be sent, with `ShardUnavailable`. If the request is
+    /// essential, closes its connection instead, unless that is a proxy.
     fn reject(
         &mut self,
         cx: &mut Context<'_>,
@@ -290,7 +307,8 @@ impl ShardRouter {
             };
             connection.pending.push_back(pending);
             let reply = Output::Reply(RequestId(id), Reply::Error(RequestError::ShardUnavailable));
-            self.paths.events.push_back((shard, conn, Event::Output(reply)));
+            let event = Event::Output(reply);
+            self.paths.events.push_back(QueuedEvent { shard, conn, event });
         }
     }
 
@@ -338,31 +356,37 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         self.stats.moved += 1;
-        if self.is_returned_message(from, conn, &outgoing.request) {
+        if self.is_publish_that_bypassed_home(from, conn, &outgoing.request) {
             return self.hold_returned(cx, conn, outgoing);
         }
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let shard = to.unwrap_or(connection.home());
-        if to.is_none() && broker::is_routed_write(&outgoing.request) {
+        let goes_to_home = to.is_none();
+        if goes_to_home && broker::is_routed_write(&outgoing.request) {
+            // Record that the home has a write again, so that later barriers wait for the home.
             connection.is_home_drained = false;
         }
-        outgoing.is_authorized = to.is_some();
+        // A shard that names the next shard has already authorized the request.
+        outgoing.is_authorized = !goes_to_home;
         if can_be_split(&outgoing.request) {
-            // Its partitions can be on several shards, so it waits for their placement.
+            // Route it anew after a delay, because its partitions can now be on several shards.
             return self.delay(cx, conn, None, outgoing);
         }
 
         let is_from_home = from == connection.home();
-        // The first move from the home is not counted, so that a request stays without an id.
+        // Count the move, except for a first one from the home. That is the usual case, and
+        // `transmit` would have to track the request if it had hops.
         if outgoing.hops > 0 || !is_from_home {
             outgoing.hops += 1;
         }
-        if !is_from_home || connection.move_barriers == 0 {
+        let must_wait_for_move = is_from_home && connection.move_barriers > 0;
+        if !must_wait_for_move {
             return self.send_again(cx, shard, conn, outgoing);
         }
 
-        // An earlier write can still come back from the former shard, and must be sent first.
+        // Keep the request until the barriers of a partition's move have replied, because an
+        // earlier write can still come back from the former shard and must be sent first.
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.returned.push_back(Returned::Request(shard, Box::new(outgoing)));
@@ -380,7 +404,7 @@ impl ShardRouter {
         let has_delayed =
             self.connections.get(conn).is_some_and(|connection| connection.retries > 0);
         if has_delayed || outgoing.hops > PROMPT_HOPS {
-            // The delay counts this move again.
+            // Take one hop off, because `delay` adds one.
             outgoing.hops = outgoing.hops.saturating_sub(1);
             return self.delay(cx, conn, Some(shard), outgoing);
         }
@@ -485,36 +509,44 @@ impl ShardRouter {
 
     /// Follows the availability of each shard, and sends or fails the requests that wait for it.
     pub(super) fn poll_paths(&mut self, cx: &mut Context<'_>) {
-        let now = cx.now.instant;
         for index in 0..self.paths.len() {
-            let path = self.paths.at(index);
-            let is_available = path.gateway.is_available();
-            if path.was_available && !is_available {
-                path.losses += 1;
-            }
-            path.was_available = is_available;
-            path.retry_at.take_if(|retry_at| *retry_at <= now);
+            self.poll_path_at(cx, index);
+        }
+    }
 
-            if is_available {
-                path.down_since = None;
-                self.resume_path(cx, index);
-            } else {
-                path.down_since.get_or_insert(now);
-                self.expire_path(cx, index);
-            }
+    /// Polls the path to one shard, and schedules the next poll that it needs.
+    #[inline]
+    fn poll_path_at(&mut self, cx: &mut Context<'_>, index: usize) {
+        let now = cx.now.instant;
+        let path = self.paths.at(index);
+        let is_available = path.gateway.is_available();
+        if path.was_available && !is_available {
+            path.losses += 1;
+        }
+        path.was_available = is_available;
+        // End the pause after a failure if its time has passed.
+        path.retry_at.take_if(|retry_at| *retry_at <= now);
 
-            let path = self.paths.at(index);
-            let retry_at = path.retry_at;
-            let check_at =
-                if is_available { Some(now + CONGESTION_INTERVAL) } else { path.expire_at };
-            if !path.waiting.is_empty()
-                && let Some(check_at) = check_at
-            {
-                self.poll_again_at(check_at);
-            }
-            if let Some(retry_at) = retry_at {
-                self.poll_again_at(retry_at);
-            }
+        if is_available {
+            path.down_since = None;
+            self.resume_path(cx, index);
+        } else {
+            path.down_since.get_or_insert(now);
+            self.expire_path(cx, index);
+        }
+
+        // While requests wait, poll again: to send them if the shard is available, and otherwise to
+        // expire them.
+        let path = self.paths.at(index);
+        let retry_at = path.retry_at;
+        let check_at = if is_available { Some(now + CONGESTION_INTERVAL) } else { path.expire_at };
+        if !path.waiting.is_empty()
+            && let Some(check_at) = check_at
+        {
+            self.poll_again_at(check_at);
+        }
+        if let Some(retry_at) = retry_at {
+            self.poll_again_at(retry_at);
         }
     }
 
@@ -526,7 +558,8 @@ impl ShardRouter {
 
         for _ in 0..PER_POLL {
             let path = self.paths.at(index);
-            if path.retry_at.is_some() {
+            let is_paused_after_failure = path.retry_at.is_some();
+            if is_paused_after_failure {
                 break;
             }
             let Some(conn) = path.detached.pop_front() else { break };
@@ -555,6 +588,7 @@ impl ShardRouter {
     fn expire_path(&mut self, cx: &mut Context<'_>, index: usize) {
         let now = cx.now.instant;
         let path = self.paths.at(index);
+        // Scan the waiting requests at most once per `EXPIRE_INTERVAL`.
         if path.expire_at.is_some_and(|expire_at| now < expire_at) {
             return;
         }
@@ -570,7 +604,8 @@ impl ShardRouter {
             } else {
                 down_since + WAIT_MAX
             };
-            // The gateway keeps the requests of a resumable connection for the next leader.
+            // A request of a resumable connection does not expire here. Pass it to the gateway,
+            // which keeps it for the next leader.
             let is_resumable = self
                 .connections
                 .get(conn)
@@ -589,14 +624,14 @@ impl ShardRouter {
         }
     }
 
-    /// Removes a closed connection. Its last requests are sent now if their shards are available,
-    /// because the worker can use its id again.
+    /// Removes a closed connection. Its last requests are sent now if their shards are available.
+    /// They cannot wait, because the worker may give the connection's id to a new connection.
     pub(super) fn remove(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         self.stop_awaiting(conn);
         self.flush_returned(cx, conn);
         self.flush_last_requests(cx, conn);
         self.remove_direct_state(cx, conn);
-        // The request that closes a direct route can have to wait too.
+        // Flush again, because closing a direct route can have queued another request.
         self.flush_last_requests(cx, conn);
 
         // The connection can have been refused, and then it was never registered.
@@ -620,16 +655,19 @@ impl ShardRouter {
         while let Some(connection) = self.connections.get_mut(conn)
             && connection.waiting_bytes > 0
         {
-            // The requests in the paths are older than the held ones, and those can join them.
+            // Flush the shards' queues before each held request. Their requests are older, and the
+            // previous iteration can have added one.
             for index in 0..self.paths.len() {
                 self.flush_path_of(cx, index, conn);
             }
             let Some(connection) = self.connections.get_known_mut(conn) else { return };
             // Any other waiting requests are delayed retries, which end when they are due.
             let Some(mut outgoing) = connection.held.pop_front() else { return };
+            // A closed connection cannot wait for a barrier, so treat the barrier as passed.
             connection.pass_barrier();
 
-            // Shard 0 would return the requests, so a client without a login enters at the usual home.
+            // If the login is still unknown, connect the client to the default home and send the
+            // requests there, because shard 0 would only return them.
             let is_resumable = false;
             if let Some(client) = connection.unidentified.take()
                 && connection.entry == ShardId::META
@@ -666,4 +704,12 @@ impl ShardRouter {
             self.transmit(cx, shard, conn, outgoing);
         }
     }
+}
+
+/// Returns `true` if the client awaits no reply, so that the connection's next barrier must cover
+/// the request. That includes a Kafka write with `acks=0`, whose reply only the session awaits.
+#[inline]
+fn needs_later_barrier(outgoing: &OutgoingRequest) -> bool {
+    matches!(outgoing.waiter, Waiter::None)
+        || (matches!(outgoing.request, Request::Write(_)) && is_unacknowledged(&outgoing.request))
 }

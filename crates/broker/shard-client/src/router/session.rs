@@ -24,7 +24,7 @@ use model::system_subjects::is_birth;
 use super::ShardRouter;
 use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
 use super::path::Context;
-use crate::host::Host;
+use crate::host::WorkerSink;
 use crate::placements::Placements;
 
 /// The time for which messages pass the home after one had to. It doubles each time.
@@ -88,7 +88,8 @@ impl SessionPublisher {
         size_of::<Self>() + self.name.len() + size_of_val(&self.partitions[..])
     }
 
-    /// Returns the partition of a message that can go around the home now.
+    /// Returns the partition to which a message can be sent directly now, or `None` if the message
+    /// must go through the home shard.
     #[inline]
     fn partition_of(
         &self,
@@ -109,18 +110,28 @@ impl SessionPublisher {
             && !subject.is_inbox()
             // The home retains the certificate of a Sparkplug birth.
             && !is_birth(subject.as_bytes());
-        // With another placement, the earlier messages of the subject can be in another partition.
-        let has_changed = placed.version > self.version && !self.partitions.is_empty();
-        if !is_plain
-            || has_changed
-            || self.needs_home
-            || self.paused_until.is_some_and(|until| now < until)
-        {
+        // If the placement has changed since direct sending began, go through the home, because
+        // the earlier messages of the subject can be in another partition.
+        let placement_has_changed = self.bypasses_home() && placed.version > self.version;
+        let is_paused = self.paused_until.is_some_and(|until| now < until);
+        if !is_plain || placement_has_changed || self.needs_home || is_paused {
             return None;
         }
 
         let number = placed.stream.partition_of(subject, record.key.as_ref(), self.hash)?;
         Some(Partition { shard: placed.shard(number)?, stream: placed.stream.id, number })
+    }
+
+    /// Returns `true` if any partition on another shard gets the session's messages directly.
+    #[inline]
+    fn bypasses_home(&self) -> bool {
+        !self.partitions.is_empty()
+    }
+
+    /// Returns `true` if this partition already gets the session's messages directly.
+    #[inline]
+    fn sends_directly_to(&self, partition: Partition) -> bool {
+        self.partitions.binary_search(&partition).is_ok()
     }
 
     /// Adds a partition, and its memory to `total`.
@@ -139,6 +150,11 @@ impl SessionPublisher {
     fn begin_pause(&mut self, now: Instant) {
         self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
         self.paused_until = Some(now + self.pause);
+    }
+
+    /// Returns the state of a session that has not published yet.
+    fn named(name: &[u8]) -> Self {
+        Self { name: Bytes::copy_from_slice(name), hash: partition_hash(name), ..Self::default() }
     }
 }
 
@@ -169,8 +185,11 @@ impl Connection {
 }
 
 impl ShardRouter {
-    /// Sends a message of a session to its partition, or holds a request behind such messages. Returns a
-    /// request that must take its usual way.
+    /// Sends a session's publish directly to its partition, if it does not need the home shard.
+    /// When the session switches between the direct way and the home, the request is held until it
+    /// can no longer overtake earlier messages.
+    ///
+    /// Returns the request if the caller must route it, and `None` if it was sent or held.
     #[inline]
     pub(super) fn route_session(
         &mut self,
@@ -182,65 +201,64 @@ impl ShardRouter {
         let home = connection.home();
         let tenant = connection.tenant();
         let Some(session) = connection.session.as_deref_mut() else {
+            // There is no session yet. Start to track one when the connection attaches to it.
             if let Request::Session(SessionRequest::Attach(attach)) = &outgoing.request {
-                let name = Bytes::copy_from_slice(&attach.name);
-                let hash = partition_hash(&attach.name);
-                let session = SessionPublisher { name, hash, ..SessionPublisher::default() };
+                let session = SessionPublisher::named(&attach.name);
                 self.state_bytes += session.memory();
                 connection.session = Some(Box::new(session));
             }
             return Some(outgoing);
         };
 
-        // Publishes, changes of subscriptions and the detach must follow the earlier messages.
+        if !must_follow_messages(&outgoing.request) {
+            return Some(outgoing);
+        }
+
+        // Only a publish that needs no home gets a `partition`.
         let mut partition = None;
         if let Request::Publish(publish) = &outgoing.request {
             partition = session.partition_of(cx.now.instant, &self.placements, tenant, publish);
         } else if let Request::Session(SessionRequest::Subscribe(subscribe)) = &outgoing.request {
             // The home must see the session's messages to keep them from this subscription.
             session.needs_home |= subscribe.no_local;
-        } else if !matches!(
-            outgoing.request,
-            Request::Session(SessionRequest::Unsubscribe(_) | SessionRequest::Detach(_))
-        ) {
-            return Some(outgoing);
         }
 
-        let shard = match partition {
-            Some(to) if to.shard == home || session.partitions.binary_search(&to).is_ok() => {
-                to.shard
-            }
-            // This is the first direct message for the partition. While its shard is down, the
-            // relay log at home takes the messages instead.
-            Some(to) if self.paths.is_available(to.shard) => {
-                if session.partitions.is_empty() {
-                    session.version = self.placements.version();
-                }
-                // The home must first forward any earlier messages for the partition.
-                if session.has_used_home || self.paths.is_available(home) {
-                    session.awaited = Some(AwaitedStage::Forwarded(to));
-                    self.hold_first(cx, conn, HoldReason::Relay, outgoing);
-                    self.await_stage(cx, home, conn, PublishStage::Forwarded(to.into()));
-                    return None;
-                }
-                session.add(to, &mut self.state_bytes);
-                to.shard
-            }
-            // The request needs the home, and no earlier message has gone around it.
-            Some(_) | None if session.partitions.is_empty() => {
-                session.has_used_home |= matches!(outgoing.request, Request::Publish(_));
-                return Some(outgoing);
-            }
-            // The request needs the home, and must wait for the messages that went around it.
-            Some(_) | None => {
+        // Do not start to bypass the home for a shard that is down. The relay log at home takes the
+        // messages instead.
+        let starts_bypass =
+            partition.is_some_and(|to| to.shard != home && !session.sends_directly_to(to));
+        let direct_target =
+            partition.filter(|to| !starts_bypass || self.paths.is_available(to.shard));
+
+        let Some(to) = direct_target else {
+            // The request needs the home. It must first wait for any messages that bypassed it.
+            if session.bypasses_home() {
                 self.hold_first(cx, conn, HoldReason::Relay, outgoing);
                 self.return_home(cx, conn);
                 return None;
             }
+            session.has_used_home |= matches!(outgoing.request, Request::Publish(_));
+            return Some(outgoing);
         };
 
-        session.has_used_home |= shard == home;
-        self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
+        if starts_bypass {
+            // Remember the placements when the bypass begins, to detect a later change.
+            if !session.bypasses_home() {
+                session.version = self.placements.version();
+            }
+            // Hold the message until the home has forwarded any earlier ones for the partition.
+            // Skip that only if the home is down and has got no message of this connection.
+            if session.has_used_home || self.paths.is_available(home) {
+                session.awaited = Some(AwaitedStage::Forwarded(to));
+                self.hold_first(cx, conn, HoldReason::Relay, outgoing);
+                self.await_stage(cx, home, conn, PublishStage::Forwarded(to.into()));
+                return None;
+            }
+            session.add(to, &mut self.state_bytes);
+        }
+
+        session.has_used_home |= to.shard == home;
+        self.send(cx, to.shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
         None
     }
 
@@ -256,7 +274,8 @@ impl ShardRouter {
         self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
     }
 
-    /// Begins the change to the way through the home.
+    /// Begins to send the messages through the home again. Holds the connection's requests, and
+    /// asks the shards that got messages directly to reply once they have stored them.
     fn return_home(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let Some(session) = &mut connection.session else {
@@ -266,7 +285,7 @@ impl ShardRouter {
 
         let mut shards: Vec<_> = session.partitions.iter().map(|to| to.shard).collect();
         shards.dedup();
-        // No message is in flight on a shard that has failed or was removed since.
+        // Skip a shard without an attachment or queued requests: no message is in flight there.
         shards.retain(|shard| {
             connection.attachments.iter().any(|attachment| attachment.shard == *shard)
                 || self.paths.get(*shard).is_some_and(|path| !path.waiting.is_empty())
@@ -277,7 +296,7 @@ impl ShardRouter {
         if shards.is_empty() {
             // No shard has to reply, so the stage is already complete.
             let home = connection.home();
-            self.on_stage(cx, home, conn, &Reply::Done);
+            self.on_stage_reply(cx, home, conn, &Reply::Done);
         }
         for shard in shards {
             self.await_stage(cx, shard, conn, PublishStage::Stored);
@@ -285,7 +304,7 @@ impl ShardRouter {
     }
 
     /// Returns `true` if a request that a shard has returned is a message that went around the home.
-    pub(super) fn is_returned_message(
+    pub(super) fn is_publish_that_bypassed_home(
         &self,
         from: ShardId,
         conn: ConnId,
@@ -310,6 +329,8 @@ impl ShardRouter {
             return;
         };
 
+        // Keep the order: behind the messages that were returned earlier, ahead of the unsent
+        // requests.
         connection.held.insert(session.returned.min(connection.held.len()), outgoing);
         session.returned += 1;
         if session.awaited.is_none() {
@@ -317,8 +338,10 @@ impl ShardRouter {
         }
     }
 
-    /// Continues after the reply to [`ShardRequest::AwaitPublishes`].
-    pub(super) fn on_stage(
+    /// Handles a shard's reply to [`ShardRequest::AwaitPublishes`], which says whether the
+    /// session's earlier messages have reached the awaited stage (see the module comment). It
+    /// starts the next stage, or releases the connection's held requests after the last one.
+    pub(super) fn on_stage_reply(
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
@@ -332,47 +355,50 @@ impl ShardRouter {
             debug_assert!(false, "only a session awaits a stage");
             return;
         };
-        // The failure of another shard can have ended the stage.
+        // Ignore the reply if the failure of another shard has already ended the stage.
         let Some(awaited) = session.awaited.take() else { return };
 
         let is_reached = matches!(reply, Reply::Done);
         match awaited {
-            // A shard has returned messages meanwhile, and they must pass the home.
-            AwaitedStage::Forwarded(_) if session.returned > 0 => {
-                return self.return_home(cx, conn);
+            AwaitedStage::Forwarded(to) => {
+                // Give up direct sending if a shard has sent messages back meanwhile, because
+                // those must go through the home.
+                if session.returned > 0 {
+                    self.return_home(cx, conn);
+                    return;
+                }
+                if is_reached {
+                    session.add(to, &mut self.state_bytes);
+                } else {
+                    // Without the confirmation, keep sending through the home for a while.
+                    session.begin_pause(now);
+                }
             }
-            AwaitedStage::Forwarded(to) if is_reached => session.add(to, &mut self.state_bytes),
-            AwaitedStage::Forwarded(_) => session.begin_pause(now),
+            // Other shards have yet to reply.
             AwaitedStage::Stored(missing) if is_reached && missing > 1 => {
                 session.awaited = Some(AwaitedStage::Stored(missing - 1));
                 return;
             }
+            // The last shard has stored its messages. Now wait until the home has delivered them.
             AwaitedStage::Stored(_) if is_reached => {
                 session.awaited = Some(AwaitedStage::Delivered);
                 let partitions = session.take_partitions(&mut self.state_bytes).into_iter();
                 let stage = PublishStage::Delivered(partitions.map(PartitionRef::from).collect());
                 return self.await_stage(cx, home, conn, stage);
             }
+            // The return to the home is complete.
             AwaitedStage::Delivered if is_reached => {
                 session.returned = 0;
                 session.begin_pause(now);
                 // Each shard gets a new introduction before the next publish.
                 for attachment in &mut connection.attachments {
-                    attachment.is_marked = false;
+                    attachment.is_publisher_introduced = false;
                 }
             }
+            // The stage was not reached, so the order of the messages cannot be kept.
             AwaitedStage::Stored(_) | AwaitedStage::Delivered => {
-                self.closed += 1;
-                if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
-                    tracing::warn!(
-                        %shard,
-                        ?reply,
-                        suppressed,
-                        "closing a connection: its earlier messages have not reached their receivers; \
-                         check that every shard has a leader and disk space"
-                    );
-                }
-                return self.close(cx, conn);
+                self.close_after_failed_stage(cx, shard, conn, reply);
+                return;
             }
         }
 
@@ -387,11 +413,34 @@ impl ShardRouter {
         }
     }
 
+    /// Closes a connection whose stage has failed, because its order cannot be kept.
+    fn close_after_failed_stage(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        reply: &Reply,
+    ) {
+        self.closed += 1;
+        if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
+            tracing::warn!(
+                    %shard,
+                    ?reply,
+                    suppressed,
+            "closing a connection: its earlier messages have not reached their receivers; \
+             check that every shard has a leader and disk space"
+                );
+        }
+        self.close(cx, conn);
+    }
+
     /// Keeps a closed connection whose last requests or whose will must follow its earlier messages.
     /// Returns `false` for any other connection.
     pub(super) fn keep_closed(&mut self, cx: &mut Context<'_>, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_mut(conn) else { return false };
-        let Some(session) = &mut connection.session else { return self.flush_closed(cx, conn) };
+        let Some(session) = &mut connection.session else {
+            return self.keep_until_flushed(cx, conn);
+        };
         session.is_closed = session.awaited.is_some() && connection.kind != ConnectionKind::Closing;
         if session.is_closed {
             cx.host.retain(conn);
@@ -400,9 +449,10 @@ impl ShardRouter {
         session.is_closed
     }
 
-    /// Keeps a closed connection until a barrier has passed, if a shard can still return a write for which
-    /// the client has not waited. Returns `false` for any other connection.
-    fn flush_closed(&mut self, cx: &mut Context<'_>, conn: ConnId) -> bool {
+    /// Delays the removal of a closed connection whose last writes a shard can still send back for
+    /// rerouting. It submits a barrier behind those writes, and keeps the connection until that is
+    /// answered, for at most `CLOSING_MAX`. Returns `false` if the connection needs no such delay.
+    fn keep_until_flushed(&mut self, cx: &mut Context<'_>, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_known(conn) else { return false };
         // One of the paths is that of shard 0. A write moves only between data shards.
         let has_several_data_shards = self.paths.len() > 2;
@@ -415,7 +465,8 @@ impl ShardRouter {
             return false;
         }
 
-        // The other members of its queue groups must get the messages meanwhile.
+        // Unsubscribe now, so that the other members of its queue groups get the messages
+        // meanwhile.
         for number in connection.subscriptions.keys().copied().collect::<Vec<_>>() {
             self.unsubscribe(cx, conn, None, number);
         }
@@ -440,7 +491,7 @@ impl ShardRouter {
     }
 
     /// Sends the last requests of all closed connections, before the worker stops.
-    pub fn remove_closed(&mut self, now: Now, host: &mut dyn Host) {
+    pub fn remove_closed(&mut self, now: Now, host: &mut dyn WorkerSink) {
         let cx = &mut Context { now, host };
         while !self.closing.is_empty() {
             self.remove_first_closed(cx);
@@ -480,4 +531,18 @@ impl ShardRouter {
             });
         }
     }
+}
+
+/// Returns `true` if a request must not overtake the earlier messages of its session.
+#[inline]
+fn must_follow_messages(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Publish(_)
+            | Request::Session(
+                SessionRequest::Subscribe(_)
+                    | SessionRequest::Unsubscribe(_)
+                    | SessionRequest::Detach(_)
+            )
+    )
 }

@@ -72,11 +72,13 @@ impl ShardRouter {
 
     /// Opens the missing shard channels of the shards that this node leads.
     pub(super) fn poll_shard_channels(&mut self, cx: &mut Context<'_>) {
+        // The first worker runs the shard channels for the whole node.
         if self.worker != 0 {
             return;
         }
 
-        // Shard 0 has a channel to each of the n data shards, and each of these has n - 1.
+        // Add entries if a shard is new. With n data shards there are n * n channels: n from shard
+        // 0, and n - 1 from each data shard.
         let data_shards = self.paths.len() - 1;
         if self.shard_channels.len() != data_shards * data_shards {
             self.add_shard_channels(cx.now.instant);
@@ -84,7 +86,7 @@ impl ShardRouter {
 
         for index in 0..self.shard_channels.len() {
             let ShardChannel { from, to, state } = self.shard_channels[index];
-            let ShardChannelState::Closed(until) = state else { continue };
+            let ShardChannelState::Closed(retry_at) = state else { continue };
             // A gateway has an epoch only if this node leads the shard.
             let Some(epoch) = self.gateway(from).and_then(|gateway| gateway.epoch()) else {
                 continue;
@@ -93,10 +95,10 @@ impl ShardRouter {
                 continue;
             }
 
-            if until <= cx.now.instant {
+            if retry_at <= cx.now.instant {
                 self.open_shard_channel(cx, index, epoch);
             } else {
-                self.poll_again_at(until);
+                self.poll_again_at(retry_at);
             }
         }
     }
@@ -174,15 +176,16 @@ impl ShardRouter {
         } else if let Event::Output(Output::Notice(Notice::Shard(notice))) = event
             && let ShardNotice::Pipe(message) = *notice
         {
-            // The kernels limit what is in a shard channel, so it does not wait for a congested
-            // shard.
+            // Pass the message to the other end at once, even if that shard is congested. That is
+            // safe because the kernels limit what is in a shard channel.
             let ShardChannel { from, to, .. } = self.shard_channels[index];
             let other = if shard == from { to } else { from };
             self.paths.request(cx, other, conn, None, ShardRequest::Pipe(message).into());
         }
     }
 
-    /// Applies the placements that a shard reports, or ends its watcher until the next retry.
+    /// Handles an event of a watcher, the connection on which a shard reports its placements. It
+    /// applies the reported changes. If the connection has ended, it schedules a new one.
     fn on_watcher_event(
         &mut self,
         cx: &mut Context<'_>,
@@ -203,6 +206,8 @@ impl ShardRouter {
             && let ShardNotice::Placement { tenant, changes, is_complete } = *notice
         {
             for change in changes {
+                // A push consumer now delivers to this subject, so its shard needs the matching
+                // subscriptions.
                 if let PlacementChange::PushSubject(subject, true) = &change {
                     self.mirror_subscribers(cx, shard, tenant, subject);
                 }

@@ -3,6 +3,10 @@
 //!
 //! A consumer sends its output to the subscribers on its own shard. Outside the home, a subscription
 //! gets nothing else, so no message arrives twice.
+//!
+//! The home is the shard with the connection's session. The router keeps a copy of a recorded
+//! subscription for the other shards. A proxy stands for a local client, which runs inside a
+//! kernel.
 
 use broker_api::{
     ConnId, LeafLinkRequest, LeafLinkSubscribe, Reply, Request, RequestId, SendRetained,
@@ -58,7 +62,8 @@ impl Connection {
 }
 
 impl ShardRouter {
-    /// Sends a subscription to the home, and records it if it can get the output of consumers.
+    /// Sends a subscription to the home shard. If consumers on other shards can deliver to it, the
+    /// router also records a copy, so that it can repeat the subscription on those shards.
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,7 +74,8 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         let number = subscribe.number;
-        if !connection.routing.receives_consumer_output || subscribe.durable {
+        let is_home_only = !connection.routing.receives_consumer_output || subscribe.durable;
+        if is_home_only {
             let outgoing =
                 OutgoingRequest::new(id, Request::Session(SessionRequest::Subscribe(subscribe)));
             return self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
@@ -78,10 +84,13 @@ impl ShardRouter {
         connection.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
 
-        let id = self.answer_without_home(cx, conn, id, Reply::Subscribed);
-        // Until the home confirms, a matching publish must not go straight to its partition.
+        let id = self.answer_if_home_is_down(cx, conn, id, Reply::Subscribed);
+        let awaits_home_reply = id.is_some();
+        // Note the subscription as unconfirmed if the home has yet to answer. Until then, a
+        // matching publish must not go straight to its partition, where it would overtake the
+        // subscription.
         if let Some(connection) = self.connections.get_mut(conn)
-            && id.is_some()
+            && awaits_home_reply
             && connection.routing.publishes_directly
         {
             connection.subscribing.push_back(number);
@@ -137,7 +146,7 @@ impl ShardRouter {
 
     /// Answers a request about a subscription at once if the home is unavailable, so that the client
     /// can go on with its consumers. Returns the id if the home must still answer.
-    fn answer_without_home(
+    fn answer_if_home_is_down(
         &self,
         cx: &mut Context<'_>,
         conn: ConnId,
@@ -154,7 +163,9 @@ impl ShardRouter {
         None
     }
 
-    /// Sends a change of a recorded subscription to the home, unless the next attachment covers it.
+    /// Sends a subscribe or unsubscribe request to the home shard, unless the home learns of the
+    /// change in another way. A proxy is the connection that acts for a local (in-process) client
+    /// on the shards other than the client's own.
     fn send_to_home(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
@@ -170,7 +181,8 @@ impl ShardRouter {
             }
             self.send(cx, home, conn, outgoing);
         } else if connection.kind == ConnectionKind::Proxy {
-            // The local client has its own subscription, but its tail request can be here.
+            // The local client subscribes at the home itself. Pass on only an unsubscribe, because
+            // it can end a tail request that the proxy has sent.
             if matches!(outgoing.request, Request::Session(SessionRequest::Unsubscribe(_)))
                 && connection.is_attached(home)
             {
@@ -178,7 +190,7 @@ impl ShardRouter {
             }
         } else if needs_no_reply && !connection.is_attached(home) && !self.paths.is_available(home)
         {
-            // The attachment will send all recorded subscriptions.
+            // Drop the request and attach later, which sends all recorded subscriptions.
             if !connection.awaits_home {
                 connection.awaits_home = true;
                 self.attach_later(cx, home, conn);
@@ -196,12 +208,12 @@ impl ShardRouter {
         mut id: Option<RequestId>,
         number: u32,
     ) {
-        // The step that answers the session takes the id, so that there is only one reply.
+        // Reply exactly once: a step that replies sets `id` to `None` for the later steps.
         let was_split_tail = self.cancel_tail(cx, conn, number);
         if was_split_tail && let Some(id) = id.take() {
             self.paths.emit(cx, conn, Output::Reply(id, Reply::Done));
         }
-        let id = self.answer_without_home(cx, conn, id, Reply::Done);
+        let id = self.answer_if_home_is_down(cx, conn, id, Reply::Done);
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let mirrors = connection.attached_mirrors();
@@ -209,13 +221,15 @@ impl ShardRouter {
             && !mirrors.is_empty()
             && let Some(removed) = connection.subscriptions.remove(&number)
         {
-            // The reply must follow the last delivery from every shard.
+            // Wait for the home and all mirrors, so that the reply follows their last deliveries.
             let shards = [connection.home()].into_iter().chain(mirrors);
             self.unindex(conn, &removed);
             let parts = shards
                 .map(|shard| (shard, Request::Session(SessionRequest::Unsubscribe(number))))
                 .collect();
-            return self.scatter(cx, conn, id, 0, Merge::First, parts);
+            let attempts = 0;
+            self.scatter(cx, conn, id, attempts, Merge::First, parts);
+            return;
         }
 
         self.forget_subscription(cx, conn, number);
@@ -237,7 +251,7 @@ impl ShardRouter {
         for shard in connection.attached_mirrors() {
             self.paths.request(cx, shard, conn, None, request());
         }
-        let id = self.answer_without_home(cx, conn, id, Reply::Done);
+        let id = self.answer_if_home_is_down(cx, conn, id, Reply::Done);
         self.send_to_home(cx, conn, OutgoingRequest::new(id, request()));
     }
 

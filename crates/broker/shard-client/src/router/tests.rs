@@ -6,7 +6,7 @@ mod session;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
+use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
 use broker_api::{
     AccessRequest, AckLevel, ApiCall, Append, BoxedExtras, ConnId, ConsumerName, ConsumerOperation,
     ConsumerRequest, Isolation, Login, Notice, Now, PartitionOffset, PlacementChange, Publish,
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, Exchange, Record};
 
-use crate::frame::{ToBroker, ToLeader};
+use crate::frame::{FromLeader, ToLeader};
 use crate::framing::{FrameReader, Target, decode, write_frame};
 use crate::tests::{Worker, subscribe};
 use crate::{Client, Output, ShardConnectionError, ShardConnectionId, ShardRouter};
@@ -46,7 +46,7 @@ struct Fixture {
 impl Fixture {
     /// Connects a client like those of NATS, whose home is shard 0.
     fn new() -> Self {
-        let dispatcher = |id| BrokerHost::new(Arc::new(NoEvents), 1, ShardId(id)).dispatcher(0);
+        let dispatcher = |id| KernelSlot::new(Arc::new(NoEvents), 1, ShardId(id)).dispatcher(0);
         let mut router = ShardRouter::new(0, dispatcher(0), Arc::default());
         (1..SHARDS).for_each(|id| router.add_shard(ShardId(id), dispatcher(id)));
         let mut worker = Worker::default();
@@ -65,13 +65,13 @@ impl Fixture {
         };
         let client = Client { routing, ..Client::new(([10, 0, 0, 1], 5).into(), 1) };
         assert!(this.router.connect_resumable(now, conn, client));
-        this.send(0, &ToBroker::Notice(ShardNotice::Login(Login::default()).into()));
+        this.send(0, &FromLeader::Notice(ShardNotice::Login(Login::default()).into()));
         this
     }
 
     fn shard_conn(&mut self, shard: u16) {
         self.shard_conns[usize::from(shard)] = self.router.dial(self.now, ShardId(shard), "leader");
-        self.send_to(shard, Target::SHARD_CONNECTION, &ToBroker::Welcome { epoch: 1 });
+        self.send_to(shard, Target::SHARD_CONNECTION, &FromLeader::Welcome { epoch: 1 });
     }
 
     fn lose(&mut self, shard: u16) {
@@ -83,12 +83,13 @@ impl Fixture {
 
     fn advance(&mut self, ms: u64) {
         self.now.instant += Duration::from_millis(ms);
-        (0..SHARDS)
-            .for_each(|shard| self.receive(shard, Target::SHARD_CONNECTION, &ToBroker::KeepAlive));
+        (0..SHARDS).for_each(|shard| {
+            self.receive(shard, Target::SHARD_CONNECTION, &FromLeader::KeepAlive)
+        });
         self.router.step(self.now, &mut self.worker);
     }
 
-    fn receive(&mut self, shard: u16, target: Target, frame: &ToBroker) {
+    fn receive(&mut self, shard: u16, target: Target, frame: &FromLeader) {
         let mut bytes = Vec::new();
         write_frame(&mut bytes, target, frame).unwrap();
         self.router.receive(
@@ -99,17 +100,17 @@ impl Fixture {
         );
     }
 
-    fn send_to(&mut self, shard: u16, target: Target, frame: &ToBroker) {
+    fn send_to(&mut self, shard: u16, target: Target, frame: &FromLeader) {
         self.receive(shard, target, frame);
         self.router.step(self.now, &mut self.worker);
     }
 
-    fn send(&mut self, shard: u16, frame: &ToBroker) {
+    fn send(&mut self, shard: u16, frame: &FromLeader) {
         self.send_to(shard, Target::of(self.conn), frame);
     }
 
     fn reply(&mut self, shard: u16, id: Option<RequestId>, reply: Reply) {
-        self.send(shard, &ToBroker::Reply(id.unwrap_or(RequestId::NONE), reply));
+        self.send(shard, &FromLeader::Reply(id.unwrap_or(RequestId::NONE), reply));
     }
 
     /// Announces the stream `a`, whose partitions are on these shards.
@@ -123,7 +124,7 @@ impl Fixture {
         };
         let changes = vec![PlacementChange::Put(placement)];
         let notice = ShardNotice::Placement { tenant: 0, changes, is_complete: true };
-        self.send_to(0, self.watcher, &ToBroker::Notice(notice.into()));
+        self.send_to(0, self.watcher, &FromLeader::Notice(notice.into()));
     }
 
     fn request(&mut self, id: Option<u64>, request: Request) {
@@ -322,7 +323,7 @@ fn publishes_that_pass_the_home_keep_their_order_during_a_move() {
     for (value, shard) in [("first", 1), ("second", 2)] {
         fixture.request(None, publish(value));
         let (id, request) = fixture.only(0);
-        fixture.send(0, &ToBroker::Notice(ShardNotice::PartitionMoved.into()));
+        fixture.send(0, &FromLeader::Notice(ShardNotice::PartitionMoved.into()));
         fixture.reply(0, id, Reply::Moved(Some(ShardId(shard)), request.into()));
     }
     let [(id, first), (barrier, _)] = <[Sent; 2]>::try_from(fixture.sent(1)).unwrap();
@@ -593,7 +594,7 @@ fn connection_that_uses_a_data_shard_outlasts_a_long_outage_of_its_home() {
 fn requests_follow_a_login_to_another_home() {
     let mut fixture = Fixture::new();
     let login = Login { tenant: 7, home: ShardId(2), ..Login::default() };
-    fixture.send(0, &ToBroker::Notice(ShardNotice::Login(login).into()));
+    fixture.send(0, &FromLeader::Notice(ShardNotice::Login(login).into()));
     fixture.request(Some(1), Request::Service(ServiceRequest::InitProducerId));
     fixture.request(Some(2), Request::Access(AccessRequest::DescribePolicy));
     assert!(matches!(fixture.only(2).1, Request::Service(ServiceRequest::InitProducerId)));
@@ -608,7 +609,7 @@ fn subscriber_of_a_push_subject_is_mirrored_without_a_request() {
     let changes = vec![PlacementChange::PushSubject(subject, true)];
     let notice = ShardNotice::Placement { tenant: 0, changes, is_complete: false };
     let watcher = Target::of(fixture.worker.reserved[2]);
-    fixture.send_to(2, watcher, &ToBroker::Notice(notice.into()));
+    fixture.send_to(2, watcher, &FromLeader::Notice(notice.into()));
     assert!(matches!(fixture.only(2), (None, Request::Session(SessionRequest::Subscribe(_)))));
     fixture.router.disconnect(fixture.now, fixture.conn, &mut fixture.worker);
     assert!(fixture.router.subscriptions.is_empty() && fixture.router.state_bytes == 0);

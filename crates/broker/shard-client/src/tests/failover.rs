@@ -17,9 +17,9 @@ impl Cluster {
     fn elect(&mut self) {
         let now = self.now;
         self.events = Arc::default();
-        let host = BrokerHost::new(self.events.clone(), 1, broker_api::ShardId::META);
-        host.open(self.engine.clone(), Vec::new(), Box::new(move || options(now))).unwrap();
-        self.leader = Node::new(&host);
+        let slot = KernelSlot::new(self.events.clone(), 1, broker_api::ShardId::META);
+        slot.open(self.engine.clone(), Vec::new(), Box::new(move || options(now))).unwrap();
+        self.leader = Node::new(&slot);
         self.leader.gateway.set_epoch(Some(2));
         self.leader.shard_conn = self.leader.gateway.accept(now, "broker");
         self.broker.shard_conn = self.broker.gateway.dial(now, "leader");

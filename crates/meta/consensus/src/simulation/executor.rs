@@ -111,7 +111,8 @@ pub fn run<T>(seed: u64, future: impl Future<Output = T>) -> T {
         }
     }));
 
-    // A task can use the executor while it is dropped.
+    // Drop the tasks one by one while the executor is not borrowed, because a destructor can use
+    // it.
     let take_task = |id: usize| {
         EXECUTOR.with_borrow_mut(|executor| executor.tasks.get_mut(id).map(Option::take))
     };

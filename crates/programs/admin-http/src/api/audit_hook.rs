@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
-use broker::{Actor, AuditEvent, AuditKind, Broker};
+use broker::{Actor, AuditEvent, AuditKind, TenantBroker};
 use percent_encoding::percent_decode_str;
 use security::Identity;
 
@@ -19,14 +19,19 @@ use crate::{Peer, ServerStatus};
 /// although the caller disconnects before the response.
 #[must_use]
 pub(super) struct AuditedAction {
-    broker: Arc<Broker>,
+    broker: Arc<TenantBroker>,
     /// `None` once the action has been rejected.
     event: Option<AuditEvent>,
 }
 
 impl AuditedAction {
     /// Starts an action in the tenant of this broker.
-    pub(super) fn new(broker: Arc<Broker>, kind: AuditKind, actor: &Actor, action: String) -> Self {
+    pub(super) fn new(
+        broker: Arc<TenantBroker>,
+        kind: AuditKind,
+        actor: &Actor,
+        action: String,
+    ) -> Self {
         Self { broker, event: Some(AuditEvent::new(kind, actor, service::now_ms(), action)) }
     }
 
@@ -58,14 +63,14 @@ impl Drop for AuditedAction {
 }
 
 /// The caller of a request with the broker of its tenant.
-type Caller = (Actor, Arc<Broker>);
+type Caller = (Actor, Arc<TenantBroker>);
 
 /// The extension of a request through which [`observe`] learns the caller.
 #[derive(Clone, Default)]
 struct CallerSlot(Arc<Mutex<Option<Caller>>>);
 
 /// Names the caller of a request.
-pub(super) fn set_caller(parts: &Parts, actor: Actor, broker: &Arc<Broker>) {
+pub(super) fn set_caller(parts: &Parts, actor: Actor, broker: &Arc<TenantBroker>) {
     if let Some(CallerSlot(slot)) = parts.extensions.get() {
         *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some((actor, broker.clone()));
     }
@@ -83,6 +88,7 @@ pub(super) async fn observe(
     let peer = request.extensions().get::<ConnectInfo<Peer>>();
     let address = peer.map(|peer| peer.address.ip().to_canonical());
 
+    // `ApiContext` puts the caller into this slot once it has authenticated the request.
     let slot = CallerSlot::default();
     request.extensions_mut().insert(slot.clone());
     let response = next.run(request).await;

@@ -158,17 +158,18 @@ pub(super) async fn authorize_read(
 
     let request = question(client, parts, area, None);
     let approvals = &front.approvals;
+    // `key` identifies the caller's approval in the cache, which decides while no leader answers.
     let keys = approval_key(parts, area).and_then(|key| {
-        let login = approvals.throttle_keys(parts, key, client.address.ip())?;
-        Some((key, login))
+        let throttle_keys = approvals.throttle_keys(parts, key, client.address.ip())?;
+        Some((key, throttle_keys))
     });
 
     match decision(front.connect(0, &request).await).await {
         // A leader that is losing its quorum has not decided, so an earlier approval remains.
         Ok(Some(error)) if error.code == Code::Unavailable => Err(error.into()),
         Ok(denial) => {
-            if let Some((key, login)) = keys {
-                approvals.record(key, &login, denial.is_none());
+            if let Some((key, throttle_keys)) = keys {
+                approvals.record(key, &throttle_keys, denial.is_none());
             }
             match denial {
                 Some(error) => Err(error.into()),
@@ -176,7 +177,8 @@ pub(super) async fn authorize_read(
             }
         }
         Err(error) => {
-            let was_approved = keys.is_some_and(|(key, login)| approvals.admit(&key, &login));
+            let was_approved =
+                keys.is_some_and(|(key, throttle_keys)| approvals.admit(&key, &throttle_keys));
             if was_approved { Ok(()) } else { Err(no_leader(front, &error)) }
         }
     }
@@ -193,6 +195,8 @@ pub(super) async fn authorize_change(
     let client = client(front, parts)?;
     check_origin(&parts.headers)?;
 
+    // Trust a local bootstrap only while no kernel is reachable, which the missing announcement
+    // shows. Any other caller without the secret needs the leader's decision.
     let is_trusted = is_bootstrap
         && is_local_request(parts)
         && !needs_credentials(&front.services, parts)

@@ -19,7 +19,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use broker::{Actor, AuditKind, AuthResult, BanTarget, Broker, BrokerHandle};
+use broker::{Actor, AuditKind, AuthResult, BanTarget, TenantBroker, TenantHandle};
 use broker_api::{
     AccessRequest, Call, ConnId, CoordinatorCommand, Credentials, PeerInfo, Request, RequestError,
     Secret,
@@ -94,7 +94,7 @@ pub(super) struct ApiContext {
     client: driver::LocalClient,
     /// The client that checks `admin` grants, if `client` has switched to another tenant.
     admin_client: Option<driver::LocalClient>,
-    broker: Arc<Broker>,
+    broker: Arc<TenantBroker>,
     /// The tenant of the caller, whichever one it has selected.
     own_tenant: Arc<str>,
     identity: Identity,
@@ -127,11 +127,12 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         parts: &mut Parts,
         status: &Arc<ServerStatus>,
     ) -> Result<Self, HttpError> {
+        // The routing in `home` may have authenticated this request already.
         #[cfg(feature = "standard")]
         if let Some(Authenticated(slot)) = parts.extensions.remove()
             && let Some(cx) = slot.lock().ok().and_then(|mut slot| slot.take())
         {
-            return cx.map(|cx| cx.named_in(parts));
+            return cx.map(|cx| cx.note_caller_for_audit(parts));
         }
 
         let (services, peer) = admit(status, parts)?;
@@ -144,10 +145,10 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         #[cfg(feature = "standard")]
         if let Some(Delegated(identity)) = parts.extensions.remove() {
             return Self::connect(status, peer, identity)?
-                .named_in(parts)
+                .note_caller_for_audit(parts)
                 .in_tenant_of(&parts.headers)
                 .await?
-                .admitted(parts);
+                .admit_request(parts);
         }
 
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
@@ -174,7 +175,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         let mut cx = Self::connect(status, peer, identity)?;
         cx.has_token |= is_bearer;
         cx.session = session;
-        cx.named_in(parts).in_tenant_of(&parts.headers).await?.admitted(parts)
+        cx.note_caller_for_audit(parts).in_tenant_of(&parts.headers).await?.admit_request(parts)
     }
 }
 
@@ -207,7 +208,7 @@ fn connect_client(
     client.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
 }
 
-fn tenant_broker(services: &Services, tenant: &str) -> ApiResult<Arc<Broker>> {
+fn tenant_broker(services: &Services, tenant: &str) -> ApiResult<Arc<TenantBroker>> {
     services.tenants.broker(tenant).ok_or_else(|| HttpError::not_found("tenant", tenant))
 }
 
@@ -220,7 +221,8 @@ impl ApiContext {
     ) -> ApiResult<Self> {
         let services = status.services.get().ok_or_else(HttpError::not_ready)?;
         let client = connect_client(services, peer, &identity)?;
-        // The grants and the tenant must agree even if the user is being moved.
+        // Take the tenant from the client, so that it agrees with the grants even while the user is
+        // moved.
         let own_tenant = client.with_handle(|handle, conn| handle.caller(conn).tenant);
         Ok(Self {
             client,
@@ -239,14 +241,14 @@ impl ApiContext {
     }
 
     /// Names the caller and its current tenant for the audit event of the request.
-    fn named_in(self, parts: &Parts) -> Self {
+    fn note_caller_for_audit(self, parts: &Parts) -> Self {
         audit_hook::set_caller(parts, self.actor(), &self.broker);
         self
     }
 
     /// Authorizes the body of the request, and counts the request against the caller's share.
-    fn admitted(mut self, parts: &Parts) -> ApiResult<Self> {
-        self = self.named_in(parts);
+    fn admit_request(mut self, parts: &Parts) -> ApiResult<Self> {
+        self = self.note_caller_for_audit(parts);
         self.limits = parts.extensions.get().cloned();
         if let Some(limits) = &self.limits {
             limits.admit(&self.identity.user, body_access::authorize(&self, parts)?)?;
@@ -303,6 +305,7 @@ impl ApiContext {
                 rejected(CallError::Rejected(RequestError::PermissionDenied))
             }
         })?;
+        // This second client stays in the caller's own tenant, and checks the `admin` grants there.
         self.admin_client = Some(connect_client(self.services()?, self.peer, &self.identity)?);
         self.client.request(select).await.map(drop).map_err(rejected)
     }
@@ -363,7 +366,7 @@ impl ApiContext {
 
     /// Runs a query on the broker handle with the caller's connection id. Other requests wait
     /// meanwhile.
-    pub(super) fn with_handle<R>(&self, read: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
+    pub(super) fn with_handle<R>(&self, read: impl FnOnce(&mut TenantHandle, ConnId) -> R) -> R {
         self.client.with_handle(read)
     }
 
@@ -384,7 +387,7 @@ impl ApiContext {
     }
 
     /// Returns the broker of the selected tenant.
-    pub(super) fn broker(&self) -> &Arc<Broker> {
+    pub(super) fn broker(&self) -> &Arc<TenantBroker> {
         &self.broker
     }
 

@@ -147,8 +147,8 @@ pub(super) fn from_headers(headers: Vec<Header>) -> ApiResult<Vec<model::record:
     headers.into_iter().map(convert).collect()
 }
 
-/// Converts a live or retained message, which has no offset.
-pub(super) fn message(message: &Arc<broker_api::Message>, retained: bool) -> Message {
+/// Converts a live message, which has no offset.
+pub(super) fn message(message: &Arc<broker_api::Message>) -> Message {
     let record = &message.record;
     Message {
         subject: message.subject().map(spelled),
@@ -158,9 +158,14 @@ pub(super) fn message(message: &Arc<broker_api::Message>, retained: bool) -> Mes
         headers: headers_of(record),
         content_type: content_type_of(record),
         properties: properties_of(message),
-        retained,
+        retained: false,
         dropped: 0,
     }
+}
+
+/// Converts a retained message.
+pub(super) fn retained_message(retained: &Arc<broker_api::Message>) -> Message {
+    Message { retained: true, ..message(retained) }
 }
 
 /// Converts a stored message.

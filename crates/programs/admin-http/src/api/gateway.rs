@@ -130,8 +130,8 @@ async fn read_body(
     let mut request = RequestBody::new(endpoint);
     let mut received = 0_usize;
     // The bytes that count against the rate quotas, and against the user's share of memory.
-    let mut metered = 0_usize;
-    let mut charged = 0_usize;
+    let mut rate_counted_bytes = 0_usize;
+    let mut reserved_memory = 0_usize;
     while let Some(part) = parts.try_next().await.map_err(unreadable)? {
         received += part.len();
         if announced.unwrap_or(received as u64) > LARGE_BYTES_MAX {
@@ -139,24 +139,24 @@ async fn read_body(
             return Err(HttpError::new(Code::TooLarge, text));
         }
 
-        if received - metered > METERED_BYTES {
-            view.cx.admit_message(received - metered).await?;
-            metered = received;
+        if received - rate_counted_bytes > METERED_BYTES {
+            view.cx.admit_message(received - rate_counted_bytes).await?;
+            rate_counted_bytes = received;
         }
 
         // Only the JSON text stays in memory. At worst, the whole part is added to it.
-        let needed = charged.max((request.json.len() + part.len()) * HANDLER_COPIES);
-        limits.reserve(needed - charged)?;
-        charged = needed;
+        let needed_memory = reserved_memory.max((request.json.len() + part.len()) * HANDLER_COPIES);
+        limits.reserve(needed_memory - reserved_memory)?;
+        reserved_memory = needed_memory;
         request.push(session, &part).await.map_err(|error| mailboxes::failed(&view.cx, error))?;
         limits.check_length(request.json.len())?;
     }
 
-    view.cx.admit_message(received - metered).await?;
+    view.cx.admit_message(received - rate_counted_bytes).await?;
     limits.end_streaming();
 
     // The parsed size is now known, and replaces the estimate.
-    limits.release_body(charged);
+    limits.release_body(reserved_memory);
     limits.reserve(parsed_bytes(&request.json).saturating_mul(HANDLER_COPIES))?;
     check_keys(&request.json).map_err(|error| HttpError::invalid(error.to_string()))?;
 

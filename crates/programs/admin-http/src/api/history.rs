@@ -176,8 +176,11 @@ impl HistoryStore {
                     }
                     Entry::Occupied(entry) => {
                         let series = entry.into_mut();
+                        // An existing series may grow up to the overall limit, even if its kind
+                        // gets no new series.
                         let can_grow = *bytes < admission_bytes.max(self.max_bytes);
                         *bytes -= series.heap_bytes();
+                        // Another id means that a new resource has taken over the key.
                         if series.id == id {
                             series.push(sample, self.retention, can_grow);
                         } else {

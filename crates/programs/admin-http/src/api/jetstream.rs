@@ -34,7 +34,8 @@ impl<'a> Operation<'a> {
     /// Converts an error of the JetStream API. The broker's code is preferred, as it is more exact.
     fn failed(&self, error: Error) -> HttpError {
         let broker_code = match self.executor.take_rejection() {
-            // The broker has not answered, so the protocol's error would claim too much.
+            // An error without a cause is not an answer of the broker. Return it unchanged, because
+            // its JetStream translation would look like one.
             Some(rejection) if rejection.cause().is_none() => return rejection,
             rejection => rejection.as_ref().map(HttpError::code),
         };

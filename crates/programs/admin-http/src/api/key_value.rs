@@ -152,7 +152,8 @@ impl KeyValueStore {
             self.cx.request(Call::publish_captured(publish))
         };
         let mut result = append(expected).await;
-        // A deleted key has no value, but its deletion is a revision, which the write must expect.
+        // A revision conflict for a new key can come from a deletion, which is a revision without a
+        // value. Then retry and expect that revision, which is its offset plus 1.
         if expected == Some(0)
             && result.as_ref().is_err_and(|error| current_revision(error).is_some())
             && let Some(last) = self.latest(&subject).await?

@@ -86,17 +86,18 @@ async fn execute(
     let user = format!("{}/{}", identity.tenant, identity.user);
     let _permits = match (request.method, request.path.split('/').next()) {
         (_, Some("health")) => (None, None),
-        // An import can take long, and holds no list.
+        // An import takes no shared permit, because it can take long and holds no list in memory.
         ("POST", Some("definitions")) => (RUNNING_PER_USER.acquire(&user).await, None),
         _ => (RUNNING_PER_USER.acquire(&user).await, RUNNING.acquire().await.ok()),
     };
-    // The unread responses of earlier requests can have taken the caller's memory meanwhile.
+    // Reserving 0 bytes checks that the caller still has memory. The unread responses of its
+    // earlier requests can have taken it during the wait for the permits.
     limits.reserve(0)?;
 
-    let lists = parts.method.is_safe().then(|| limits.clone());
+    let read_limits = parts.method.is_safe().then(|| limits.clone());
     let node = services.config.node();
     let admin = admin.with_state(status.clone());
-    let backend = Caller { admin, status: status.clone(), node, peer, identity, lists };
+    let backend = Caller { admin, status: status.clone(), node, peer, identity, read_limits };
     Ok(rabbitmq_management::handle(&backend, request).await)
 }
 
@@ -120,7 +121,7 @@ pub(crate) async fn import(
             has_cluster_secret: false,
         },
         identity: Identity { roles, ..service::privileged_identity("definitions") },
-        lists: None,
+        read_limits: None,
     };
     rabbitmq_management::import(&backend, file).await
 }
@@ -154,18 +155,18 @@ struct Caller {
     peer: Peer,
     identity: Identity,
     /// The limits of a request that keeps what it reads, to build its response from it.
-    lists: Option<RequestLimits>,
+    read_limits: Option<RequestLimits>,
 }
 
 impl Caller {
-    /// Calls the admin API. `memory` estimates the bytes that the request keeps of the response.
+    /// Calls the admin API. `kept_bytes` estimates the bytes that the request keeps of the response.
     async fn send(
         &self,
         method: &'static str,
         vhost: &str,
         path: String,
         body: Option<Value>,
-        memory: fn(&[u8]) -> usize,
+        kept_bytes: fn(&[u8]) -> usize,
     ) -> Result<Bytes, ApiError> {
         // Most routes never wait, and other requests share this thread.
         tokio::task::yield_now().await;
@@ -185,8 +186,8 @@ impl Caller {
         let status = response.status().as_u16();
         let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;
         if status < 300 {
-            if let Some(limits) = &self.lists {
-                limits.reserve(memory(&body)).map_err(convert)?;
+            if let Some(limits) = &self.read_limits {
+                limits.reserve(kept_bytes(&body)).map_err(convert)?;
             }
             return Ok(body);
         }

@@ -249,9 +249,10 @@ impl Paginator {
         let mut budget = self.budget();
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
 
-        let scanned = loop {
+        let budget_end_cursor = loop {
             let BrokerPage { items, next } = next_batch(&after, SCAN_BATCH);
-            // Costly grants shorten a batch. One with results must not use the budget of a full one.
+            // Charge a batch with results only for its items, because the broker ends a batch early
+            // if grants are costly to check. An empty batch is charged in full.
             let examined = if items.is_empty() { SCAN_BATCH } else { items.len() };
             self.offer(&mut pager, items).await?;
 
@@ -265,7 +266,7 @@ impl Paginator {
             }
             after = next;
         };
-        Ok(self.finish(pager, cursor, scanned))
+        Ok(self.finish(pager, cursor, budget_end_cursor))
     }
 }
 

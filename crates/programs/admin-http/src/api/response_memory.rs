@@ -110,6 +110,7 @@ pub(crate) async fn charge_response(
             if is_get {
                 memory.admit(&user, length)?;
             } else if !memory.unsent.has_room(&user, length) {
+                // Send it anyway, but charge it so that the user's further requests are rejected.
                 limits.overdraw(length);
             }
             let bytes = to_bytes(body, length).await.map_err(|_| HttpError::internal())?;

@@ -22,10 +22,10 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
     let (opening, closing, separator) = if is_json { ("{[", "}]", ',') } else { ("{", "}", ';') };
     let mut out = String::new();
     let mut depth = 0_usize;
-    let mut is_line_complete = false;
+    let mut needs_line_break = false;
     let mut letters = schema.chars();
     while let Some(letter) = letters.next() {
-        if letter.is_whitespace() && (is_json || is_line_complete) {
+        if letter.is_whitespace() && (is_json || needs_line_break) {
             continue;
         }
 
@@ -34,9 +34,9 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
         if closes {
             depth = depth.saturating_sub(1);
             // An empty pair of brackets stays on one line.
-            is_line_complete = !out.ends_with(['{', '[']);
+            needs_line_break = !out.ends_with(['{', '[']);
         }
-        if is_line_complete {
+        if needs_line_break {
             out.truncate(out.trim_end().len());
             out.push('\n');
             out.push_str(&"  ".repeat(depth.min(INDENT_MAX)));
@@ -52,7 +52,7 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
         if opens {
             depth += 1;
         }
-        is_line_complete = opens || letter == separator || (closes && !is_json);
+        needs_line_break = opens || letter == separator || (closes && !is_json);
     }
     out
 }

@@ -172,14 +172,17 @@ pub(super) struct RegistryCall {
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
     let internal = || convert(HttpError::internal());
     // Only a POST can have a schema to analyze.
-    let slot = if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
-    let analyzer = slot
+    let sandbox_slot =
+        if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
+    let analyzer = sandbox_slot
         .as_ref()
         .map(|slot| Arc::new(SandboxAnalyzer { runner: slot.runner(), last: Mutex::default() }));
     let limits = cx.services().map_err(convert)?.config.node().limits;
 
     for attempt in 0..ATTEMPTS_MAX {
-        let permit = if slot.is_none() { WORKERS.acquire().await.ok() } else { None };
+        // A slot in the sandbox already limits the concurrency, so only other requests need a
+        // permit.
+        let permit = if sandbox_slot.is_none() { WORKERS.acquire().await.ok() } else { None };
         let analyzer = analyzer.clone();
         let (registry, permissions) = open(cx).ok_or_else(internal)?;
         let RegistryCall { method, path, query, body } = call.clone();

@@ -106,7 +106,7 @@ async fn ask(front: &ClusterFront, node: &NodeView, detail: Detail) -> io::Resul
 /// Returns the metrics of all nodes in the Prometheus text format, each with the label of its node.
 pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
     let Some(front) = status.cluster.get() else { return String::new() };
-    // A node that has just joined would otherwise be neither counted nor named as missing.
+    // Refresh the list of nodes first, so that one that has just joined is asked too.
     front.node.refresh_view().await;
     let (mut answers, local_metrics) =
         tokio::join!(ask_others(front, Detail::All), own_metrics(status));

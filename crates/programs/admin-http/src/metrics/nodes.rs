@@ -78,7 +78,7 @@ struct Counters {
     asked: Option<Instant>,
     last: NodeMetrics,
     /// The sums of the node's earlier processes.
-    ended: Recording,
+    before_restarts: Recording,
 }
 
 fn counters_of(metrics: &Recording) -> impl Iterator<Item = &RecordedFamily> {
@@ -100,13 +100,13 @@ impl NodeHistory {
             {
                 let has_restarted = known.last.started_ms != answer.started_ms;
                 if has_restarted {
-                    known.ended.add(counters_of(&known.last.metrics));
+                    known.before_restarts.add(counters_of(&known.last.metrics));
                 }
                 known.asked = Some(asked);
                 known.last = answer.clone();
             }
 
-            sum.add(known.ended.families());
+            sum.add(known.before_restarts.families());
             match answer {
                 Ok(_) => sum.add(known.last.metrics.families()),
                 Err(_) => sum.add(counters_of(&known.last.metrics)),

@@ -185,8 +185,8 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
     nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
     let load = status.nodes.sum(asked, &nodes);
 
-    // Only the nodes know the counters of the kernels that closed before this one was opened. The sums
-    // of the shards still apply to the gauges, and while a node has not reported its counters.
+    // Take the larger of two sums for each counter. That of the nodes includes kernels that have
+    // closed, but lacks nodes that have not reported. Gauges come only from the shards.
     let mut tenants = last(status, services);
     let shard_sums = tenants.stats.entries();
     tenants.stats = BrokerStats::from_fn(|entry| {

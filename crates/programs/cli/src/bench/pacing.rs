@@ -13,7 +13,7 @@ pub(super) struct PublisherProgress {
     /// Messages received by all subscribers, or acknowledged if there are no subscribers.
     pub(super) arrived: AtomicU64,
     /// Sequence numbers received by the members of a shared subscription.
-    pub(super) shared: Mutex<SequenceTracker>,
+    pub(super) queue_tracker: Mutex<SequenceTracker>,
 }
 
 /// Time without progress after which the messages of a full window count as lost.

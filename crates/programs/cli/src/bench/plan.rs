@@ -74,6 +74,7 @@ fn subscriber_specs(
         publisher: None,
         sources,
     };
+    // The sources of a subscriber are the number of its first publisher and a count.
     let all_publishers = (0, number(publishers));
     let no_publishers = (0, 0);
     let topic = prefix.to_owned();

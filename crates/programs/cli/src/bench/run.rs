@@ -61,21 +61,21 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
         ready: AtomicUsize::new(0),
         finished_publishing: AtomicUsize::new(0),
         failed: AtomicBool::new(false),
-        flows: (0..publishers).map(|_| PublisherProgress::default()).collect(),
+        publisher_progress: (0..publishers).map(|_| PublisherProgress::default()).collect(),
         copies,
     });
 
-    let (latencies, measured) = mpsc::channel();
+    let (latency_sender, latency_receiver) = mpsc::channel();
     let collector = {
         let shared = Arc::clone(&shared);
         thread::Builder::new()
             .name("progress".to_owned())
-            .spawn(move || collect_latencies(&shared, connections, log, &measured))
+            .spawn(move || collect_latencies(&shared, connections, log, &latency_receiver))
             .map_err(BenchError::io("failed to spawn the progress thread"))?
     };
-    let workers = spawn_workers(&shared, specs, &latencies)?;
+    let workers = spawn_workers(&shared, specs, &latency_sender)?;
     // The progress thread ends when the last worker drops its sender.
-    drop(latencies);
+    drop(latency_sender);
 
     let mut report = Report { quick_build, ..Report::new(options, publishers, subscribers) };
     let runner = Runner { shared: &shared, options };
@@ -220,7 +220,8 @@ impl Runner<'_> {
         while self.shared.finished_publishing.load(Ordering::Acquire) < self.options.threads {
             self.sleep(POLL_INTERVAL)?;
         }
-        self.await_delivery(0, Duration::from_secs_f64(self.options.drain))?;
+        let min_sent = 0;
+        self.await_delivery(min_sent, Duration::from_secs_f64(self.options.drain))?;
         report.server = server_usage_between(self.options, before, after);
         Ok(())
     }
@@ -307,8 +308,8 @@ fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: 
     }
     if shared.options.scenario == Scenario::Queue {
         // The subscribers share the messages, so they have one tracker for each publisher.
-        for progress in &shared.flows {
-            let tracker = progress.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        for progress in &shared.publisher_progress {
+            let tracker = progress.queue_tracker.lock().unwrap_or_else(PoisonError::into_inner);
             lost += tracker.lost(progress.sent.load(Ordering::Relaxed));
             duplicates += tracker.duplicates;
         }

@@ -73,7 +73,7 @@ pub(super) struct Shared {
     /// Set when any worker fails.
     pub(super) failed: AtomicBool,
     /// The progress of each publisher, by its index.
-    pub(super) flows: Vec<PublisherProgress>,
+    pub(super) publisher_progress: Vec<PublisherProgress>,
     /// Number of deliveries expected per message.
     pub(super) copies: u64,
 }
@@ -84,9 +84,9 @@ impl Shared {
     }
 
     /// Returns the number of messages that a publisher must send.
-    fn quota(&self, publisher: u32) -> u64 {
+    fn messages_to_send(&self, publisher: u32) -> u64 {
         let Some(messages) = self.options.messages else { return u64::MAX };
-        let publishers = self.flows.len().max(1) as u64;
+        let publishers = self.publisher_progress.len().max(1) as u64;
         let share = messages / publishers;
         // The first publishers divide the remainder among them.
         if u64::from(publisher) < messages % publishers { share + 1 } else { share }
@@ -94,7 +94,8 @@ impl Shared {
 
     /// Returns the number of messages sent and the number of deliveries received.
     pub(super) fn progress(&self) -> (u64, u64) {
-        let sum = |count: fn(&PublisherProgress) -> u64| self.flows.iter().map(count).sum();
+        let sum =
+            |count: fn(&PublisherProgress) -> u64| self.publisher_progress.iter().map(count).sum();
         (
             sum(|progress| progress.sent.load(Ordering::Relaxed)),
             sum(|progress| progress.arrived.load(Ordering::Relaxed)),
@@ -234,7 +235,8 @@ impl Worker {
         let is_shared = self.shared.options.scenario == Scenario::Queue;
         for connection in &self.connections {
             for (index, tracker) in connection.trackers.iter().enumerate() {
-                let progress = self.shared.flows.get(connection.first_source as usize + index);
+                let progress =
+                    self.shared.publisher_progress.get(connection.first_source as usize + index);
                 let sent = progress.map_or(0, |progress| progress.sent.load(Ordering::Relaxed));
                 self.counts.reordered += tracker.reordered;
                 if !is_shared {
@@ -278,7 +280,7 @@ impl Worker {
             }
 
             let timeout = if self.readable.is_empty() { wait } else { Duration::ZERO };
-            // The open loop needs more precision than the milliseconds of a poll timeout.
+            // With a fixed rate, wake up by a timer, because a poll timeout has only milliseconds.
             if !timeout.is_zero() && self.shared.options.rate.is_some() {
                 self.timer.set(timeout).map_err(BenchError::io("failed to set a timer"))?;
             }
@@ -395,7 +397,10 @@ impl Worker {
 
         for publisher in &mut self.publishers {
             let Some(connection) = self.connections.get_mut(publisher.connection) else { continue };
-            let Some(progress) = self.shared.flows.get(publisher.number as usize) else { continue };
+            let Some(progress) = self.shared.publisher_progress.get(publisher.number as usize)
+            else {
+                continue;
+            };
             if phase <= Phase::Measure {
                 let now_ns = self.shared.now_ns();
                 let shared = &self.shared;
@@ -405,14 +410,20 @@ impl Worker {
                 match pacer.permit(progress, now_ns) {
                     Permit::Send(permitted) => {
                         let sent = progress.sent.load(Ordering::Relaxed);
-                        let count = permitted.min(shared.quota(publisher.number) - sent);
-                        let buffered =
-                            fill(shared, connection, progress, pacer, count, &mut self.payload);
+                        let count = permitted.min(shared.messages_to_send(publisher.number) - sent);
+                        let buffered = buffer_messages(
+                            shared,
+                            connection,
+                            progress,
+                            pacer,
+                            count,
+                            &mut self.payload,
+                        );
                         if phase == Phase::Measure {
                             self.counts.published += buffered;
                         }
                         if buffered == count && count > 0 {
-                            // More messages may have become due in the meantime.
+                            // Do not wait, because more messages may have become due meanwhile.
                             wait = Duration::ZERO;
                         }
                     }
@@ -541,7 +552,7 @@ impl Receiver<'_> {
 
         let index = header.publisher.checked_sub(first_source).map(|index| index as usize);
         let tracker = index.and_then(|index| trackers.get_mut(index));
-        let progress = self.shared.flows.get(header.publisher as usize);
+        let progress = self.shared.publisher_progress.get(header.publisher as usize);
         let (Some(tracker), Some(progress)) = (tracker, progress) else {
             // This subscriber expects no messages from that publisher.
             self.counts.foreign += 1;
@@ -550,12 +561,16 @@ impl Receiver<'_> {
 
         if self.shared.options.scenario == Scenario::Queue {
             tracker.record_shared(header.number);
-            progress.shared.lock().unwrap_or_else(PoisonError::into_inner).record(header.number);
+            progress
+                .queue_tracker
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .record(header.number);
         } else {
             tracker.record(header.number);
         }
         progress.arrived.fetch_add(1, Ordering::Relaxed);
-        self.record(header.time_ns);
+        self.record_latency(header.time_ns);
     }
 
     fn acked(&mut self, count: u64, publisher: u32, send_times: &mut VecDeque<u64>) {
@@ -564,7 +579,7 @@ impl Receiver<'_> {
             return;
         }
 
-        if let Some(progress) = self.shared.flows.get(publisher as usize) {
+        if let Some(progress) = self.shared.publisher_progress.get(publisher as usize) {
             progress.arrived.fetch_add(count, Ordering::Relaxed);
         }
         if self.phase == Phase::Measure {
@@ -572,12 +587,12 @@ impl Receiver<'_> {
         }
         for _ in 0..count {
             if let Some(time_ns) = send_times.pop_front() {
-                self.record(time_ns);
+                self.record_latency(time_ns);
             }
         }
     }
 
-    fn record(&mut self, since_ns: u64) {
+    fn record_latency(&mut self, since_ns: u64) {
         if self.phase == Phase::Measure {
             self.latency.saturating_record(self.now_ns.saturating_sub(since_ns).max(1));
         }
@@ -590,14 +605,14 @@ fn new_pacer(shared: &Shared, number: u32, now_ns: u64) -> Pacer {
         return Pacer::Closed(Window::new(shared.options.window, shared.copies));
     };
     // Stagger the publishers so that they do not all send at once.
-    let interval_ns = 1e9 * shared.flows.len() as f64 / rate;
-    let stagger = f64::from(number) / shared.flows.len() as f64;
+    let interval_ns = 1e9 * shared.publisher_progress.len() as f64 / rate;
+    let stagger = f64::from(number) / shared.publisher_progress.len() as f64;
     Pacer::Open { start_ns: now_ns as f64 + stagger * interval_ns, interval_ns }
 }
 
 /// Buffers up to `count` messages, stopping when the output backlog is full. Returns the number
 /// buffered.
-fn fill(
+fn buffer_messages(
     shared: &Shared,
     connection: &mut Connection,
     progress: &PublisherProgress,

@@ -37,7 +37,7 @@ pub(crate) struct Client {
     delivering: Option<u64>,
     /// Tag of the last complete delivery, until it is acknowledged.
     unacked: Option<u64>,
-    acknowledged: bool,
+    reports_acks: bool,
     /// Whether to publish to `amq.topic` even with publisher confirms.
     to_subject: bool,
     persistent: bool,
@@ -70,7 +70,7 @@ impl Client {
             is_shared: matches!(role, Role::Subscriber { scope: SubscriptionScope::Shared, .. }),
             delivering: None,
             unacked: None,
-            acknowledged: role.reports_acks(),
+            reports_acks: role.reports_acks(),
             to_subject: false,
             persistent,
             properties: view.encode(),
@@ -196,7 +196,7 @@ impl Client {
             self.declare(ShortStr::default(), out);
         } else if self.to_subject {
             Self::send(CHANNEL, confirm::Select { nowait: false }, out);
-        } else if self.acknowledged {
+        } else if self.reports_acks {
             self.declare(self.key.clone(), out);
         } else {
             sink(Event::Ready);
@@ -305,7 +305,7 @@ impl BenchClient for Client {
     }
 
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {
-        let to_queue = self.acknowledged && !self.to_subject;
+        let to_queue = self.reports_acks && !self.to_subject;
         let exchange = if to_queue { ShortStr::default() } else { ShortStr::from_static(EXCHANGE) };
         let publish = basic::Publish {
             reserved_1: 0,

@@ -24,7 +24,7 @@ pub(crate) struct Client {
     credentials: Option<Credentials>,
     topic: String,
     subscriber: bool,
-    acknowledged: bool,
+    reports_acks: bool,
     limits: Limits,
     next_id: NonZeroU16,
     sent: u64,
@@ -57,7 +57,7 @@ impl Client {
             credentials: credentials.cloned(),
             topic,
             subscriber: role.is_subscriber(),
-            acknowledged: role.reports_acks(),
+            reports_acks: role.reports_acks(),
             limits,
             next_id: NonZeroU16::MIN,
             sent: 0,
@@ -201,7 +201,7 @@ impl BenchClient for Client {
     fn flush(&mut self, out: &mut BytesMut) {
         // QoS 0 has no acknowledgement. The server handles packets in order, so PINGRESP serves as
         // one.
-        let needs_ping = self.acknowledged && self.qos == Qos::AtMostOnce;
+        let needs_ping = self.reports_acks && self.qos == Qos::AtMostOnce;
         if needs_ping && self.sent_before_ping.is_none() && self.sent > self.acked {
             self.sent_before_ping = Some(self.sent);
             self.write(&Packet::PingReq, out);

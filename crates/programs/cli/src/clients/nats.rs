@@ -15,7 +15,7 @@ pub(crate) struct Client {
     /// The queue group, for a shared subscription.
     group: Option<&'static str>,
     subscriber: bool,
-    acknowledged: bool,
+    reports_acks: bool,
     ready: bool,
     sent: u64,
     /// Number of messages sent before the outstanding PING.
@@ -41,7 +41,7 @@ impl Client {
             group: is_shared.then_some(SHARE_GROUP),
             subject: subject.replace('/', "."),
             subscriber: role.is_subscriber(),
-            acknowledged: role.reports_acks(),
+            reports_acks: role.reports_acks(),
             ready: false,
             sent: 0,
             sent_before_ping: None,
@@ -108,7 +108,7 @@ impl BenchClient for Client {
     }
 
     fn flush(&mut self, out: &mut BytesMut) {
-        if self.acknowledged && self.sent_before_ping.is_none() && self.sent > self.acked {
+        if self.reports_acks && self.sent_before_ping.is_none() && self.sent > self.acked {
             self.sent_before_ping = Some(self.sent);
             encode::ping(out);
         }

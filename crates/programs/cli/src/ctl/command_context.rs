@@ -59,7 +59,7 @@ impl CommandContext {
     pub(crate) fn new(options: &Options) -> CliResult<Self> {
         Ok(Self {
             api: options.client()?,
-            printer: Printer::new(options.output, options.watch.is_some()),
+            printer: Printer::new(options.output).watching(options.watch.is_some()),
             watch: options.watch,
             assume_yes: options.yes,
         })

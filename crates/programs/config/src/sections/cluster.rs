@@ -141,6 +141,7 @@ impl LoadedConfig {
                 format!("expected an address such as 10.0.0.1:7400, found {:?}", cluster.listen);
             return Err(self.invalid("cluster.listen", &message));
         };
+        // `advertise` only parses a `host:port`, and returns `None` for an empty text.
         let advertised = self.advertise("cluster.advertise", &cluster.advertise)?;
         if advertised.is_none() && listen.ip().is_unspecified() {
             let message = "set the host:port under which the other nodes reach this one";
@@ -182,6 +183,7 @@ impl LoadedConfig {
             );
         }
 
+        // The default name is accepted only if the operator has set it explicitly.
         if self.config.node.name == NodeConfig::default().name
             && !self.source("node.name").is_chosen()
         {

@@ -179,7 +179,7 @@ impl ClientConfig {
 
 section! {
     /// `[kafka]`: advertised addresses, and the defaults of topics and groups.
-    pub struct CatalogConfig in "kafka" at Config.catalog {
+    pub struct TopicsConfig in "kafka" at Config.topics {
         /// `host:port` that is advertised to clients in metadata responses. An empty value
         /// advertises the address to which the client connected.
         pub advertised_address: String = String::new(),
@@ -210,7 +210,7 @@ section! {
     }
 }
 
-impl CatalogConfig {
+impl TopicsConfig {
     /// Returns the defaults of topics and groups.
     pub fn topic_defaults(&self) -> broker_api::TopicDefaults {
         broker_api::TopicDefaults {
@@ -280,7 +280,7 @@ section! {
 /// The keys in the sections of protocols, except the listener keys.
 pub(crate) const KEYS: &[&[Key<Config>]] = &[
     ClientConfig::KEYS,
-    CatalogConfig::KEYS,
+    TopicsConfig::KEYS,
     PubSubConfig::KEYS,
     QueueingConfig::KEYS,
     RocketMqConfig::KEYS,

@@ -108,14 +108,14 @@ impl Config {
             }
         }
 
-        let unused = [
+        let keys_replaced_by_sync = [
             (link.name.is_empty(), "leafnode.name", "site"),
             (link.max_bytes_per_second.0.is_none(), "leafnode.max_bytes_per_second", "bandwidth"),
             (link.allow_imports.is_empty(), "leafnode.allow_imports", "shared"),
             (link.allow_exports.is_empty(), "leafnode.allow_exports", "shared"),
             (link.local_user.is_empty(), "leafnode.local_user", "shared"),
         ];
-        for (is_unset, key, replacement) in unused {
+        for (is_unset, key, replacement) in keys_replaced_by_sync {
             if !is_unset {
                 return Err((key, format!("does not apply to a site; use sync.{replacement}")));
             }

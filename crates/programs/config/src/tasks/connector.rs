@@ -131,8 +131,8 @@ fn forbid_unused_keys(table: &Connector, system: System, is_sink: bool) -> Resul
     if keys.schema_registry.is_empty() {
         table.forbid(&["schema_registry_authorization"], "without `schema_registry`")?;
     }
-    let has_subjects = !is_sink || matches!(system, System::Mqtt | System::Amqp);
-    if !has_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
+    let writes_to_subjects = !is_sink || matches!(system, System::Mqtt | System::Amqp);
+    if !writes_to_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
         table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
     }
     Ok(())
@@ -297,16 +297,7 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
         return Err(malformed());
     }
 
-    if system != System::Http {
-        table.forbid(&["format"], "except in a webhook")?;
-    }
-    if !matches!(system, System::Http | System::Table(Store::ClickHouse | Store::InfluxDb)) {
-        table
-            .forbid(&["authorization"], "except in a webhook, with ClickHouse or with InfluxDB")?;
-    }
-    if system != System::Kafka {
-        table.forbid(&["sasl_mechanism"], "except with Kafka")?;
-    }
+    forbid_unused_connection_keys(table, system)?;
     if !is_encrypted && !keys.schema_registry.starts_with("https:") {
         table.forbid(&["ca_file", "cert_file", "key_file"], "without TLS in `url`")?;
     }
@@ -327,6 +318,21 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
         allowed_hosts: None,
     };
     Ok((system, remote))
+}
+
+/// Rejects the keys that apply only to the connections of other systems.
+fn forbid_unused_connection_keys(table: &Connector, system: System) -> Result<(), ConfigError> {
+    if system != System::Http {
+        table.forbid(&["format"], "except in a webhook")?;
+    }
+    if !matches!(system, System::Http | System::Table(Store::ClickHouse | Store::InfluxDb)) {
+        table
+            .forbid(&["authorization"], "except in a webhook, with ClickHouse or with InfluxDB")?;
+    }
+    if system != System::Kafka {
+        table.forbid(&["sasl_mechanism"], "except with Kafka")?;
+    }
+    Ok(())
 }
 
 /// Returns the virtual host that the path of an AMQP URL names.

@@ -195,12 +195,12 @@ impl RuleText {
 /// Replaces the hidden values in the keys of a connector by the secrets of its stored definition.
 fn restore_secrets(keys: &mut toml::Table, stored: Option<&RuleText>) -> Result<(), String> {
     let secrets = stored.map(|stored| stored.secrets.clone()).unwrap_or_default();
-    let shown = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
+    let stored_public = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
 
     let mut restored_key = None;
     for (key, value) in keys.iter_mut().filter(|(key, value)| is_hidden(key, value)) {
         // A hidden URL still shows its host, which must be the stored one.
-        let is_unchanged = shown.get(key) == Some(&*value);
+        let is_unchanged = stored_public.get(key) == Some(&*value);
         match secrets.get(key) {
             Some(secret) if is_unchanged => *value = secret.clone().into(),
             Some(_) | None => {
@@ -211,9 +211,10 @@ fn restore_secrets(keys: &mut toml::Table, stored: Option<&RuleText>) -> Result<
     }
 
     // A client must not redirect a secret that it does not know.
-    let mut before = shown;
-    before.extend(secrets.into_iter().map(|(key, secret)| (key, Value::from(secret))));
-    let changed = RECIPIENT_KEYS.into_iter().find(|key| keys.get(*key) != before.get(*key));
+    let mut stored_with_secrets = stored_public;
+    stored_with_secrets.extend(secrets.into_iter().map(|(key, secret)| (key, Value::from(secret))));
+    let changed =
+        RECIPIENT_KEYS.into_iter().find(|key| keys.get(*key) != stored_with_secrets.get(*key));
     if let Some(key) = restored_key
         && let Some(changed) = changed
     {

@@ -106,10 +106,13 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
         table.forbid(&["upsert"], "except with PostgreSQL")?;
     }
 
-    let has = |Fields(fields): &Fields, name: &str| fields.iter().any(|(field, _)| field == name);
-    if let Some(name) = keys.upsert.iter().find(|name| !has(&keys.columns, name)) {
+    let has_field =
+        |Fields(fields): &Fields, name: &str| fields.iter().any(|(field, _)| field == name);
+    if let Some(name) = keys.upsert.iter().find(|name| !has_field(&keys.columns, name)) {
         return Err(table.invalid("upsert", format!("{name:?} is not in `columns`")));
-    } else if has(&keys.tags, "*") || (store == Store::Parquet && has(&keys.columns, "*")) {
+    } else if has_field(&keys.tags, "*")
+        || (store == Store::Parquet && has_field(&keys.columns, "*"))
+    {
         return Err(table.invalid("columns", "only the `columns` of a database can have \"*\""));
     }
 
@@ -117,8 +120,8 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
         table.forbid(&["flush_interval", "flush_bytes"], "except with Parquet files")?;
         table.require(&["table", "columns"])?;
         let is_special = |letter: char| letter.is_control() || letter == '\\';
-        let has_length = (1..=TABLE_NAME_BYTES_MAX).contains(&keys.table.len());
-        if !has_length || keys.table.starts_with('#') || keys.table.contains(is_special) {
+        let has_valid_length = (1..=TABLE_NAME_BYTES_MAX).contains(&keys.table.len());
+        if !has_valid_length || keys.table.starts_with('#') || keys.table.contains(is_special) {
             return Err(table.invalid("table", "expected the name of a table"));
         }
     }

@@ -57,6 +57,7 @@ impl BuiltinAuthenticator {
     }
 
     /// Authenticates a built-in user. Returns `None` if another backend may know the user.
+    /// `Err` is not a failure: it names the stage (thread pool) that must continue the attempt.
     pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
@@ -108,6 +109,7 @@ impl BuiltinAuthenticator {
     }
 
     /// Checks a password. Returns `None` unless the user is a built-in one with a local credential.
+    /// `Err(Stage::Hash)` is not a failure: it passes the attempt to the pool that computes hashes.
     fn password(
         &self,
         attempt: &AuthAttempt,
@@ -119,7 +121,7 @@ impl BuiltinAuthenticator {
             return None;
         }
 
-        let check = || {
+        let matches_stored_hash = || {
             let imported = user.credentials.iter().find(|credential| credential.is_imported());
             if let Some(hash) = imported
                 && user.enabled
@@ -135,12 +137,21 @@ impl BuiltinAuthenticator {
             self.is_password(&user.credentials, password) && user.enabled
         };
         let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
-        Some(self.verify_password(attempt, name, password, &user.encode(), check, accept))
+        Some(self.verify_password(
+            attempt,
+            name,
+            password,
+            &user.encode(),
+            matches_stored_hash,
+            accept,
+        ))
     }
 
     /// Verifies a password and returns the result of `accept` on success. The slow `check` is
     /// skipped if the same password was recently verified against the same `stored` credentials,
     /// with either result.
+    /// Returns `Err(Stage::Hash)` to pass the attempt on if `check` is needed but this pool must
+    /// not hash.
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,
@@ -151,18 +162,21 @@ impl BuiltinAuthenticator {
         accept: impl FnOnce() -> AuthResult,
     ) -> Result<AuthResult, Stage> {
         let now = Instant::now();
-        let proof = self.cache.digest(&[name, password, stored]);
-        let is_wrong = attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, now));
-        let lookup = || is_wrong || self.cache.contains(&proof, now);
-        let is_cached = match &attempt.throttle_keys {
-            // In the first stage, a miss reveals a wrong guess before the throttle has counted it.
+        let cache_key = self.cache.digest(&[name, password, stored]);
+        // The throttle remembers wrong passwords, and the cache remembers correct ones.
+        let is_known_wrong =
+            attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, now));
+        let lookup = || is_known_wrong || self.cache.contains(&cache_key, now);
+        let is_result_known = match &attempt.throttle_keys {
+            // Limit the lookups of the first stage, which cannot hash. A miss there tells the
+            // client that its guess is wrong before the throttle has counted the failure.
             Some(keys) if !attempt.can_hash() => {
                 self.throttle.limit_cache_lookup(keys, now, lookup)
             }
             _ => lookup(),
         };
-        if is_cached {
-            return Ok(if is_wrong { attempt.failure(name) } else { accept() });
+        if is_result_known {
+            return Ok(if is_known_wrong { attempt.failure(name) } else { accept() });
         }
 
         if !attempt.can_hash() {
@@ -171,7 +185,7 @@ impl BuiltinAuthenticator {
         if !check() {
             return Ok(attempt.failure(name));
         }
-        self.cache.add(proof, now);
+        self.cache.add(cache_key, now);
         Ok(accept())
     }
 
@@ -224,14 +238,7 @@ impl BuiltinAuthenticator {
         let mut exchanges = self.exchanges.lock().expect("no panic under this lock");
         if let Some((exchange, _)) = exchanges.remove(&conn) {
             drop(exchanges);
-            let name = exchange.user.clone();
-            return match exchange.finish(message) {
-                Ok(reply) => match attempt.policy.user(&name) {
-                    Some(user) => AuthResult::Success(identity_of(user, None), reply.into()),
-                    None => AuthResult::Failure(None),
-                },
-                Err(_) => attempt.failure(name.as_bytes()),
-            };
+            return Self::finish_scram(attempt, exchange, message);
         }
 
         // This is the first message, which needs room for a new exchange.
@@ -256,6 +263,16 @@ impl BuiltinAuthenticator {
         let challenge = exchange.challenge(credentials, &self.secret);
         exchanges.insert(conn, (exchange, now));
         AuthResult::Challenge(challenge.into())
+    }
+
+    /// Verifies the proof in the final message of an exchange.
+    fn finish_scram(attempt: &AuthAttempt, exchange: ScramServer, message: &[u8]) -> AuthResult {
+        let name = exchange.user.clone();
+        let Ok(reply) = exchange.finish(message) else { return attempt.failure(name.as_bytes()) };
+        match attempt.policy.user(&name) {
+            Some(user) => AuthResult::Success(identity_of(user, None), reply.into()),
+            None => AuthResult::Failure(None),
+        }
     }
 }
 

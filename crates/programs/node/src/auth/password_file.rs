@@ -48,9 +48,9 @@ impl PasswordFile {
         let mut snapshot = self.snapshot.lock().expect("no panic under this lock");
         if snapshot.checked_at.elapsed() >= POLL_INTERVAL {
             snapshot.checked_at = Instant::now();
-            let now = state(&self.path).ok();
-            if now != snapshot.state {
-                snapshot.state = now;
+            let current_state = state(&self.path).ok();
+            if current_state != snapshot.state {
+                snapshot.state = current_state;
                 match users(&self.path) {
                     Ok(users) => {
                         *self.users.write().expect("no panic under this lock") = Arc::new(users)
@@ -77,9 +77,10 @@ pub(super) fn entry_id(hash: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(hash)
 }
 
+/// Returns the modification time and the size of the file.
 fn state(path: &Path) -> io::Result<(SystemTime, u64)> {
-    let found = fs::metadata(path).map_err(|error| file_error(path, &error.to_string()))?;
-    Ok((found.modified()?, found.len()))
+    let metadata = fs::metadata(path).map_err(|error| file_error(path, &error.to_string()))?;
+    Ok((metadata.modified()?, metadata.len()))
 }
 
 fn file_error(path: &Path, message: &str) -> io::Error {
@@ -87,16 +88,19 @@ fn file_error(path: &Path, message: &str) -> io::Error {
 }
 
 fn users(path: &Path) -> io::Result<HashMap<String, String>> {
-    if state(path)?.1 > BYTES_MAX {
+    let (_, size) = state(path)?;
+    if size > BYTES_MAX {
         return Err(file_error(path, "the file is larger than 64 MiB"));
     }
     let text = fs::read_to_string(path).map_err(|error| file_error(path, &error.to_string()))?;
+
     let mut users = HashMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         // The line is never printed, because it may contain a password.
         let entry = line.split_once(':').filter(|(_, hash)| PasswordHash::parse(hash).is_some());
         let (name, hash) = entry.ok_or_else(|| {

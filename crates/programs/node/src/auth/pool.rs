@@ -53,6 +53,7 @@ impl<J: Send + 'static> ThreadPool<J> {
                 Err(error) => tracing::error!(%error, "failed to start a login thread"),
             }
         }
+
         if queue.jobs.len() >= self.capacity || queue.threads == 0 {
             return Err(job);
         }

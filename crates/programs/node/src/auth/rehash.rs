@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use broker::Broker;
+use broker::TenantBroker;
 use security::{
     Change, Credential, CredentialError, Edit, Mechanism, SALT_BYTES, SCRAM_ITERATIONS,
 };
@@ -31,14 +31,15 @@ pub(super) struct Rehasher {
 }
 
 impl Rehasher {
-    pub(super) fn new(broker: Weak<Broker>, threads: usize) -> Self {
+    pub(super) fn new(broker: Weak<TenantBroker>, threads: usize) -> Self {
         let waiting = Arc::<AtomicUsize>::default();
         let batch = Mutex::new(Vec::<Change>::new());
         let remaining = waiting.clone();
         let work = move |job: Job| {
-            let change = (broker.strong_count() > 0).then(|| job.into_change()).flatten();
+            let change = if broker.strong_count() > 0 { job.into_change() } else { None };
             let mut batch = batch.lock().unwrap_or_else(PoisonError::into_inner);
             batch.extend(change);
+
             let is_last = remaining.fetch_sub(1, Ordering::Relaxed) == 1;
             if (is_last || batch.len() >= BATCH_USERS)
                 && let Some(broker) = broker.upgrade()
@@ -47,6 +48,7 @@ impl Rehasher {
                 broker.change_policies(std::mem::take(&mut *batch), &"$login".into(), now);
             }
         };
+
         Self { pool: ThreadPool::new("login-rehash", threads, QUEUE_CAPACITY, work), waiting }
     }
 

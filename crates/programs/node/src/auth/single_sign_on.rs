@@ -70,6 +70,7 @@ impl SingleSignOn {
         let user =
             self.run(address, move |client, until| client.authenticate(&flow, &callback, until));
         let user = user.await?;
+
         let throttle = &self.chain.throttle;
         throttle.on_success(&throttle.single_sign_on_keys(address), Instant::now());
         self.chain.external_identity(policy, user).map_err(|user| OidcError::Rejected {
@@ -92,6 +93,7 @@ impl SingleSignOn {
         if throttle.decide(&keys, now) == ThrottleDecision::Refuse {
             return Err(OidcError::Busy);
         }
+
         let (sender, receiver) = oneshot::channel();
         let job = move |client: &OidcClient| {
             let result = step(client, now + AUTH_TIMEOUT);

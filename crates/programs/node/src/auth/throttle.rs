@@ -102,8 +102,8 @@ pub struct ThrottleKeys {
 impl ThrottleKeys {
     /// Returns the counters that limit the guesses of this source.
     fn counters(&self, is_exempt: bool) -> impl Iterator<Item = Counter> + use<> {
-        let shared = self.user.into_iter().chain([self.address]);
-        shared.filter(move |_| !is_exempt).chain([self.user_at_address])
+        let shared = if is_exempt { [None, None] } else { [self.user, Some(self.address)] };
+        shared.into_iter().flatten().chain([self.user_at_address])
     }
 }
 
@@ -164,8 +164,9 @@ impl ThrottleState {
         // A secret that is right for other clients must not be refused for the whole address.
         let is_always_wrong = self.wrong_secrets.contains(secret.digest, now)
             && !self.known_secrets.contains(secret.digest, now);
-        let repeats = secret.repeats.filter(|_| is_always_wrong);
-        repeats.into_iter().chain([secret.from_client]).any(|it| self.is_exceeded(it, now))
+        let is_address_exceeded =
+            is_always_wrong && secret.repeats.is_some_and(|repeats| self.is_exceeded(repeats, now));
+        is_address_exceeded || self.is_exceeded(secret.from_client, now)
     }
 
     fn is_exceeded(&self, Counter { key, rate }: Counter, now: Instant) -> bool {
@@ -210,7 +211,8 @@ impl LoginThrottle {
         Self { refused, ..Self::default() }
     }
 
-    /// Returns the keys of an attempt, or `None` if it has nothing to guess or is a step of SASL.
+    /// Returns the keys of the failure counters for a password or token. Returns `None` for other
+    /// credentials, which cannot be guessed or are a step of SASL.
     pub fn keys(
         &self,
         address: Option<IpAddr>,
@@ -226,8 +228,12 @@ impl LoginThrottle {
             | Credentials::Sasl { .. }
             | Credentials::Verified(_) => return None,
         };
+
         // The name next to a JWT is not verified, so it must not become exempt.
         let keys = self.keys_of(address, if is_jwt(secret) { Name::Token } else { name });
+
+        // A local result depends on the stored credentials, and that of a remote backend can depend
+        // on the client id. Each is therefore part of a key.
         let (stored, client) = match verifier {
             Verifier::Local { stored } => (Some(stored), None),
             Verifier::Remote { client } => (None, Some(client)),
@@ -253,6 +259,7 @@ impl LoginThrottle {
         let digest = keys.secret?.digest;
         let now = Instant::now();
         let user = keys.user.unwrap_or(keys.user_at_address).key;
+
         let is_guess = |state: &ThrottleState| {
             !state.known_secrets.contains(digest, now) && !state.wrong_secrets.contains(digest, now)
         };
@@ -262,10 +269,12 @@ impl LoginThrottle {
         };
         let waited = self.guess_ended.wait_timeout_while(self.lock(), deadline - now, must_wait);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        is_guess(&state).then(|| {
-            state.guesses.push(user);
-            GuessPermit { throttle: self, user }
-        })
+
+        if !is_guess(&state) {
+            return None;
+        }
+        state.guesses.push(user);
+        Some(GuessPermit { throttle: self, user })
     }
 
     /// Returns the keys of a SCRAM proof, which shares the counters of the user's password.
@@ -291,6 +300,7 @@ impl LoginThrottle {
             }
             Name::Token => None,
         };
+
         let pair = hasher.hash_one(("pair", network, user));
         ThrottleKeys {
             network,
@@ -303,18 +313,27 @@ impl LoginThrottle {
     }
 
     /// Decides about an attempt. A refusal is counted and logged.
+    /// Over a failure limit, an exempt client is only slowed down, and any other is refused. A
+    /// secret that is repeated too often is always refused.
     pub fn decide(&self, keys: &ThrottleKeys, now: Instant) -> ThrottleDecision {
         static LOG: LogThrottle = LogThrottle::new(1);
+
         let state = self.lock();
         let is_exempt = state.is_exempt(keys, now);
-        if !keys.secret.is_some_and(|secret| state.is_repeated_too_often(secret, now)) {
-            if !keys.counters(is_exempt).any(|counter| state.is_exceeded(counter, now)) {
+        let is_repeated_too_often =
+            keys.secret.is_some_and(|secret| state.is_repeated_too_often(secret, now));
+        if !is_repeated_too_often {
+            let is_exceeded =
+                keys.counters(is_exempt).any(|counter| state.is_exceeded(counter, now));
+            if !is_exceeded {
                 return ThrottleDecision::Verify;
-            } else if is_exempt {
+            }
+            if is_exempt {
                 return ThrottleDecision::Pace;
             }
         }
         drop(state);
+
         self.refused.add(1);
         if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
             tracing::warn!(
@@ -361,6 +380,7 @@ impl LoginThrottle {
                 return;
             }
         }
+
         for counter in keys.counters(state.is_exempt(keys, now)) {
             state.count(counter, now);
         }
@@ -381,6 +401,7 @@ impl LoginThrottle {
         if misses().any(|counter| state.is_exceeded(counter, now)) {
             return false;
         }
+
         let is_hit = lookup();
         if !is_hit {
             misses().for_each(|counter| state.count(counter, now));

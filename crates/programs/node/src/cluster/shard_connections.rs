@@ -41,6 +41,7 @@ pub fn accept(node: &Node, shards: Arc<Shards>) {
 pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
     let workers = shard_conns.clone();
     let accept = move |stream: PeerStream| {
+        // A direct connection has the index of a worker in the place of a shard.
         let worker = stream.shard();
         match into_shard_conn(stream) {
             Ok((name, stream)) => workers.accept_peer(worker, &name, stream),
@@ -50,6 +51,7 @@ pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
         }
     };
     node.set_handler(Purpose::Direct, Arc::new(accept));
+
     let mut dials = shard_conns.enable_direct_routes(node.name());
     while let Some(dial) = dials.recv().await {
         let node = node.clone();
@@ -59,6 +61,7 @@ pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
             let mut view = node.view();
             let is_known = view.wait_for(|view| view.node(&dial.to.node).is_some());
             let _ = tokio::time::timeout(DISCOVERY_TIMEOUT, async { is_known.await.is_ok() }).await;
+
             let connected = node.connect(&dial.to.node, Purpose::Direct, dial.to.worker).await;
             match connected.and_then(into_shard_conn) {
                 Ok((_, stream)) => shard_conns.attach_peer(&dial, stream),
@@ -84,6 +87,7 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
             // A paused or isolated leader does not close its shard connections.
             shard_conns.set_leader(leader);
         }
+
         let keep_connected = async {
             match leader.as_deref() {
                 Some(leader) if leader == node.name() => await_own_kernel(&shard_conns).await,
@@ -91,9 +95,11 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
                 None => std::future::pending().await,
             }
         };
+        let leader_changed =
+            async { view.wait_for(|view| view.leader_of(shard) != leader.as_ref()).await.is_ok() };
         tokio::select! {
             () = keep_connected => {}
-            is_open = async { view.wait_for(|view| view.leader_of(shard) != leader.as_ref()).await.is_ok() } => {
+            is_open = leader_changed => {
                 if !is_open {
                     // The node has shut down.
                     return std::future::pending().await;
@@ -121,6 +127,7 @@ async fn keep_connected(node: &Node, shard: u16, shard_conns: &ShardConnections,
             shard_conns.changed().await;
             continue;
         }
+
         let dial = |worker| async move {
             match node.connect(leader, Purpose::Link, shard).await.and_then(into_shard_conn) {
                 Ok((_, stream)) => shard_conns.attach(worker, leader, stream),

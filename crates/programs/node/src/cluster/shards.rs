@@ -12,7 +12,7 @@ use storage::Engine;
 use crate::monitor::{AlarmKind, AlarmSample};
 use crate::registry::object_storage::{self, ObjectStorage};
 
-/// The lag of a standby site that raises its alarm.
+/// The lag of a standby cluster that raises its alarm.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(30);
 
 /// The shard connections and the kernels of this node, by shard. Both include shard 0.
@@ -22,7 +22,7 @@ pub struct Shards {
     /// The engines of the shards that this node leads.
     engines: RwLock<BTreeMap<u16, Arc<dyn Engine>>>,
     kernels: RwLock<BTreeMap<u16, Arc<Tenants>>>,
-    /// Set if the cluster has a standby site.
+    /// Set if the cluster has a standby cluster.
     pub primary: OnceLock<Arc<standby::Primary>>,
     /// The object tiers of the shards, and the store of their backups.
     pub(super) stores: Arc<ObjectStorage>,
@@ -99,7 +99,7 @@ impl Shards {
         read(&self.kernels).iter().map(|(shard, tenants)| (*shard, tenants.clone())).collect()
     }
 
-    /// Returns the lag of the standby site, if there is one and this node leads shard 0.
+    /// Returns the lag of the standby cluster, if there is one and this node leads shard 0.
     pub fn standby_lag(&self) -> Option<Duration> {
         self.primary.get()?.lag()
     }
@@ -118,8 +118,10 @@ impl Shards {
     /// Samples the alarm for the moves of partitions.
     pub fn move_sample(&self) -> AlarmSample {
         let stalled = self.kernels().iter().find_map(|(_, tenants)| tenants.stalled_move());
-        let (load, message) =
-            stalled.map_or((0.0, "no move is stalled".to_owned()), |it| (2.0, it));
+        let (load, message) = match stalled {
+            Some(message) => (AlarmSample::FAULT_LOAD, message),
+            None => (0.0, "no move is stalled".to_owned()),
+        };
         AlarmSample { kind: AlarmKind::MoveStalled, load, message }
     }
 
@@ -132,7 +134,10 @@ impl Shards {
         let stalled: Vec<_> = self.kernels().into_iter().filter_map(describe).collect();
         let (load, message) = match stalled.join(", ") {
             list if list.is_empty() => (0.0, "no relay is stalled".to_owned()),
-            list => (2.0, format!("the records of partitions wait for another shard: {list}")),
+            list => (
+                AlarmSample::FAULT_LOAD,
+                format!("the records of partitions wait for another shard: {list}"),
+            ),
         };
         AlarmSample { kind: AlarmKind::RelayBacklog, load, message }
     }
@@ -143,8 +148,12 @@ impl Shards {
 pub fn release_shard(tenants: &Tenants, engine: &Arc<dyn Engine>) -> Option<u16> {
     let released = tenants.released_shard();
     let is_retiring = released == Some(tenants.shard());
-    let is_retired = object_storage::journal(engine).is_none_or(|it| it.retire(is_retiring));
-    released.filter(|_| !is_retiring || is_retired).map(|shard| shard.0)
+    let is_retired =
+        object_storage::journal(engine).is_none_or(|journal| journal.retire(is_retiring));
+    if is_retiring && !is_retired {
+        return None;
+    }
+    released.map(|shard| shard.0)
 }
 
 /// Measures a kernel. It visits all logs.

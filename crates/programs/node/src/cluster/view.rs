@@ -46,7 +46,21 @@ pub fn serving(view: &ClusterView) -> Vec<i32> {
 /// Returns the active data shards. One that `before` has stays, because a new leader of shard 0 can
 /// briefly report an older list.
 fn shard_nodes(view: &ClusterView, before: Option<&Topology>) -> Vec<ShardNodes> {
-    let number = |name: &String| Some(view.node(name)?.number);
+    let active = view.shards.iter().filter(|shard| shard.is_active);
+    let mut shards: Vec<_> = active.map(|shard| nodes_of_shard(view, shard)).collect();
+    if let Some(before) = before {
+        shards.extend(before.shards.iter().cloned());
+    }
+    shards.retain(|shard| view.removed.iter().all(|(id, _)| *id != shard.id.0));
+
+    // The sort is stable, so the current entry of a shard is the one that stays.
+    shards.sort_by_key(|shard| shard.id);
+    shards.dedup_by_key(|shard| shard.id);
+    shards
+}
+
+/// Returns the leader and the voters of a shard.
+fn nodes_of_shard(view: &ClusterView, shard: &ShardView) -> ShardNodes {
     let replica = |member: &ShardMember| {
         let node = view.node(&member.node)?;
         let is_in_sync = node.is_online && member.is_in_sync;
@@ -57,19 +71,12 @@ fn shard_nodes(view: &ClusterView, before: Option<&Topology>) -> Vec<ShardNodes>
             lag_entries: member.lag,
         })
     };
-    let nodes = |shard: &ShardView| {
-        let voters = shard.members.iter().filter(|member| member.is_voter);
-        let mut replicas: Vec<_> = voters.filter_map(replica).collect();
-        replicas.dedup_by_key(|replica| replica.node);
-        let leader = shard.leader.as_ref().and_then(number);
-        ShardNodes { id: ShardId(shard.id), leader, replicas }
-    };
-    let mut all: Vec<_> = view.shards.iter().filter(|shard| shard.is_active).map(nodes).collect();
-    all.extend(before.iter().flat_map(|before| before.shards.iter().cloned()));
-    all.retain(|shard| view.removed.iter().all(|(id, _)| *id != shard.id.0));
-    all.sort_by_key(|shard| shard.id);
-    all.dedup_by_key(|shard| shard.id);
-    all
+    let voters = shard.members.iter().filter(|member| member.is_voter);
+    let mut replicas: Vec<_> = voters.filter_map(replica).collect();
+    replicas.dedup_by_key(|replica| replica.node);
+
+    let leader = shard.leader.as_ref().and_then(|name| view.node(name));
+    ShardNodes { id: ShardId(shard.id), leader: leader.map(|node| node.number), replicas }
 }
 
 /// Returns the part of the leader epoch that the data shards contribute.
@@ -82,12 +89,14 @@ pub(super) fn sum_of_terms(view: &ClusterView) -> u64 {
 pub fn topology(
     view: &ClusterView,
     announcement: &Announcement,
-    before: Option<&Topology>,
+    previous: Option<&Topology>,
     stores: &ObjectStorage,
 ) -> Topology {
-    // Every new leader of a data shard has a higher term, so the sum grows without shard 0 too.
+    // The leader epoch must grow whenever a data shard gets a new leader, even while shard 0 cannot
+    // announce a new epoch. Adding the Raft terms ensures that, because each election raises one.
     let terms = i32::try_from(sum_of_terms(view)).unwrap_or(i32::MAX);
     let leader_epoch = announcement.leader_epoch.saturating_add(terms);
+
     let node = |node: &NodeView| ClusterNode {
         id: node.number,
         name: node.name.clone(),
@@ -105,13 +114,14 @@ pub fn topology(
         silent_ms: node.silent_ms,
         endpoints: node.endpoints.iter().filter_map(endpoint).collect(),
     };
+
     let leader = view.nodes.iter().find(|node| Some(&node.name) == view.leader.as_ref());
     Topology {
         leader: leader.map(|node| node.number),
         term: view.term,
         commit_index: view.commit_index,
-        leader_epoch: leader_epoch.max(before.map_or(0, |before| before.leader_epoch)),
-        shards: shard_nodes(view, before),
+        leader_epoch: leader_epoch.max(previous.map_or(0, |previous| previous.leader_epoch)),
+        shards: shard_nodes(view, previous),
         nodes: view.nodes.iter().map(node).collect(),
         retiring: view.retiring.map(ShardId),
         room_bytes: view.shards.iter().filter_map(|shard| room_of(view, shard, stores)).collect(),
@@ -126,6 +136,7 @@ fn room_of(
     stores: &ObjectStorage,
 ) -> Option<(ShardId, u64)> {
     let rooms = shard.planned.iter().map(|name| Some(view.node(name)?.serving.disk?.room_bytes()));
+    // `None` is the smallest value, so one unknown disk makes the room unknown.
     let room = rooms.min()??;
     // The size of a partition includes its evicted records, and the others can be evicted too.
     Some((ShardId(shard.id), if room > 0 && stores.can_evict() { u64::MAX } else { room }))
@@ -142,43 +153,39 @@ fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {
     })
 }
 
-/// Builds the description of the cluster for the admin API of the node `own`.
-pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api::Cluster {
-    let node = |node: &NodeView| {
-        let roles = [
-            ("broker", node.roles.broker),
-            ("meta", node.roles.meta),
-            ("engine", node.roles.engine),
-        ];
-        admin_api::ClusterNode {
-            name: node.name.clone(),
-            number: node.number,
-            address: node.address.clone(),
-            zone: zone_of(node),
-            roles: roles
-                .iter()
-                .filter(|(_, has)| *has)
-                .map(|(name, _)| (*name).to_owned())
-                .collect(),
-            version: node.version.clone(),
-            replica: match node.replica {
-                ReplicaRole::None => ClusterReplica::None,
-                ReplicaRole::Learner => ClusterReplica::Learner,
-                ReplicaRole::Voter => ClusterReplica::Voter,
-            },
-            leader: Some(&node.name) == view.leader.as_ref(),
-            online: node.is_online,
-            draining: node.is_draining,
-            stoppable: is_stoppable(view, node),
-            unreachable: node.unreachable.clone(),
-            in_sync: node.is_in_sync,
-            lag_entries: node.lag,
-            silent_ms: node.silent_ms,
-            fault: fault_of(node),
-        }
-    };
-    let mut nodes: Vec<_> = view.nodes.iter().map(node).collect();
+fn describe_node(view: &ClusterView, node: &NodeView) -> admin_api::ClusterNode {
+    let roles =
+        [("broker", node.roles.broker), ("meta", node.roles.meta), ("engine", node.roles.engine)];
+
+    admin_api::ClusterNode {
+        name: node.name.clone(),
+        number: node.number,
+        address: node.address.clone(),
+        zone: zone_of(node),
+        roles: roles.iter().filter(|(_, has)| *has).map(|(name, _)| (*name).to_owned()).collect(),
+        version: node.version.clone(),
+        replica: match node.replica {
+            ReplicaRole::None => ClusterReplica::None,
+            ReplicaRole::Learner => ClusterReplica::Learner,
+            ReplicaRole::Voter => ClusterReplica::Voter,
+        },
+        leader: Some(&node.name) == view.leader.as_ref(),
+        online: node.is_online,
+        draining: node.is_draining,
+        stoppable: is_stoppable(view, node),
+        unreachable: node.unreachable.clone(),
+        in_sync: node.is_in_sync,
+        lag_entries: node.lag,
+        silent_ms: node.silent_ms,
+        fault: fault_of(node),
+    }
+}
+
+/// Builds the description of the cluster for the admin API of the node `local_node`.
+pub fn describe(view: &ClusterView, local_node: &str, id: Option<String>) -> admin_api::Cluster {
+    let mut nodes: Vec<_> = view.nodes.iter().map(|node| describe_node(view, node)).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
+
     admin_api::Cluster {
         enabled: true,
         id,
@@ -188,7 +195,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
             ClusterState::NoLeader => admin_api::ClusterState::NoLeader,
             ClusterState::Available => admin_api::ClusterState::Available,
         },
-        node: own.to_owned(),
+        node: local_node.to_owned(),
         leader: view.leader.clone(),
         term: view.term,
         epoch: view.epoch,
@@ -245,6 +252,20 @@ fn describe_lag(lag: Option<u64>) -> String {
     }
 }
 
+/// Describes a node's replica of shard 0, if it is behind although the node is online.
+fn lagging_node(node: &NodeView) -> Option<String> {
+    let is_behind = node.is_online && !node.is_in_sync && node.replica != ReplicaRole::None;
+    is_behind.then(|| format!("node {} {}", node.name, describe_lag(node.lag)))
+}
+
+/// Describes the data shards that have no leader.
+fn leaderless_shards(view: &ClusterView) -> Option<String> {
+    let leaderless = view.shards.iter().filter(|shard| shard.leader.is_none());
+    join(leaderless.map(|ShardView { id, planned, .. }| {
+        format!("shard {id} has no leader; it needs a majority of [{}]", planned.join(", "))
+    }))
+}
+
 /// Describes the replicas of data shards that are behind although their nodes are online.
 fn lagging_shards(view: &ClusterView) -> Option<String> {
     let led = view.shards.iter().filter(|shard| shard.leader.is_some());
@@ -264,7 +285,7 @@ pub fn discarded_writes_sample(entries: u64) -> AlarmSample {
     );
     AlarmSample {
         kind: AlarmKind::DiscardedWrites,
-        load: if entries > 0 { 2.0 } else { 0.0 },
+        load: if entries > 0 { AlarmSample::FAULT_LOAD } else { 0.0 },
         message,
     }
 }
@@ -278,43 +299,43 @@ pub struct AlarmSampler {
 
 impl AlarmSampler {
     /// Returns one sample for each alarm.
+    /// It also records in `self.since` when each problem began, because an alarm is raised only
+    /// after `ALARM_DELAY`.
     pub fn sample(&mut self, now: Instant, view: &ClusterView) -> Vec<AlarmSample> {
         let has_leader = matches!(view.state, ClusterState::Available);
         // Without a leader, the node knows nothing current about the others.
-        let list = |describe: fn(&NodeView) -> Option<String>| {
-            join(view.nodes.iter().filter(|_| has_leader).filter_map(describe))
+        let node_problems = |describe: fn(&NodeView) -> Option<String>| {
+            if has_leader { join(view.nodes.iter().filter_map(describe)) } else { None }
         };
+
         let no_leader = matches!(view.state, ClusterState::NoLeader).then(|| {
             "this node has no leader; start or reconnect a majority of the meta nodes".to_owned()
         });
-        let offline =
-            list(|node| (!node.is_online).then(|| format!("node {} is offline", node.name)));
-        let lagging = list(|node| {
-            let is_behind =
-                node.is_online && !node.is_in_sync && !matches!(node.replica, ReplicaRole::None);
-            is_behind.then(|| format!("node {} {}", node.name, describe_lag(node.lag)))
+        let offline = node_problems(|node| {
+            (!node.is_online).then(|| format!("node {} is offline", node.name))
         });
-        let faults = list(|node| Some(format!("node {}: {}", node.name, fault_of(node)?)));
-        let lagging = join(lagging.into_iter().chain(lagging_shards(view)));
-        let leaderless = view.shards.iter().filter(|shard| shard.leader.is_none());
-        let leaderless = join(leaderless.map(|ShardView { id, planned, .. }| {
-            format!("shard {id} has no leader; it needs a majority of [{}]", planned.join(", "))
-        }));
+        let lagging =
+            join([node_problems(lagging_node), lagging_shards(view)].into_iter().flatten());
+        let faults = node_problems(|node| Some(format!("node {}: {}", node.name, fault_of(node)?)));
+        let leaderless = leaderless_shards(view);
+
         let conditions = [
             (AlarmKind::QuorumLost, no_leader, "the cluster has a leader"),
             (AlarmKind::NodeOffline, offline, "no node is known to be offline"),
             (AlarmKind::ReplicaLag, lagging, "no replica is known to be behind"),
             (AlarmKind::ReplicaFault, faults, "no replica is known to have a fault"),
             (AlarmKind::ShardLeader, leaderless, "every data shard has a leader"),
-            (AlarmKind::ClockSkew, list(describe_clock), "no clock is known to be wrong"),
+            (AlarmKind::ClockSkew, node_problems(describe_clock), "no clock is known to be wrong"),
         ];
+
         let mut samples = Vec::new();
-        for ((kind, problem, fine), since) in conditions.into_iter().zip(&mut self.since) {
-            *since = problem.as_ref().map(|_| since.unwrap_or(now));
-            let is_due =
+        for ((kind, problem, healthy_text), since) in conditions.into_iter().zip(&mut self.since) {
+            *since = if problem.is_some() { Some(since.unwrap_or(now)) } else { None };
+            let has_persisted =
                 since.is_some_and(|since| now.saturating_duration_since(since) >= ALARM_DELAY);
-            let message = problem.unwrap_or_else(|| fine.to_owned());
-            samples.push(AlarmSample { kind, load: if is_due { 2.0 } else { 0.0 }, message });
+            let load = if has_persisted { AlarmSample::FAULT_LOAD } else { 0.0 };
+            let message = problem.unwrap_or_else(|| healthy_text.to_owned());
+            samples.push(AlarmSample { kind, load, message });
         }
         samples
     }

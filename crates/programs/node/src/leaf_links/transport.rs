@@ -59,6 +59,7 @@ pub(super) async fn reach(url: &RemoteUrl, config: &RemoteConfig) -> Result<Reac
     };
     stream.set_nodelay(true).map_err(text)?;
     let addresses = (stream.peer_addr().map_err(text)?, stream.local_addr().map_err(text)?);
+
     let mut greeting = Bytes::new();
     let mut requires_tls = false;
     if !url.is_websocket && !config.tls_first {
@@ -90,8 +91,10 @@ async fn open_tunnel(
     let hub =
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let request = format!("CONNECT {hub} HTTP/1.1\r\nHost: {hub}\r\n{login}\r\n");
+
     let mut stream = TcpStream::connect(proxy).await?;
     stream.write_all(request.as_bytes()).await?;
+
     // The greeting of the hub can follow at once, so nothing beyond the head is read.
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -100,6 +103,7 @@ async fn open_tunnel(
         }
         head.push(stream.read_u8().await?);
     }
+
     let head = String::from_utf8_lossy(&head);
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1).is_some_and(|code| code.starts_with('2')) {
@@ -123,16 +127,17 @@ impl Reached {
     /// Performs the TLS and WebSocket handshakes.
     pub(super) async fn establish(self, config: &Arc<RemoteConfig>) -> Result<Established, String> {
         let Self { url, requires_tls, stream, .. } = self;
-        if url.is_encrypted || requires_tls || has_tls_settings(config) {
+        let is_encrypted = url.is_encrypted || requires_tls || has_tls_settings(config);
+        if is_encrypted {
             let config = config.clone();
             let client = spawn_blocking(move || tls_config(&config)).await;
             let connector = TlsConnector::from(client.map_err(|error| error.to_string())??);
             let name = ServerName::try_from(url.host.clone()).map_err(|error| error.to_string())?;
             let stream = connector.connect(name, stream).await;
             let stream = stream.map_err(|error| format!("the TLS handshake failed: {error}"))?;
-            relayed(&url, Box::new(stream), true).await
+            relayed(&url, Box::new(stream), is_encrypted).await
         } else if url.is_websocket {
-            relayed(&url, Box::new(stream), false).await
+            relayed(&url, Box::new(stream), is_encrypted).await
         } else {
             let socket = stream.into_std().map_err(|error| error.to_string())?.into();
             Ok(Established { socket, is_encrypted: false, relay: None })
@@ -154,6 +159,7 @@ async fn relayed(
     let text = |error: io::Error| error.to_string();
     let (mut ours, theirs) = UnixStream::pair().map_err(text)?;
     let socket = theirs.into_std().map_err(text)?.into();
+
     let relay = if url.is_websocket {
         let target = format!("{}/leafnode", url.text.trim_end_matches('/'));
         let config = WebSocketConfig::default().read_buffer_size(READ_BYTES);
@@ -179,6 +185,7 @@ async fn relay_websocket(
 ) -> io::Result<()> {
     let (mut to_hub, mut from_hub) = websocket.split();
     let (mut from_worker, mut to_worker) = worker.into_split();
+
     let outbound = async {
         let mut buffer = vec![0; READ_BYTES];
         loop {
@@ -190,6 +197,7 @@ async fn relay_websocket(
             to_hub.send(message).await.map_err(io::Error::other)?;
         }
     };
+
     let inbound = async {
         while let Some(message) = from_hub.next().await {
             if let Message::Binary(bytes) = message.map_err(io::Error::other)? {
@@ -198,6 +206,7 @@ async fn relay_websocket(
         }
         io::Result::Ok(())
     };
+
     tokio::select! {
         outcome = outbound => outcome,
         outcome = inbound => outcome,

@@ -63,7 +63,7 @@ pub enum AlarmKind {
     RelayBacklog,
     /// The move of a partition has made no progress for a minute.
     MoveStalled,
-    /// The standby site is far behind, or does not answer.
+    /// The standby cluster is far behind, or does not answer.
     StandbyLag,
     /// The system clock of a node differs from those of the majority.
     ClockSkew,
@@ -135,6 +135,11 @@ pub struct AlarmSample {
     pub message: String,
 }
 
+impl AlarmSample {
+    /// The load that reports a fault without a measurement. It is above the threshold.
+    pub const FAULT_LOAD: f64 = 2.0;
+}
+
 /// An active or cleared alarm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alarm {
@@ -198,29 +203,42 @@ impl Alarms {
 }
 
 impl State {
+    /// Raises, keeps or clears the alarm of a sample. A load of 1 is the alarm's threshold.
     fn update(&mut self, unix_ms: i64, sample: AlarmSample) {
         let AlarmSample { kind, load, message } = sample;
-        let slot = &mut self.raised[kind as usize];
-        let Some(raised) = slot else {
-            if load >= 1.0 {
-                tracing::warn!(alarm = kind.name(), "alarm raised: {message}");
-                self.last += 1;
-                let number = self.last;
-                let cleared_ms = None;
-                let alarm = Alarm { number, kind, message, raised_ms: unix_ms, cleared_ms };
-                *slot = Some(ActiveAlarm { alarm, samples_below: 0 });
+        let is_exceeded = load >= 1.0;
+        let Some(raised) = &mut self.raised[kind as usize] else {
+            if is_exceeded {
+                self.raise(unix_ms, kind, message);
             }
             return;
         };
+
         raised.samples_below = if load < CLEAR_RATIO { raised.samples_below + 1 } else { 0 };
-        if kind.is_state() && load >= 1.0 {
-            raised.alarm.message = message;
-            return;
+        if kind.is_state() {
+            // An alarm about a state follows each sample at once.
+            if is_exceeded {
+                raised.alarm.message = message;
+            } else {
+                self.clear(unix_ms, kind, &message);
+            }
+        } else if raised.samples_below >= CLEAR_SAMPLES {
+            // A measurement varies, so its alarm ends only after several low samples in a row.
+            self.clear(unix_ms, kind, &message);
         }
-        if !kind.is_state() && raised.samples_below < CLEAR_SAMPLES {
-            return;
-        }
-        if let Some(ActiveAlarm { mut alarm, .. }) = slot.take() {
+    }
+
+    fn raise(&mut self, unix_ms: i64, kind: AlarmKind, message: String) {
+        tracing::warn!(alarm = kind.name(), "alarm raised: {message}");
+        self.last += 1;
+        let alarm =
+            Alarm { number: self.last, kind, message, raised_ms: unix_ms, cleared_ms: None };
+        self.raised[kind as usize] = Some(ActiveAlarm { alarm, samples_below: 0 });
+    }
+
+    /// Moves an active alarm to the history.
+    fn clear(&mut self, unix_ms: i64, kind: AlarmKind, message: &str) {
+        if let Some(ActiveAlarm { mut alarm, .. }) = self.raised[kind as usize].take() {
             tracing::info!(alarm = kind.name(), "alarm cleared: {message}");
             alarm.cleared_ms = Some(unix_ms);
             self.history.push_back(alarm);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use broker::{Broker, LogOwner, Tenants};
+use broker::{LogOwner, TenantBroker, Tenants};
 use storage::{Damage, LogId};
 
 use super::{AlarmKind, AlarmSample};
@@ -22,7 +22,7 @@ type LostRange = (LogId, std::ops::Range<u64>);
 
 /// Returns a description of the stream partition or queue of each damaged log.
 pub fn damage_owners(tenants: &Tenants) -> BTreeMap<LogId, String> {
-    let owners = find_owners(tenants, Broker::damaged_logs);
+    let owners = find_owners(tenants, TenantBroker::damaged_logs);
     owners.into_iter().map(|(log, owner)| (log, owner.to_string())).collect()
 }
 
@@ -38,7 +38,7 @@ pub fn unrepaired_records(records: &[LostRange], tenants: &Tenants) -> Option<St
 /// Names lost records, and the commands that give them up if `remedy` does not bring them back.
 #[cfg(feature = "standard")]
 fn describe_lost(records: &[LostRange], tenants: &Tenants, remedy: &str) -> String {
-    let owners = find_owners(tenants, Broker::lost_logs);
+    let owners = find_owners(tenants, TenantBroker::lost_logs);
     let mut named = Vec::new();
     let mut commands = std::collections::BTreeSet::new();
     for (log, offsets) in records.iter().take(LOST_NAMED_MAX) {
@@ -47,6 +47,7 @@ fn describe_lost(records: &[LostRange], tenants: &Tenants, remedy: &str) -> Stri
         let owner = owner.map_or("a deleted stream".to_owned(), TenantLog::to_string);
         named.push(format!("offsets {} to {} of {owner}", offsets.start, offsets.end - 1));
     }
+
     let more = if records.len() > LOST_NAMED_MAX { ", and more" } else { "" };
     let mut text = format!("{}{more}; {remedy}", named.join(", "));
     if !commands.is_empty() {
@@ -104,7 +105,7 @@ fn shell_word(name: &str) -> String {
 
 fn find_owners(
     tenants: &Tenants,
-    logs_of: impl Fn(&Broker) -> Vec<(LogId, LogOwner)>,
+    logs_of: impl Fn(&TenantBroker) -> Vec<(LogId, LogOwner)>,
 ) -> BTreeMap<LogId, TenantLog> {
     let mut owners = BTreeMap::new();
     for tenant in std::iter::once("".into()).chain(tenants.names("", usize::MAX)) {
@@ -139,7 +140,11 @@ impl DamageSampler {
     ) -> Option<String> {
         let fault = tier.fault()?;
         let records = tier.lost_offsets();
-        let Some(tenants) = tenants.filter(|_| !records.is_empty()) else { return Some(fault) };
+        let Some(tenants) = tenants else { return Some(fault) };
+        if records.is_empty() {
+            return Some(fault);
+        }
+
         if records != self.lost.0 {
             let text = describe_lost(&records, tenants, "put the objects back");
             self.lost = (records, text);
@@ -155,7 +160,9 @@ impl DamageSampler {
         }
         match self.described.is_empty() {
             true => AlarmSample { kind, load: 0.0, message: "no damage is listed".to_owned() },
-            false => AlarmSample { kind, load: 2.0, message: self.message.clone() },
+            false => {
+                AlarmSample { kind, load: AlarmSample::FAULT_LOAD, message: self.message.clone() }
+            }
         }
     }
 }
@@ -163,7 +170,12 @@ impl DamageSampler {
 /// Describes the damage on one line, with the certain losses first.
 fn describe(damage: &[Damage], owners: &BTreeMap<LogId, String>) -> String {
     let mut sorted: Vec<_> = damage.iter().collect();
-    sorted.sort_by_key(|damage| damage.lost.as_ref().map_or(2, |lost| u8::from(!lost.is_certain)));
+    sorted.sort_by_key(|damage| match &damage.lost {
+        Some(lost) if lost.is_certain => 0,
+        Some(_) => 1,
+        None => 2,
+    });
+
     let named = sorted.iter().take(NAMED_MAX).map(|damage| {
         let owner = damage.lost.as_ref().and_then(|lost| owners.get(&lost.log));
         damage.describe(owner.map(String::as_str))

@@ -32,19 +32,30 @@ impl OfflineBacklogs {
         kernels: &[Arc<Tenants>],
         alarms: &Alarms,
     ) {
-        let used = std::mem::replace(&mut self.free_before, free).saturating_sub(free);
-        // One of several tenants is blocked before it has filled the disk.
-        let is_shared = kernels.iter().any(|tenants| tenants.count() > 1);
-        let reserved = if is_shared { size / (SHARE_OF_FREE + 1) } else { 0 };
-        let max_bytes = is_nearly_full(free.saturating_sub(reserved), size - reserved, used)
-            .then_some(size / 4);
-        if std::mem::replace(&mut self.was_nearly_full, max_bytes.is_some()) || max_bytes.is_some()
-        {
+        let used_since_last_poll = self.free_before.saturating_sub(free);
+        self.free_before = free;
+
+        // With several tenants, each can hold only `SHARE_OF_FREE` times the free space. The part
+        // that a tenant can therefore never fill does not count as free.
+        let has_several_tenants = kernels.iter().any(|tenants| tenants.count() > 1);
+        let reserved = if has_several_tenants { size / (SHARE_OF_FREE + 1) } else { 0 };
+        let nearly_full =
+            is_nearly_full(free.saturating_sub(reserved), size - reserved, used_since_last_poll);
+
+        // The first poll at which the disk has room again lifts the limit.
+        let was_nearly_full = std::mem::replace(&mut self.was_nearly_full, nearly_full);
+        if nearly_full || was_nearly_full {
+            let max_backlog_bytes = nearly_full.then_some(size / 4);
             for tenants in kernels {
-                tenants.limit_offline_sessions(max_bytes, &mut |name| self.announce(name, alarms));
+                tenants.limit_offline_sessions(max_backlog_bytes, &mut |name| {
+                    self.announce(name, alarms);
+                });
             }
         }
-        if self.named_at.take_if(|at| at.elapsed() > ALARM_DURATION).is_some() {
+
+        // Clear the alarm once no session has been reported for `ALARM_DURATION`.
+        if self.named_at.is_some_and(|named_at| named_at.elapsed() > ALARM_DURATION) {
+            self.named_at = None;
             self.names.clear();
             report(alarms, 0.0, "no offline session loses messages".to_owned());
         }
@@ -60,7 +71,7 @@ impl OfflineBacklogs {
                  session delete`",
                 names.join(", ")
             );
-            report(alarms, 2.0, message);
+            report(alarms, AlarmSample::FAULT_LOAD, message);
         }
     }
 }

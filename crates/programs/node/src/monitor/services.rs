@@ -62,10 +62,14 @@ fn sync_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
         let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
         let (load, message) = match sites.len() {
             0 => (0.0, format!("no sites {problem}")),
-            count => (2.0, format!("{count} of the sites {problem} ({names}); {remedy}")),
+            count => (
+                AlarmSample::FAULT_LOAD,
+                format!("{count} of the sites {problem} ({names}); {remedy}"),
+            ),
         };
         AlarmSample { kind, load, message }
     };
+
     let alarms = sync_alarms(kernels);
     [
         sample(
@@ -97,7 +101,10 @@ fn gaps_sample(kernels: &[WatchedServices], power_loss: Option<Instant>) -> Alar
     }
     let (load, message) = match affected.join(", ") {
         names if names.is_empty() => (0.0, "no stream or copier has a recent gap".to_owned()),
-        names => (2.0, format!("an unknown number of records can be lost ({names}); see the log")),
+        names => (
+            AlarmSample::FAULT_LOAD,
+            format!("an unknown number of records can be lost ({names}); see the log"),
+        ),
     };
     AlarmSample { kind: AlarmKind::UnknownGaps, load, message }
 }
@@ -109,11 +116,13 @@ fn rule_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
     let raised: Vec<_> = running.flat_map(|rules| rules.alarms()).collect();
 
     let sample = |kind, alarm, problem: &str| {
-        let rules = raised.iter().filter(|(own, _)| *own == alarm).take(NAMES_MAX);
-        let (load, message) = match Vec::from_iter(rules.map(|(_, name)| name.as_str())).join(", ")
-        {
+        let rules = raised.iter().filter(|(raised_alarm, _)| *raised_alarm == alarm);
+        let names: Vec<_> = rules.take(NAMES_MAX).map(|(_, name)| name.as_str()).collect();
+        let (load, message) = match names.join(", ") {
             names if names.is_empty() => (0.0, format!("no rule {problem}")),
-            names => (2.0, format!("a rule {problem} ({names}); see its status")),
+            names => {
+                (AlarmSample::FAULT_LOAD, format!("a rule {problem} ({names}); see its status"))
+            }
         };
         AlarmSample { kind, load, message }
     };

@@ -96,12 +96,15 @@ pub fn serve(
     if listeners.is_empty() {
         return Ok(());
     }
+
     let mut builder = match threads {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     builder.worker_threads(threads.max(1).into()).thread_name("quic");
     let runtime = builder.enable_all().build()?;
+
+    // An endpoint can be created only in the context of a runtime.
     let entered = runtime.enter();
     let mut endpoints = Vec::new();
     let memory = QuicMemory::new(budget);
@@ -112,21 +115,21 @@ pub fn serve(
         let memory = memory.clone();
         let pending = Arc::default();
         let listener = QuicEndpoint { certificates, workers, info, alpn, local, memory, pending };
-        let own = EndpointConfig::default();
-        let runtime = Arc::new(TokioRuntime);
-        endpoints.push((
-            Endpoint::new(own, Some((*listener.config()?).clone()), socket, runtime)?,
-            listener,
-        ));
+
+        let config = Some((*listener.config()?).clone());
+        let endpoint =
+            Endpoint::new(EndpointConfig::default(), config, socket, Arc::new(TokioRuntime))?;
+        endpoints.push((endpoint, listener));
     }
     drop(entered);
+
     std::thread::Builder::new().name("quic".to_owned()).spawn(move || {
         runtime.block_on(async {
-            let mut all = JoinSet::new();
+            let mut accept_loops = JoinSet::new();
             for (endpoint, listener) in endpoints {
-                all.spawn(listener.accept(endpoint));
+                accept_loops.spawn(listener.accept(endpoint));
             }
-            all.join_all().await
+            accept_loops.join_all().await
         })
     })?;
     Ok(())
@@ -173,28 +176,32 @@ impl QuicEndpoint {
             if waiting >= PENDING_MAX || !self.workers.accepts_handshake() {
                 incoming.refuse();
             } else if waiting >= RETRY_THRESHOLD && incoming.may_retry() {
-                // A client with a spoofed address never receives the Retry packet.
+                // Under load, make the client prove its address first. One with a spoofed address
+                // never receives the Retry packet.
                 let _ = incoming.retry();
             } else if let Some(charge) = self.memory.admit() {
                 self.pending.fetch_add(1, Ordering::Relaxed);
                 let listener = self.clone();
                 tokio::spawn(async move {
-                    let first =
-                        timeout(FIRST_STREAM_TIMEOUT, listener.first_stream(incoming)).await;
-                    listener.pending.fetch_sub(1, Ordering::Relaxed);
-                    match first {
-                        Ok(Ok((connection, stream))) => listener.serve(&connection, stream).await,
-                        Ok(Err(error)) => tracing::debug!(%error, "QUIC handshake failed"),
-                        Err(_) => {
-                            tracing::debug!("QUIC connection timed out before opening a stream")
-                        }
-                    }
+                    listener.establish_and_serve(incoming).await;
+                    // The memory stays charged until the connection has ended.
                     drop(charge);
                 });
             } else {
                 log_no_memory(incoming.remote_address());
                 incoming.refuse();
             }
+        }
+    }
+
+    /// Serves a new connection until it ends. It counts as pending until it opens a stream.
+    async fn establish_and_serve(&self, incoming: Incoming) {
+        let first = timeout(FIRST_STREAM_TIMEOUT, self.first_stream(incoming)).await;
+        self.pending.fetch_sub(1, Ordering::Relaxed);
+        match first {
+            Ok(Ok((connection, stream))) => self.serve(&connection, stream).await,
+            Ok(Err(error)) => tracing::debug!(%error, "QUIC handshake failed"),
+            Err(_) => tracing::debug!("QUIC connection timed out before opening a stream"),
         }
     }
 
@@ -214,6 +221,7 @@ impl QuicEndpoint {
         tls.alpn_protocols = vec![self.alpn.into()];
         let tls = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
         let mut config = ServerConfig::with_crypto(Arc::new(tls));
+
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(STREAMS.into())
@@ -234,13 +242,16 @@ impl QuicEndpoint {
         let chain = connection.peer_identity();
         let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = chain.map(|chain| *chain).unwrap_or_default();
-        let certificate =
-            chain.first().and_then(|own| driver::certificate::names(own)).map(Arc::new);
+        let certificate = chain
+            .first()
+            .and_then(|end_entity| driver::certificate::names(end_entity))
+            .map(Arc::new);
         let revoked = self.certificates.clone().until_revoked(
             self.local.port(),
             chain,
             connection.remote_address(),
         );
+
         let client = BridgedPeer {
             remote: connection.remote_address(),
             local: self.local,
@@ -253,40 +264,48 @@ impl QuicEndpoint {
             receive: self.memory.window(Instant::now()),
             send: self.memory.window(Instant::now()),
         });
-        let (answered, preamble) = watch::channel(None);
-        let carried = async {
+
+        // The preamble is the bytes that the client sends on the first stream until the worker
+        // responds. Each further stream waits for it, and passes it to its own worker.
+        let (preamble_sender, preamble) = watch::channel(None);
+        let first_stream = async {
             let (send, mut receive) = first;
             let mut worker = self.inject(client.clone())?;
-            answered.send_replace(Some(relay_preamble(&mut worker, &mut receive).await?));
+            let first_bytes = relay_preamble(&mut worker, &mut receive).await?;
+            preamble_sender.send_replace(Some(first_bytes));
             relay(worker, send, receive, &flow).await
         };
-        let others = async {
+
+        let other_streams = async {
             let mut streams = JoinSet::new();
             while let Ok((send, receive)) = connection.accept_bi().await {
+                // The set keeps a finished task until it is joined.
                 while streams.try_join_next().is_some() {}
+
                 let listener = self.clone();
                 let client = client.clone();
                 let mut preamble = preamble.clone();
                 let flow = flow.clone();
                 streams.spawn(async move {
-                    let first = preamble.wait_for(Option::is_some).await;
-                    let first_stream_prefix = first.map_err(io::Error::other)?.clone();
+                    let prefix = preamble.wait_for(Option::is_some).await;
+                    let first_stream_prefix = prefix.map_err(io::Error::other)?.clone();
                     let worker = listener.inject(BridgedPeer { first_stream_prefix, ..client })?;
                     relay(worker, send, receive, &flow).await
                 });
             }
-            // The end of the first stream ends the `select!` below.
+            // Never complete, so that the `select!` below waits for the end of the first stream.
             pending::<()>().await
         };
+
         tokio::select! {
             biased;
             () = revoked => {}
-            outcome = carried => {
+            outcome = first_stream => {
                 if let Err(error) = outcome {
                     tracing::debug!(%error, "QUIC connection failed");
                 }
             }
-            () = others => {}
+            () = other_streams => {}
         }
         connection.close(VarInt::from_u32(0), b"");
     }
@@ -325,6 +344,7 @@ async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io
             chunk = receive.read_chunk(READ, true) => chunk?,
         };
         let Some(chunk) = chunk else { return Ok(first.freeze()) };
+
         if first.len() < PREAMBLE_MAX {
             first.extend_from_slice(&chunk.bytes);
         }
@@ -383,6 +403,7 @@ async fn relay_outbound(
             Err(error) => return Err(error),
         }
     }
+
     send.finish().map_err(io::Error::other)?;
     // Closing the connection would discard data that has not been acknowledged.
     let _ = timeout(LINGER, send.stopped()).await;

@@ -82,9 +82,11 @@ impl ListenerFiles {
         let mut previous = self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner);
         let files = PemFiles::read(&self.config);
         let fingerprint = files.as_ref().map_or(0, PemFiles::fingerprint);
-        if std::mem::replace(&mut *previous, fingerprint) == fingerprint {
+        if *previous == fingerprint {
             return false;
         }
+        *previous = fingerprint;
+
         match files.and_then(|files| files.check(&self.config)) {
             Ok(loaded) => {
                 *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(loaded);
@@ -171,6 +173,7 @@ impl CertificateStore {
         peer: SocketAddr,
     ) {
         static LOG: LogThrottle = LogThrottle::new(10);
+
         let mut reloads = self.reloads.subscribe();
         let cause = loop {
             let remaining_ms = match self.check_revocation(port, &chain) {
@@ -179,8 +182,10 @@ impl CertificateStore {
             };
             let remaining =
                 Duration::from_millis(remaining_ms.clamp(0, TIMER_MS_MAX).unsigned_abs());
+            // Both a reload and the timeout call for another check.
             let _ = tokio::time::timeout(remaining, reloads.changed()).await;
         };
+
         if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
             tracing::info!(%peer, suppressed, "connection closed: {cause}");
         }
@@ -189,7 +194,12 @@ impl CertificateStore {
     /// Reloads the files if they have changed. Invalid files are logged once per version, and the
     /// previous certificates and revocation lists stay in use.
     pub fn reload(&self) {
-        if self.all_files().filter(|files| files.reload()).count() > 0 {
+        let mut has_changed = false;
+        for files in self.all_files() {
+            has_changed |= files.reload();
+        }
+
+        if has_changed {
             log_expiries(&self.expiries());
             self.reloads.send_modify(|count| *count += 1);
             tracing::info!("reloaded TLS certificates and revocation lists");
@@ -246,25 +256,35 @@ impl TlsProvider for CertificateStore {
         modes.any(|mode| mode != ClientCertificates::None).then(|| *self.reloads.borrow())
     }
 
+    /// Fails, and counts the connection as revoked, if a client's chain is revoked or has expired.
+    /// Otherwise returns the Unix time in milliseconds at which its next certificate expires, or
+    /// `i64::MAX` if none does.
     fn check_revocation(&self, port: u16, chain: &[CertificateDer<'_>]) -> Result<i64, String> {
-        let [own, intermediates @ ..] = chain else { return Ok(i64::MAX) };
+        let [end_entity, intermediates @ ..] = chain else { return Ok(i64::MAX) };
         let files = self.files_of(port);
         let now = unix_seconds();
         let clients = &files.current().clients;
+
         let ends = chain.iter().filter_map(|certificate| expiry::expires_at(certificate));
-        let (past, future): (Vec<i64>, Vec<i64>) = ends.partition(|end| *end < now);
-        let is_listed = !files.config.crl_files.is_empty()
+        let (past_ends, future_ends): (Vec<i64>, Vec<i64>) = ends.partition(|end| *end < now);
+        let has_revoked = !files.config.crl_files.is_empty()
             && chain.iter().any(|certificate| clients.revoked.contains(certificate));
-        // A client can send certificates that its chain does not need.
-        if (past.is_empty() && !is_listed)
-            || clients.verifier.verify_client_cert(own, intermediates, UnixTime::now()).is_ok()
-        {
+        let is_suspect = has_revoked || !past_ends.is_empty();
+        // Verify a suspect chain again instead of rejecting it, because the revoked or expired
+        // certificate can be an extra one that the chain does not need.
+        let is_valid = !is_suspect
+            || clients
+                .verifier
+                .verify_client_cert(end_entity, intermediates, UnixTime::now())
+                .is_ok();
+        if is_valid {
             // A certificate is valid during its last second (RFC 5280 §4.1.2.5).
-            return Ok(future.iter().min().map_or(i64::MAX, |end| (end + 1) * 1000));
+            return Ok(future_ends.iter().min().map_or(i64::MAX, |end| (end + 1) * 1000));
         }
+
         self.revoked_connections.fetch_add(1, Ordering::Relaxed);
-        let name = driver::certificate::names(own).and_then(|names| names.common_name);
-        let state = if is_listed { "is revoked" } else { "has expired" };
+        let name = driver::certificate::names(end_entity).and_then(|names| names.common_name);
+        let state = if has_revoked { "is revoked" } else { "has expired" };
         Err(format!("the client certificate {:?} {state}", name.unwrap_or_default()))
     }
 }

@@ -35,18 +35,21 @@ fn release_code_pages() {
 ///
 /// Neither has been written to. The data that the loader relocates comes after the code.
 fn code(maps: &str) -> Vec<(usize, usize)> {
-    let mut found = Vec::new();
-    let mut constants = None;
-    for line in maps.lines() {
-        let Some(Mapping { from, to, permissions, file }) = Mapping::read(line) else { continue };
-        if permissions == "r-xp" {
-            let before =
-                constants.filter(|(_, end, mapped_file)| (*end, *mapped_file) == (from, file));
-            found.push((before.map_or(from, |(start, ..)| start), to));
+    let mut ranges = Vec::new();
+    let mut previous: Option<Mapping<'_>> = None;
+    for mapping in maps.lines().filter_map(Mapping::read) {
+        if mapping.permissions == "r-xp" {
+            let constants = previous.filter(|previous| {
+                previous.permissions == "r--p"
+                    && previous.to == mapping.from
+                    && previous.file == mapping.file
+            });
+            let start = constants.map_or(mapping.from, |constants| constants.from);
+            ranges.push((start, mapping.to));
         }
-        constants = (permissions == "r--p").then_some((from, to, file));
+        previous = Some(mapping);
     }
-    found
+    ranges
 }
 
 /// A file-backed memory mapping.

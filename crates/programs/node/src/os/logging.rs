@@ -34,6 +34,7 @@ pub fn start(format: LogFormat, filter: Targets) {
             .with_span_list(false)
             .with_writer(|| SingleLineWriter(io::stderr()))
     });
+
     tracing_subscriber::registry().with(filter).with(text).with(json).init();
     // The cell is empty, because a second call would have panicked above.
     let _ = FILTER.set(handle);
@@ -70,6 +71,7 @@ impl<W: Write> Write for SingleLineWriter<W> {
             self.0.write_all(event)?;
             return Ok(event.len());
         }
+
         let mut line = Vec::with_capacity(event.len() + 16);
         for byte in text {
             match byte {

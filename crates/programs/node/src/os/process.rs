@@ -47,8 +47,10 @@ pub fn memory_bytes() -> Option<u64> {
 fn cgroup_limit_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = |path: String| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
+
     let mut lowest: Option<u64> = None;
     for line in groups.lines() {
+        // A line is `id:controllers:path`. That of cgroup v2 names no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
         let (root, file) = match controllers {
@@ -58,11 +60,12 @@ fn cgroup_limit_bytes() -> Option<u64> {
             }
             _ => continue,
         };
+
         // Each ancestor has its own limit. Inside a container, some paths do not exist.
         for group in Path::new(path).ancestors() {
             let group = group.to_string_lossy();
-            let found = limit(format!("{root}{}/{file}", group.trim_end_matches('/')));
-            lowest = [lowest, found].into_iter().flatten().min();
+            let group_limit = limit(format!("{root}{}/{file}", group.trim_end_matches('/')));
+            lowest = [lowest, group_limit].into_iter().flatten().min();
         }
     }
     lowest

@@ -154,6 +154,7 @@ impl JobRunner {
         static THROTTLE: LogThrottle = LogThrottle::new(10);
         let _charge = self.memory.charge(self.job_bytes);
         let result = self.run_process(kind, job);
+
         let counter = match &result {
             Ok(_) => &self.counts.completed,
             Err(SandboxError::Canceled) => &self.counts.canceled,
@@ -191,12 +192,15 @@ impl JobRunner {
             .stdout(OwnedFd::from(remote))
             .stderr(Stdio::null())
             .spawn()?;
+
         let output = self.exchange(&socket, job);
         // This does not change the status of a process that has closed the socket by ending.
         child.kill()?;
         let status = child.wait()?;
+
         match (output, status.signal().and_then(Signal::from_named_raw)) {
             (_, Some(Signal::XCPU)) => Err(SandboxError::CpuTime),
+            // The process was killed because the exchange has failed, so that error is the cause.
             (Err(error), Some(Signal::KILL)) => Err(error),
             (output, _) if status.success() => {
                 let output = output?;
@@ -211,14 +215,17 @@ impl JobRunner {
         }
     }
 
+    /// Sends the job to the child process, and returns its output.
     fn exchange(&self, socket: &UnixStream, job: &impl Serialize) -> Result<Vec<u8>, SandboxError> {
         let began = Instant::now();
         socket.set_write_timeout(Some(TIMEOUT))?;
         socket.set_read_timeout(Some(CANCEL_INTERVAL))?;
         write_json(socket, job)?;
         socket.shutdown(Shutdown::Write)?;
+
         let mut reader = socket.take(OUTPUT_BYTES_MAX);
         let mut output = Vec::new();
+        // The read timeout causes `WouldBlock`, which keeps the bytes that were read so far.
         while let Err(error) = reader.read_to_end(&mut output) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error.into());
@@ -247,6 +254,7 @@ pub fn serve<J: DeserializeOwned, T: Serialize>(run: impl FnOnce(J) -> T) -> io:
     // If the machine runs out of memory, the kernel should end this process and not the server.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+
     let limits = [
         (Resource::Cpu, CPU_SECONDS_MAX),
         (Resource::Data, MEMORY_BYTES_MAX as u64),
@@ -257,6 +265,7 @@ pub fn serve<J: DeserializeOwned, T: Serialize>(run: impl FnOnce(J) -> T) -> io:
         let hard = getrlimit(resource).maximum.unwrap_or(u64::MAX).min(limit + 1);
         setrlimit(resource, Rlimit { current: Some(limit.min(hard)), maximum: Some(hard) })?;
     }
+
     let job = serde_json::from_str(&io::read_to_string(io::stdin())?)?;
     write_json(io::stdout(), &run(job))
 }

@@ -43,9 +43,11 @@ pub fn check_complete(config: &Config) -> Result<(), String> {
 pub fn convert_single_node(config: &Config) -> io::Result<()> {
     let root = &config.data_dir;
     let directories = ShardDirectories::new(config);
-    let home = directories.path(ShardId::DEFAULT_HOME.0);
-    if check_complete(config).is_ok() {
-        if home.exists() || !is_of_single_node(config)? {
+    let data_shard_dir = directories.path(ShardId::DEFAULT_HOME.0);
+
+    let was_interrupted = check_complete(config).is_err();
+    if !was_interrupted {
+        if data_shard_dir.exists() || !is_of_single_node(config)? {
             return Ok(());
         }
         if !config.cluster.has_role("meta") || !config.cluster.has_role("engine") {
@@ -53,25 +55,30 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
         }
         directories.write(MARKER_FILE, b"")?;
     }
+
     let lock = RealFs::open(root)?.lock(LOCK_FILE)?;
-    if !home.exists() {
-        let staged = home.with_extension("new");
+    if !data_shard_dir.exists() {
+        // The rename makes the directory of the shard appear only with the whole journal.
+        let staged = data_shard_dir.with_extension("new");
         directories.create(&staged)?;
         move_journal(root, &staged)?;
-        fs::rename(staged, &home)?;
+        fs::rename(staged, &data_shard_dir)?;
     }
     File::open(directories.root())?.sync_all()?;
     drop(lock);
+
     let meta = open(config, root).map_err(io::Error::other)?;
-    let data = open(config, &home).map_err(io::Error::other)?;
+    let data = open(config, &data_shard_dir).map_err(io::Error::other)?;
     let copied = broker::copy_metadata(&data, &meta, cluster::list_with_first_shard());
     data.close();
     meta.close();
     copied.map_err(io::Error::other)?;
+
+    // Removing the marker completes the conversion.
     directories.take(MARKER_FILE)?;
     tracing::info!(
         "moved the data of the single node to {}; `robust-ctl cluster init` founds a cluster with it",
-        home.display()
+        data_shard_dir.display()
     );
     Ok(())
 }

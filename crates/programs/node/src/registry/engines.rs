@@ -39,15 +39,16 @@ pub fn open(
     #[cfg(feature = "standard")]
     super::conversion::check_complete(config).map_err(open_error)?;
     check_same_engine(&config.data_dir, config.storage.engine).map_err(open_error)?;
+
     match config.storage.engine {
         EngineKind::RocksDb => rocksdb(&config.data_dir, &config.storage).map_err(open_error),
         EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage, tier)?)),
         EngineKind::Memory => {
+            let configured = config.memory.budget.0.map(|size| size.0);
+            let budget = configured.or_else(|| Some(crate::os::process::memory_bytes()? / 2));
             // The other half stays available for connections, so that clients can free memory.
-            let limit = config.memory.budget.0.map(|size| size.0);
-            let limit = limit.or_else(|| Some(crate::os::process::memory_bytes()? / 2));
-            let engine = MemoryEngine::with_clock(steady_ms);
-            Ok(Arc::new(engine.with_limit(limit.map_or(u64::MAX, |budget| budget / 2))))
+            let limit = budget.map_or(u64::MAX, |budget| budget / 2);
+            Ok(Arc::new(MemoryEngine::with_clock(steady_ms).with_limit(limit)))
         }
     }
 }
@@ -55,12 +56,11 @@ pub fn open(
 /// Logs and stores that `async` streams can have lost records, if the machine has stopped without a clean
 /// shutdown of the server. Returns the current time in that case. Call it before the first write. Blocks.
 pub fn note_power_loss(engine: &dyn storage::Engine) -> Option<Instant> {
-    let (mut ops, partitions) =
-        engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
-    let detected_at = (partitions > 0).then(Instant::now);
+    let (mut ops, affected) = engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
+    let detected_at = (affected > 0).then(Instant::now);
     if detected_at.is_some() {
         tracing::warn!(
-            "{partitions} partitions with the durability async have a gap of unknown size, because \
+            "{affected} partitions with the durability async have a gap of unknown size, because \
              the machine can have stopped before their last records were synced; use the durability \
              durable for streams that must survive a power loss"
         );
@@ -89,6 +89,7 @@ fn check_same_engine(data_dir: &Path, engine: EngineKind) -> Result<(), String> 
         file.path().extension().is_some_and(|extension| extension == "seg")
     };
     let has_segments = || data_dir.read_dir().into_iter().flatten().flatten().any(is_segment);
+
     let other = match engine {
         EngineKind::Journal | EngineKind::Memory if data_dir.join(ROCKSDB_DIR).exists() => {
             "rocksdb"
@@ -122,6 +123,7 @@ fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::E
                     the other settings from [storage]"
             .to_owned());
     }
+
     // This creates the directory with the same permissions as for the journal.
     RealFs::open(data_dir).map_err(|error| {
         format!("failed to create or open it: {error}; set data_dir to a writable directory")
@@ -170,11 +172,16 @@ pub fn open_replica(
     let (files, mut options) = journal_parts(directory, &config.storage)?;
     let tier = state.object_storage.open_shard_tier(shard, &config.tier);
     options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
+
     // Up to twelve data shards share the disk, but a small cluster has only the first.
+    // By default, shard 1 thus retains a log of 10 % of the disk, and any other shard 2 %.
     let divisor = if shard == 1 { 10 } else { 50 };
-    let of_disk = || crate::os::process::disk(directory).map(|(_, size)| size / divisor);
-    let retained = config.cluster.retained_log_bytes.0.map(|size| size.0).or_else(of_disk);
-    options.retained_wal_bytes = retained.unwrap_or(options.retained_wal_bytes);
+    if let Some(configured) = config.cluster.retained_log_bytes.0 {
+        options.retained_wal_bytes = configured.0;
+    } else if let Some((_, disk_size)) = crate::os::process::disk(directory) {
+        options.retained_wal_bytes = disk_size / divisor;
+    }
+
     let replica = storage_journal::JournalReplica::open(files, options).map_err(|error| {
         if !matches!(error, storage_journal::OpenError::DamagedReplica(_)) {
             return open_error(directory, error.to_string());
@@ -186,6 +193,7 @@ pub fn open_replica(
         );
         EngineOpenError { is_damaged_replica: true, ..open_error(directory, reason) }
     })?;
+
     if shard == 0
         && let Err(error) = state.secrets.check_replica(&*replica.reader())
     {

@@ -48,6 +48,8 @@ pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
             error: None,
         });
     }
+
+    // The loop has removed the hubs that have a link.
     all.extend(remotes.into_iter().map(|(label, remote)| admin_api::Link {
         id: label.to_owned(),
         name: label.to_owned(),

@@ -7,15 +7,22 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::{ManagedSettings, SyncConfig};
+use config::{ManagedSettings, RuleText, SyncConfig};
 use leafnode::LeafLinks;
 use mirror::{HubSettings, Site};
 use service::{ServiceContext, privileged_identity};
 
-use super::rules::{RuleKey, RuleKind, Rules};
+use super::rules::{Compiled, Rule, RuleKey, RuleKind, Rules};
 
 /// The interval at which the site examines the pipelines of the hub.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A pipeline of the hub that the site lacks, or has with another definition.
+struct PipelineChange {
+    key: RuleKey,
+    definition: (RuleText, Compiled),
+    is_new: bool,
+}
 
 /// The task that changes a site.
 pub(super) struct ManagedSite {
@@ -27,11 +34,15 @@ pub(super) struct ManagedSite {
 }
 
 impl ManagedSite {
+    /// Applies the stored settings, and then each version that the hub offers.
     pub(super) async fn run(self) {
         if self.file.managed.is_empty() {
-            // The site can have pipelines from a time at which it was managed.
-            return self.restore(&HubSettings::default()).await;
+            // The site is not managed. Apply empty settings to delete the pipelines that remain
+            // from a time at which it was.
+            self.restore(&HubSettings::default()).await;
+            return;
         }
+
         let mut offered = match HubSettings::read(&self.context).await {
             Ok(stored) => stored,
             Err(error) => {
@@ -40,11 +51,14 @@ impl ManagedSite {
             }
         };
         let mut applied = offered.clone();
+
         loop {
+            // With `Err` as the error handler, the first part that fails rejects the settings.
             let mut result = Box::pin(self.apply(&offered, Err)).await;
             if result.is_ok() {
                 result = offered.save(&self.context).await.map_err(|error| error.to_string());
             }
+
             let version = offered.version;
             if let Err(error) = &result {
                 tracing::warn!("the site rejects version {version} of the hub's settings: {error}");
@@ -54,6 +68,7 @@ impl ManagedSite {
                 applied.clone_from(&offered);
             }
             self.site.report_settings(applied.version, &offered, result.err().as_deref());
+
             offered = tokio::select! {
                 next = self.site.next_settings(Some(&offered)) => next,
                 never = self.watch_pipelines(&applied) => match never {},
@@ -63,7 +78,7 @@ impl ManagedSite {
 
     /// Reports a pipeline of the running settings that fails or was deleted at the site.
     async fn watch_pipelines(&self, applied: &HubSettings) -> Infallible {
-        let pipelines = ManagedSettings::parse(&applied.text).map(|own| own.pipelines);
+        let pipelines = ManagedSettings::parse(&applied.text).map(|settings| settings.pipelines);
         let names: Vec<String> = pipelines.unwrap_or_default().into_keys().collect();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -90,22 +105,72 @@ impl ManagedSite {
         }
     }
 
-    /// Applies settings. `on_error` decides whether a part that fails ends the attempt.
+    /// Applies the hub's settings. `on_error` gets the error of a part that fails: it returns `Err`
+    /// to end the attempt, or `Ok` to continue without that part.
     async fn apply(
         &self,
         offered: &HubSettings,
         on_error: fn(String) -> Result<(), String>,
     ) -> Result<(), String> {
         let managed = ManagedSettings::parse(&offered.text)?;
-        let of_file = ManagedSettings::parse("")?.for_site(&self.file)?;
-        let settings = managed.for_site(&self.file);
-        let mut settings = settings.or_else(|error| on_error(error).map(|()| of_file.clone()))?;
+        // The fallback is what the file alone configures, without any setting of the hub.
+        let fallback = ManagedSettings::parse("")?.for_site(&self.file)?;
+        let mut settings = match managed.for_site(&self.file) {
+            Ok(settings) => settings,
+            Err(error) => {
+                on_error(error)?;
+                fallback.clone()
+            }
+        };
+
         let hub = self.context.caller("", privileged_identity("hub"));
-        let (hub, tenant) = hub.zip(self.context.broker("")).ok_or("the server is stopping")?;
+        let (Some(hub), Some(tenant)) = (hub, self.context.broker("")) else {
+            return Err("the server is stopping".to_owned());
+        };
+
+        let (changes, obsolete) =
+            self.compare_pipelines(managed, &hub.identity.user, on_error).await?;
+
+        self.links.set_uplink_rate(settings.bandwidth);
+        // Reconfigure in two steps, and keep the running uploads until the pipelines have started.
+        // No message is then lost if a pipeline fails and the settings are rejected.
+        let interim = self.site.with_running_uploads(settings.clone());
+        if let Err(error) = self.site.reconfigure(interim).await {
+            on_error(error.to_string())?;
+            settings.clone_from(&fallback);
+            self.site.reconfigure(fallback).await.map_err(|error| error.to_string())?;
+        }
+
+        for PipelineChange { key, definition, is_new } in changes {
+            let put = self.rules.put(&tenant, key.clone(), definition, &hub, is_new).await;
+            let rule = put.map_err(|error| format!("cannot save {key}: {error}"))?;
+            rule.monitor.wait_until_started().await;
+            if let Some(error) = rule.monitor.status().error {
+                on_error(format!("{key} does not start: {error}"))?;
+            }
+        }
+        self.site.reconfigure(settings).await.map_err(|error| error.to_string())?;
+
+        // Delete last, because that also deletes the read positions and cannot be undone.
+        for rule in obsolete {
+            let deleted = self.rules.delete(&tenant, &rule.key).await;
+            deleted.map_err(|error| format!("cannot delete {}: {error}", rule.key))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the pipelines to create or replace, and the rules of `hub_user` to delete.
+    /// A pipeline that the site's file forbids is skipped if `on_error` returns `Ok`.
+    async fn compare_pipelines(
+        &self,
+        managed: ManagedSettings,
+        hub_user: &str,
+        on_error: fn(String) -> Result<(), String>,
+    ) -> Result<(Vec<PipelineChange>, Vec<Arc<Rule>>), String> {
+        // Each rule that the hub has created is obsolete, unless the settings still have it.
         let mut obsolete = self.rules.all().await;
         obsolete.retain(|rule| {
-            rule.key.tenant.is_empty()
-                && rule.monitor.status().creator.as_deref() == Some(&*hub.identity.user)
+            rule.key.tenant.is_empty() && rule.monitor.status().creator.as_deref() == Some(hub_user)
         });
         let mut changes = Vec::new();
         for (name, text) in managed.pipelines {
@@ -117,34 +182,15 @@ impl ManagedSite {
                 on_error(error)?;
                 continue;
             }
-            let old = obsolete.iter().find(|rule| rule.key == key).and_then(|old| old.definition());
+
+            let old_rule = obsolete.iter().find(|rule| rule.key == key);
+            let old_definition = old_rule.and_then(|rule| rule.definition());
             obsolete.retain(|rule| rule.key != key);
-            if old.as_ref() != Some(&text.public) {
-                changes.push((key, (text, compiled), old.is_none()));
+            if old_definition.as_ref() != Some(&text.public) {
+                let is_new = old_definition.is_none();
+                changes.push(PipelineChange { key, definition: (text, compiled), is_new });
             }
         }
-        self.links.set_uplink_rate(settings.bandwidth);
-        // No upload ends before the pipelines run, so that rejected settings lose no message.
-        let interim = self.site.with_running_uploads(settings.clone());
-        if let Err(error) = self.site.reconfigure(interim).await {
-            on_error(error.to_string())?;
-            settings.clone_from(&of_file);
-            self.site.reconfigure(of_file).await.map_err(|error| error.to_string())?;
-        }
-        for (key, definition, is_new) in changes {
-            let put = self.rules.put(&tenant, key.clone(), definition, &hub, is_new).await;
-            let rule = put.map_err(|error| format!("cannot save {key}: {error}"))?;
-            rule.monitor.wait_until_started().await;
-            if let Some(error) = rule.monitor.status().error {
-                on_error(format!("{key} does not start: {error}"))?;
-            }
-        }
-        self.site.reconfigure(settings).await.map_err(|error| error.to_string())?;
-        // This step is the last, because it also deletes the positions.
-        for rule in obsolete {
-            let deleted = self.rules.delete(&tenant, &rule.key).await;
-            deleted.map_err(|error| format!("cannot delete {}: {error}", rule.key))?;
-        }
-        Ok(())
+        Ok((changes, obsolete))
     }
 }

@@ -14,7 +14,7 @@ use storage_journal::JournalEngine;
 use storage_journal::format::tier_rows::ObjectRow;
 use storage_journal::objects::ObjectError;
 use storage_journal::tier::{ObjectTier, TierOptions};
-use storage_object::backup::{Backups, CatalogWriter, RESTORE_MARKER, Repository};
+use storage_object::backup::{Backups, ImageWriter, RESTORE_MARKER, Repository};
 use storage_object::{Keys, RemoteStore, StoreOptions};
 
 use config::{Config, ObjectStoreConfig, Secret, TierConfig};
@@ -54,6 +54,7 @@ impl ObjectStorage {
                 config.data_dir.display()
             )));
         }
+
         let tier_store = open_store("tier.url", &config.tier.url, &config.object_store)?;
         let backup_store = open_store("backup.url", &config.backup.url, &config.object_store)?;
         let mut is_available = true;
@@ -73,13 +74,16 @@ impl ObjectStorage {
                 }
             }
         }
+
         let options = tier_options(&config.tier, random_id()?);
         let tier = tier_store.map(|store| {
             let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
             (tier, store)
         });
         let backups = backup_store.map(|store| Arc::new(Backups::new(Repository::new(store))));
-        if let Some(backups) = backups.as_ref().filter(|_| is_available) {
+        if let Some(backups) = &backups
+            && is_available
+        {
             backups.load_last_success();
         }
         Ok(Self { tier, backups, shard_tiers: Mutex::default(), reported_faults: Mutex::default() })
@@ -213,14 +217,15 @@ pub fn start_uploader(
     config: &Config,
     context: &ServiceContext,
 ) -> Result<(), ObjectStorageError> {
-    let Some(mut uploader) = journal(engine).and_then(|journal| journal.uploader(engine.clone()))
-    else {
+    let uploader = journal(engine).and_then(|journal| journal.uploader(engine.clone()));
+    let Some(mut uploader) = uploader else {
         return check_no_objects(&**engine);
     };
+
     if let Some((_, store)) = &stores.tier {
-        let writer = CatalogWriter::new(store.clone(), shard, cluster_id, redact_row);
+        let writer = ImageWriter::new(store.clone(), shard, cluster_id, redact_row);
         let interval = Duration::from_millis(config.tier.catalog_interval.0);
-        uploader.upload_catalog(Box::new(writer), interval);
+        uploader.upload_image(Box::new(writer), interval);
     }
     // The replicas of a cluster are different directories with one history.
     if !config.cluster.is_enabled()
@@ -228,9 +233,11 @@ pub fn start_uploader(
     {
         uploader.set_directory_id(id);
     }
+
     let handle = uploader
         .spawn()
         .map_err(|error| ObjectStorageError(format!("failed to start the uploader: {error}")))?;
+    // The task only owns the handle, so that the handle is dropped when the kernel closes.
     context.spawn(async move {
         let _handle = handle;
         std::future::pending::<()>().await;
@@ -238,6 +245,7 @@ pub fn start_uploader(
     Ok(())
 }
 
+/// Returns the value that a row has in the recovery image, or `None` if it is left out.
 fn redact_row(
     table: &str,
     key: &[u8],
@@ -264,14 +272,17 @@ fn store_options(config: &ObjectStoreConfig) -> Result<StoreOptions, String> {
         });
         text.map_err(|reason| format!("object_store.{name}: {reason}"))
     };
+
     let is_separator = |letter: char| letter == ',' || letter.is_whitespace();
     let current = read("encryption_key", &config.encryption_key)?;
     if current.as_ref().is_some_and(|key| key.contains(is_separator)) {
         return Err("object_store.encryption_key: it must not contain spaces or commas".to_owned());
     }
+
     let previous = read("previous_encryption_keys", &config.previous_encryption_keys)?;
     let previous = previous.iter().flat_map(|keys| keys.split(is_separator));
     let previous: Vec<_> = previous.filter(|key| !key.is_empty()).map(str::as_bytes).collect();
+
     let keys =
         Keys::new(current.as_deref().map(str::as_bytes), &previous, config.allow_unencrypted);
     let keys = keys.map_err(|reason| format!("[object_store]: {reason}"))?;
@@ -306,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn catalog_without_a_key_has_the_rows_of_every_coordinator() {
+    fn image_without_a_key_has_the_rows_of_every_coordinator() {
         let protocols = crate::registry::protocols::all();
         let mut omitted = BTreeSet::new();
         let hosted = protocols.iter().flat_map(|it| it.coordinators(broker_api::Seed([0; 32])));

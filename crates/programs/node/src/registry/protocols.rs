@@ -144,26 +144,41 @@ pub fn fence_in_copy(
 /// Returns the addresses of the listeners that also accept clients at a second address, each with
 /// that address. This is the VIP port of RocketMQ, unless the configuration uses it otherwise.
 pub fn companion_addresses(config: &Config) -> Vec<(SocketAddr, SocketAddr)> {
+    /// The distance by which the VIP port is below the main port.
+    const VIP_PORT_OFFSET: u16 = 2;
+
+    if !config.remoting.vip_channel {
+        return Vec::new();
+    }
+
     let remoting = all().iter().position(|protocol| protocol.name() == "rocketmq_remoting");
-    let listeners =
-        config.listeners().flat_map(|config::ProtocolListener { protocol, endpoints, .. }| {
-            endpoints.0.iter().filter_map(move |endpoint| match endpoint {
-                Endpoint::Ip(address) => Some((protocol, *address)),
-                Endpoint::Unix(_) => None,
-            })
-        });
-    let listeners: Vec<_> = listeners.collect();
-    let others = config.http.listen.0.iter().chain(&config.http.tls_listen.0).copied();
-    let used = listeners.iter().map(|(_, address)| *address).chain(others);
-    let used: Vec<u16> =
-        used.chain(config.cluster.listen.parse().ok()).map(|it| it.port()).collect();
-    let companion = |&(protocol, main): &(usize, SocketAddr)| {
-        let port = main.port().checked_sub(2).filter(|port| *port > 0 && !used.contains(port))?;
-        let mut second = main;
-        second.set_port(port);
-        (config.remoting.vip_channel && Some(protocol) == remoting).then_some((main, second))
-    };
-    listeners.iter().filter_map(companion).collect()
+    let mut main_addresses = Vec::new();
+    let mut used_ports = Vec::new();
+    for listener in config.listeners() {
+        for endpoint in &listener.endpoints.0 {
+            let Endpoint::Ip(address) = endpoint else { continue };
+            used_ports.push(address.port());
+            if Some(listener.protocol) == remoting {
+                main_addresses.push(*address);
+            }
+        }
+    }
+    let http_addresses = config.http.listen.0.iter().chain(&config.http.tls_listen.0);
+    used_ports.extend(http_addresses.map(SocketAddr::port));
+    if let Ok(address) = config.cluster.listen.parse::<SocketAddr>() {
+        used_ports.push(address.port());
+    }
+
+    let mut pairs = Vec::new();
+    for main in main_addresses {
+        let port = main.port().saturating_sub(VIP_PORT_OFFSET);
+        if port > 0 && !used_ports.contains(&port) {
+            let mut companion = main;
+            companion.set_port(port);
+            pairs.push((main, companion));
+        }
+    }
+    pairs
 }
 
 /// Returns `true` if the server starts without a protocol whose default port is in use. Many other
@@ -325,7 +340,10 @@ pub fn monitored_stream_name(details: &broker_api::StreamDetails) -> String {
 /// exchanges, and the second subscription, which has an odd number, is omitted.
 #[cfg(feature = "standard")]
 pub fn monitored_subscription(status: broker::SubscriptionStatus) -> Option<String> {
-    let filter = status.number.is_multiple_of(2).then_some(status.filter)?;
+    if !status.number.is_multiple_of(2) {
+        return None;
+    }
+    let filter = status.filter;
     let subject =
         Filter::mqtt(&filter.clone().into()).ok().and_then(|filter| filter.to_nats().ok());
     Some(subject.map_or(filter, |name| String::from_utf8_lossy(&name).into_owned()))
@@ -391,7 +409,7 @@ pub fn set_queue_type(
     kind: broker_api::QueueType,
 ) -> Result<(), String> {
     let is_classic = kind == broker_api::QueueType::Classic;
-    is_classic.then_some(()).ok_or_else(|| format!("this build has no {} queues", kind.name()))
+    if is_classic { Ok(()) } else { Err(format!("this build has no {} queues", kind.name())) }
 }
 
 #[cfg(feature = "standard")]

@@ -18,6 +18,31 @@ fn managed_settings(context: &ServiceContext, config: &Config) -> Option<SiteSet
     ManagedSettings::parse(&stored.text).ok()?.for_site(&config.sync).ok()
 }
 
+/// Starts a site with the last settings from its hub, or else with those of the file.
+fn start_site(
+    context: &ServiceContext,
+    config: &Config,
+    of_file: SiteSettings,
+    message_bytes: usize,
+) -> Result<Arc<Site>, String> {
+    // `ManagedSite` reports why the settings of the hub no longer apply.
+    if let Some(of_hub) = managed_settings(context, config)
+        && let Ok(site) = Site::start(context, of_hub, message_bytes)
+    {
+        return Ok(site);
+    }
+    Site::start(context, of_file, message_bytes)
+        .map_err(|error| format!("failed to start sync: {error}"))
+}
+
+fn has_leaf_listener(config: &Config) -> bool {
+    let index =
+        super::protocols::all().iter().position(|protocol| protocol.name() == leafnode::NAME);
+    config
+        .listeners()
+        .any(|listener| Some(listener.protocol) == index && !listener.endpoints.0.is_empty())
+}
+
 /// The services that copy records between streams and servers.
 #[derive(Clone, Debug)]
 pub struct Replication {
@@ -44,15 +69,15 @@ impl Replication {
         let message_bytes =
             usize::try_from(config.limits.max_message_bytes.0).unwrap_or(usize::MAX);
         let settings = config.site_settings().map_err(|(key, text)| format!("{key}: {text}"))?;
+
         // A site belongs to the default tenant.
-        let settings = settings.filter(|_| context.is_home(""));
-        let site = settings.map(|of_file| {
-            let start = |settings| Site::start(context, settings, message_bytes);
-            // `ManagedSite` reports why the settings of the hub no longer apply.
-            let managed = managed_settings(context, config).and_then(|stored| start(stored).ok());
-            managed.map_or_else(|| start(of_file), Ok)
-        });
-        let site = site.transpose().map_err(|error| format!("failed to start sync: {error}"))?;
+        let site = if let Some(of_file) = settings
+            && context.is_home("")
+        {
+            Some(start_site(context, config, of_file, message_bytes)?)
+        } else {
+            None
+        };
         if let Some(site) = site.clone() {
             links.watch(Box::new(move |event| {
                 let (LeafLinkEvent::Up(link) | LeafLinkEvent::Down(link)) = event;
@@ -61,13 +86,10 @@ impl Replication {
                 }
             }));
         }
+
         let silent_after = config.sync.silent_after.0.map(|time| Duration::from_millis(time.0));
         let hub = Hub::new(context.clone(), message_bytes, silent_after);
-        let protocol = super::protocols::all().iter().position(|own| own.name() == leafnode::NAME);
-        if config
-            .listeners()
-            .any(|listener| Some(listener.protocol) == protocol && !listener.endpoints.0.is_empty())
-        {
+        if has_leaf_listener(config) {
             context.spawn(hub.clone().load_all());
         }
         Ok(Self { sources: SourceService::start(context.clone()), hub, site, links })

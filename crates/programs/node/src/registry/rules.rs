@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
-use broker::{Broker, CallerInfo, StoredRule};
+use broker::{CallerInfo, StoredRule, TenantBroker};
 use config::{Config, RuleText};
 use model::subject::Subject;
 use pipeline::{Pipeline, Plan};
@@ -154,7 +154,7 @@ struct Stored {
     state_name: String,
     text: RuleText,
     /// A tenant that is deleted and created again has another broker.
-    tenant: Weak<Broker>,
+    tenant: Weak<TenantBroker>,
 }
 
 /// A pipeline or connector.
@@ -177,6 +177,7 @@ impl Rule {
     ) -> Self {
         let (stored, creator) = stored.unzip();
         let state_name = stored.as_ref().map_or(&key.name, |stored| &stored.state_name);
+
         let (monitor, task) = match compiled {
             Compiled::Pipeline(plan) => {
                 let pipeline = Pipeline::start(context, plan, state_name, creator);
@@ -309,6 +310,7 @@ impl Rules {
             is_loaded: watch::Sender::new(false),
             changes: tokio::sync::Mutex::new(()),
         });
+
         let start = |kind, name: String, tenant: String, compiled| {
             if context.is_home(&tenant) {
                 rules.insert(Rule::start(context, RuleKey { kind, name, tenant }, compiled, None));
@@ -325,6 +327,7 @@ impl Rules {
             let tenant = definition.tenant.clone();
             start(RuleKind::Connector, name, tenant, Compiled::Connector(Box::new(definition)));
         }
+
         let tenants = context.tenants().into_iter().filter_map(|name| context.broker(&name));
         let stored: Vec<_> = tenants
             .flat_map(|tenant| tenant.rules().into_iter().map(move |rule| (tenant.clone(), rule)))
@@ -334,7 +337,10 @@ impl Rules {
         } else {
             context.spawn(rules.clone().load(stored));
         }
-        if context.broker("").is_some_and(|first| first.home() != broker_api::ShardId::META) {
+
+        let is_data_shard =
+            context.broker("").is_some_and(|broker| broker.home() != broker_api::ShardId::META);
+        if is_data_shard {
             context.spawn(Self::watch_orphans(Arc::downgrade(&rules)));
         }
         Ok(rules)
@@ -350,7 +356,9 @@ impl Rules {
         }
     }
 
-    async fn load(self: Arc<Self>, stored: Vec<(Arc<Broker>, StoredRule)>) {
+    /// Compiles and starts the stored rules. If the secrets of a rule cannot be decrypted, it is
+    /// compiled without them.
+    async fn load(self: Arc<Self>, stored: Vec<(Arc<TenantBroker>, StoredRule)>) {
         for (tenant, StoredRule { definition, secrets }) in stored {
             let Ok(row) = serde_json::from_slice::<Row>(&definition) else {
                 tracing::warn!("skipped a stored rule that a newer version has written");
@@ -366,6 +374,7 @@ impl Rules {
                 );
                 continue;
             }
+
             let secrets = secrets.and_then(|stored| {
                 self.keys.decrypt(&key.to_string(), str::from_utf8(&stored).ok()?)
             });
@@ -390,9 +399,10 @@ impl Rules {
         self.is_loaded.send_replace(true);
     }
 
+    /// Starts and registers a stored rule. One that cannot run is registered as invalid.
     fn start_stored(
         &self,
-        tenant: &Arc<Broker>,
+        tenant: &Arc<TenantBroker>,
         key: RuleKey,
         row: Row,
         text: RuleText,
@@ -404,6 +414,7 @@ impl Rules {
             let creator = Creator::restore(tenant, creator.into(), compiled.destinations());
             Ok((compiled, creator.ok_or("its creator cannot be read; save it again")?))
         });
+
         let rule = match ready {
             Ok((compiled, creator)) => {
                 Rule::start(&self.context, key, compiled, Some((stored, creator)))
@@ -483,6 +494,7 @@ impl Rules {
             #[cfg(not(feature = "standard"))]
             RuleKind::Connector => Err("this build has no connectors".to_owned()),
         };
+
         let (sender, result) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
         let started = thread.name("rule".to_owned()).spawn(move || drop(sender.send(compile())));
@@ -498,7 +510,7 @@ impl Rules {
     /// Returns the reason why nothing was changed.
     pub async fn put(
         &self,
-        tenant: &Arc<Broker>,
+        tenant: &Arc<TenantBroker>,
         key: RuleKey,
         (text, compiled): (RuleText, Compiled),
         creator: &CallerInfo,
@@ -506,10 +518,11 @@ impl Rules {
     ) -> Result<Arc<Rule>, RuleError> {
         let _guard = self.changes.lock().await;
         let (old, others): (Vec<_>, Vec<_>) =
-            self.all().await.into_iter().partition(|it| it.key == key);
+            self.all().await.into_iter().partition(|rule| rule.key == key);
         let old = old.first();
         check_conflicts(&key, &compiled, old.map(|old| &**old), &others, create_only)?;
         check_pipeline_text(&key, &text, &others)?;
+
         let state_name = match old.and_then(|old| old.stored.as_ref()) {
             Some(stored) => stored.state_name.clone(),
             None => format!("{}.{:08x}", key.name, getrandom::u32().map_err(unavailable)?),
@@ -522,23 +535,30 @@ impl Rules {
             user: creator.identity.user.to_string(),
             creator: creator.encode_with_scope().into(),
         };
-        let secrets = serde_json::to_string(&text.secrets).map_err(unavailable)?;
-        let secrets =
-            (!text.secrets.is_empty()).then(|| self.keys.encrypt(&key.to_string(), secrets));
+        let secrets = if text.secrets.is_empty() {
+            None
+        } else {
+            let plain = serde_json::to_string(&text.secrets).map_err(unavailable)?;
+            Some(self.keys.encrypt(&key.to_string(), plain).map_err(unavailable)?)
+        };
         let stored = StoredRule {
             definition: serde_json::to_vec(&row).map_err(unavailable)?.into(),
-            secrets: secrets.transpose().map_err(unavailable)?.map(Into::into),
+            secrets: secrets.map(Into::into),
         };
         store(tenant, &key, Some(stored)).await?;
+
         if let Some(old) = old {
             old.monitor.stop();
+            // A changed pipeline takes over the position of the old one.
             if let Some(plan) = compiled.plan() {
                 old.forget(Some(plan)).await;
             }
         }
         let rule = self.start_stored(tenant, key, row, text, Ok(compiled));
-        // The position of a connector belongs to its kind.
-        if let Some(old) = old.filter(|old| old.monitor.status().kind != rule.monitor.status().kind)
+        // Delete the old position if the kind of connector has changed, because a position is valid
+        // only for its kind.
+        if let Some(old) = old
+            && old.monitor.status().kind != rule.monitor.status().kind
         {
             old.forget(None).await;
         }
@@ -550,21 +570,23 @@ impl Rules {
     /// # Errors
     ///
     /// Returns the reason why nothing was changed.
-    pub async fn delete(&self, tenant: &Arc<Broker>, key: &RuleKey) -> Result<(), RuleError> {
+    pub async fn delete(&self, tenant: &Arc<TenantBroker>, key: &RuleKey) -> Result<(), RuleError> {
         let _guard = self.changes.lock().await;
         let rule = self.all().await.into_iter().find(|rule| rule.key == *key);
         let rule = rule.ok_or(RuleError::NotFound)?;
         if rule.stored.is_none() {
             return Err(of_file());
         }
+
         store(tenant, key, None).await?;
         self.lock().remove(key);
         rule.monitor.stop();
         rule.monitor.release_capture();
         rule.forget(None).await;
-        if let Err(error) =
-            rule.monitor.set_paused(false).await.and(forget_replays(&rule.monitor).await)
-        {
+
+        let resumed = rule.monitor.set_paused(false).await;
+        let replays_forgotten = forget_replays(&rule.monitor).await;
+        if let Err(error) = resumed.and(replays_forgotten) {
             tracing::warn!("{key}: {error}");
         }
         Ok(())
@@ -592,6 +614,7 @@ impl Rules {
     }
 }
 
+/// Checks a new or changed rule against its `old` version and the `others` of all tenants.
 fn check_conflicts(
     key: &RuleKey,
     compiled: &Compiled,
@@ -605,21 +628,25 @@ fn check_conflicts(
         (other.kind, &other.name) == (key.kind, &key.name)
             && (key.tenant.is_empty() || other.tenant == key.tenant)
     };
-    let mut all = others.iter().map(|rule| &**rule).chain(old);
-    if all.any(|rule| rule.stored.is_none() && has_name(rule)) {
+    let mut existing = others.iter().map(|rule| &**rule).chain(old);
+    let is_defined_in_file = existing.any(|rule| rule.stored.is_none() && has_name(rule));
+    if is_defined_in_file {
         return Err(of_file());
-    } else if old.is_some() && create_only {
+    }
+    if old.is_some() && create_only {
         return conflict("it already exists");
     }
+
     let of_tenant = others.iter().filter(|rule| rule.key.tenant == key.tenant);
     if of_tenant.clone().filter(|rule| rule.stored.is_some()).count() >= RULES_MAX {
         return conflict(&format!(
             "limit of {RULES_MAX} pipelines and connectors reached; delete unused ones"
         ));
     }
+
     let Some(plan) = compiled.plan() else { return Ok(()) };
-    let plans: Vec<_> =
-        std::iter::once(plan).chain(of_tenant.filter_map(|it| it.plan())).cloned().collect();
+    let mut plans = vec![plan.clone()];
+    plans.extend(of_tenant.filter_map(|rule| rule.plan()).cloned());
     match pipeline::find_cycle(&plans) {
         Some(_) => conflict("other pipelines feed the output back into this pipeline"),
         None => Ok(()),
@@ -635,8 +662,10 @@ fn check_pipeline_text(
     if key.tenant.is_empty() || key.kind != RuleKind::Pipeline {
         return Ok(());
     }
-    let own = others.iter().filter(|it| it.key.tenant == key.tenant && it.key.kind == key.kind);
-    let texts = own.filter_map(|rule| rule.text()).chain([text]);
+
+    let pipelines =
+        others.iter().filter(|rule| rule.key.tenant == key.tenant && rule.key.kind == key.kind);
+    let texts = pipelines.filter_map(|rule| rule.text()).chain([text]);
     if texts.map(|text| text.public.len()).sum::<usize>() > PIPELINE_TEXT_BYTES_MAX {
         return Err(RuleError::Conflict(format!(
             "the definitions of the tenant's pipelines would exceed {} KiB; shorten or delete some",
@@ -647,7 +676,7 @@ fn check_pipeline_text(
 }
 
 async fn store(
-    tenant: &Arc<Broker>,
+    tenant: &Arc<TenantBroker>,
     key: &RuleKey,
     rule: Option<StoredRule>,
 ) -> Result<(), RuleError> {

@@ -30,19 +30,15 @@ fn start_rules(
 
 /// Returns `true` if a pipeline or a connector of the configuration works for a tenant.
 pub fn is_configured_for(config: &Config, tenant: &str) -> bool {
-    let tenants: Vec<String> = Vec::new();
-    let tenants = {
-        let plans = config::pipeline_plans(config).unwrap_or_default();
-        [tenants, plans.iter().map(|plan| plan.definition().tenant.clone()).collect()].concat()
-    };
+    let plans = config::pipeline_plans(config).unwrap_or_default();
     #[cfg(feature = "standard")]
-    let tenants = {
-        let definitions = config::connector_definitions(config).unwrap_or_default();
-        [tenants, definitions.into_iter().map(|one| one.tenant).collect()].concat()
-    };
-    // A build can have neither.
-    let _ = config;
-    tenants.iter().any(|name| name == tenant)
+    {
+        let connectors = config::connector_definitions(config).unwrap_or_default();
+        if connectors.iter().any(|connector| connector.tenant == tenant) {
+            return true;
+        }
+    }
+    plans.iter().any(|plan| plan.definition().tenant == tenant)
 }
 
 /// The running services.
@@ -74,6 +70,7 @@ impl RunningServices {
         let replication = Replication::start(&context, config, state.leaf_links.clone())
             .map_err(ServiceStartError)?;
         let rules = start_rules(&context, config, state)?;
+
         if let Some(site) = replication.site.clone() {
             let managed = ManagedSite {
                 context: context.clone(),
@@ -84,6 +81,7 @@ impl RunningServices {
             };
             context.spawn(managed.run());
         }
+
         Ok(Self {
             replication,
             rules,

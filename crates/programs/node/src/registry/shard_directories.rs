@@ -119,6 +119,7 @@ impl ShardDirectories {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
+
         let mut ids = Vec::new();
         for entry in entries {
             let path = entry?.path();

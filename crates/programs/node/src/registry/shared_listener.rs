@@ -93,22 +93,32 @@ struct SelectingSession {
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the session's own method")]
 impl Session for SelectingSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
+        // `second` has the other protocol's session and the headers that select it. It is `None`
+        // once the protocol is chosen.
         let Some((headers, second)) = &mut self.second else {
             return self.current.handle(now, input, out);
         };
+
+        // The first bytes select the protocol. Its session becomes `current`, and the other one is
+        // dropped.
         if let Input::Bytes(bytes) = &input {
             if headers.iter().any(|header| bytes.starts_with(header)) {
                 std::mem::swap(&mut self.current, second);
             } else if headers.iter().any(|header| header.starts_with(bytes)) {
+                // The bytes are only the start of a header, so the decision needs more of them.
                 return Ok(());
             }
             self.second = None;
-        } else if let Input::Notice(notice @ Notice::PublishingBlocked(_)) = &input {
+            return self.current.handle(now, input, out);
+        }
+
+        if let Input::Notice(notice @ Notice::PublishingBlocked(_)) = &input {
             // The driver does not repeat this notice, so both sessions must remember it.
             second.handle(now, Input::Notice(notice.clone()), out)?;
         } else if matches!(input, Input::Opened) {
             second.handle(now, Input::Opened, out)?;
         }
+
         self.current.handle(now, input, out)
     }
 

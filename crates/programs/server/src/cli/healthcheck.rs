@@ -32,6 +32,7 @@ pub(super) fn run(loaded: &LoadedConfig, probe: &ProbeArgs) -> Result<(), String
         ProbeArgs { stoppable: true, .. } => "/health/stoppable",
         ProbeArgs { .. } => "/health/live",
     };
+
     let began = Instant::now();
     loop {
         let result = check(loaded, path);
@@ -79,11 +80,13 @@ pub(super) fn http_request(
     let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
     socket.set_read_timeout(Some(read_timeout))?;
     socket.set_write_timeout(Some(TIMEOUT))?;
+
     let length = body.len();
     write!(
         socket,
         "{head}Host: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     )?;
+
     let mut response = String::new();
     socket.take(64 * 1024).read_to_string(&mut response)?;
     let status = response.split(' ').nth(1).and_then(|status| status.parse().ok());

@@ -49,6 +49,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     for warning in &loaded.warnings {
         print_error(warning);
     }
+
     let config = &loaded.config;
     let obstacle = if config.cluster.is_enabled() {
         Some(
@@ -66,6 +67,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
             Err(message.to_owned())
         };
     }
+
     let given = args.password.read()?;
     let password = match &given {
         Some(given) => given.clone(),
@@ -73,21 +75,28 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     };
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
-    let data_dir = config.data_dir.display();
+
     become_owner(&config.data_dir)?;
     let engine = engines::open(config, None).map_err(one_line)?;
-    let first = put_first_user(&*engine, &user).map_err(one_line);
+    let is_created = put_first_user(&*engine, &user).map_err(one_line);
     engine.close();
-    if !first? {
+    if !is_created? {
+        let data_dir = config.data_dir.display();
         let message =
             format!("data directory {data_dir}: a user already exists; nothing was changed");
         return if args.if_needed { print(&(message + "\n")) } else { Err(message) };
     }
+
     if given.is_some() {
         return print("created user admin with all permissions\n");
     }
-    let file = config.data_dir.join(FILE);
-    let written = write_password_file(&file, &password);
+    report_generated_password(&config.data_dir.join(FILE), &password)
+}
+
+/// Saves the password in `file` and prints it.
+fn report_generated_password(file: &Path, password: &str) -> Result<(), String> {
+    // The user exists now, so the password is printed even if the file cannot be written.
+    let written = write_password_file(file, password);
     let note = if written.is_ok() { format!("also in {}", file.display()) } else { String::new() };
     print(&format!("user      {ADMIN}\npassword  {password}\n{note}\n"))?;
     written.map_err(|error| {

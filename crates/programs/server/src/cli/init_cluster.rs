@@ -47,18 +47,19 @@ impl NodeApi<'_> {
             "{method} /api/v1/{path} HTTP/1.1\r\n{CLUSTER_SECRET_HEADER}: {secret}\r\n\
              Content-Type: application/json\r\n"
         );
+
         loop {
-            let resolved = address.to_socket_addrs().and_then(|mut all| {
-                all.next().ok_or_else(|| std::io::ErrorKind::AddrNotAvailable.into())
+            let resolved = address.to_socket_addrs().and_then(|mut addresses| {
+                addresses.next().ok_or_else(|| std::io::ErrorKind::AddrNotAvailable.into())
             });
-            let failure = match resolved
-                .and_then(|resolved| http_request(resolved, &head, body, WAIT))
-            {
+            let response = resolved.and_then(|resolved| http_request(resolved, &head, body, WAIT));
+            let failure = match response {
                 Ok((200..300, text)) => return Ok(serde_json::from_str(&text).unwrap_or_default()),
                 Ok((503, text)) => text,
                 Ok((_, text)) => return Err(format!("{address}: {text}")),
                 Err(error) => error.to_string(),
             };
+
             if began.elapsed() >= WAIT {
                 return Err(format!("{address}: {failure}"));
             }
@@ -80,20 +81,23 @@ impl NodeApi<'_> {
 pub(super) fn run(args: &InitClusterArgs) -> Result<(), String> {
     let secret = std::env::var(SECRET_VARIABLE)
         .map_err(|_| format!("set {SECRET_VARIABLE} to the value of cluster.secret"))?;
-    let (api, given) = (
-        NodeApi { address: &args.node, secret: secret.trim_end().to_owned() },
-        args.password.read()?,
-    );
+    let api = NodeApi { address: &args.node, secret: secret.trim_end().to_owned() };
+    let given = args.password.read()?;
+
     if api.is_uninitialized()? {
         api.request("POST", "cluster/init", "{}")?;
         print("founded the cluster\n")?;
     } else {
         print("the node already belongs to a cluster\n")?;
     }
+
     if args.no_user || api.request("GET", "login", "")?["setup_required"] != true {
         return Ok(());
     }
-    let password = given.clone().map_or_else(auth::generate_secret, Ok).map_err(one_line)?;
+    let password = match &given {
+        Some(given) => given.clone(),
+        None => auth::generate_secret().map_err(one_line)?,
+    };
     api.request("POST", "setup", &json!({ "user": ADMIN, "password": password }).to_string())?;
     match given {
         Some(_) => print("created user admin with all permissions\n"),

@@ -1,7 +1,7 @@
 //! `robust-server restore`: restores a backup or the object tier into an empty data directory.
 
-mod catalogs;
 mod destination;
+mod images;
 
 use std::sync::Arc;
 
@@ -67,14 +67,16 @@ impl RestoreArgs {
 pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.clone().load(sections).map_err(one_line)?;
     let config = &loaded.config;
+
     let has_role = |role| config.cluster.is_enabled() && config.cluster.has_role(role);
-    if (args.init || args.part.is_some()) && !has_role("engine")
-        || args.founds() && !has_role("meta")
-    {
+    let lacks_engine_role = (args.init || args.part.is_some()) && !has_role("engine");
+    let lacks_meta_role = args.founds() && !has_role("meta");
+    if lacks_engine_role || lacks_meta_role {
         let text = "--init and --part need a cluster node with the role engine, and the founder also \
                     needs the role meta; set cluster.listen and cluster.roles";
         return Err(text.to_owned());
     }
+
     become_owner(&config.data_dir)?;
     let failed =
         |reason: String| format!("failed to restore into {}: {reason}", config.data_dir.display());
@@ -83,26 +85,33 @@ pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(),
     if args.from_tier {
         let store = tier.ok_or("tier.url is not set; set it to the store of the lost server")?;
         if args.list {
-            return catalogs::print_list(&store);
+            return images::print_list(&store);
         }
-        return catalogs::recover(config, &store, &args).map_err(failed);
+        return images::recover(config, &store, &args).map_err(failed);
     }
+
     let unset = "backup.url is not set; set it to the backups, or use --from-tier";
     let repository = Repository::new(open("backup.url", &config.backup.url)?.ok_or(unset)?);
     if args.list {
-        let backups = repository.list().map_err(one_line)?;
-        if backups.is_empty() {
-            return Err(format!("{} contains no backup; check backup.url", config.backup.url));
-        }
-        let lines = backups.into_iter().map(|(id, summary)| {
-            let size = summary.map(|one| format!("{} bytes", one.local_bytes + one.object_bytes));
-            format!("{id}  {}\n", size.unwrap_or_else(one_line))
-        });
-        return print(&lines.collect::<String>());
+        return print_backups(config, &repository);
     }
     restore(config, &args, &repository, tier.as_deref()).map_err(failed)
 }
 
+fn print_backups(config: &Config, repository: &Repository) -> Result<(), String> {
+    let backups = repository.list().map_err(one_line)?;
+    if backups.is_empty() {
+        return Err(format!("{} contains no backup; check backup.url", config.backup.url));
+    }
+
+    let lines = backups.into_iter().map(|(id, summary)| match summary {
+        Ok(summary) => format!("{id}  {} bytes\n", summary.local_bytes + summary.object_bytes),
+        Err(error) => format!("{id}  {}\n", one_line(error)),
+    });
+    print(&lines.collect::<String>())
+}
+
+/// Restores a backup, or this node's part of its shards.
 fn restore(
     config: &Config,
     args: &RestoreArgs,
@@ -117,25 +126,30 @@ fn restore(
     if tier.is_none() && backup.summary.object_bytes > 0 {
         return Err("the backup contains records of the object tier; set tier.url".to_owned());
     }
+
     let Part { number, count } = args.part.unwrap_or(Part { number: 1, count: 1 });
-    let own = backup.divide(count.into()).swap_remove(usize::from(number - 1));
+    let local_shards = backup.divide(count.into()).swap_remove(usize::from(number - 1));
     let mut destination = Destination::claim(config, tier).map_err(one_line)?;
     for (id, shard) in &backup.shards {
-        let engine = if own.contains(id) {
+        let engine = if local_shards.contains(id) {
             let (engine, lost) = shard.restore(&destination.target(*id)?).map_err(one_line)?;
             for error in lost {
                 print(&format!("{error}; the alarm object_tier will name its records\n"))?;
             }
             engine
         } else {
-            // Every node reconciles the same states, so all of them make the same corrections.
+            // This shard belongs to another node. Restore only its state, temporarily, so that
+            // every node reconciles the same states and makes the same corrections.
             shard.restore_state(&destination.temporary_target(*id)?).map_err(one_line)?
         };
         destination.engines.insert(*id, Arc::new(engine));
     }
+
     destination.reconcile()?;
     destination.finish(args.founds()).map_err(one_line)?;
-    let shards = args.part.map(|_| format!("shards {own:?} of ")).unwrap_or_default();
+
+    let shards =
+        if args.part.is_some() { format!("shards {local_shards:?} of ") } else { String::new() };
     let id = &backup.summary.id;
     let name = config.data_dir.display();
     print(&format!("restored {shards}backup {id} into {name}\n"))?;

@@ -1,4 +1,4 @@
-//! `robust-server standby`: sets up, shows and promotes a standby site (ADR 149).
+//! `robust-server standby`: sets up, shows and promotes a standby cluster (ADR 149).
 
 use clap::Subcommand;
 use serde_json::json;
@@ -7,7 +7,7 @@ use super::init::become_owner;
 use super::storage::{FormatArgs, OutputFormat, time};
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
-use node::cluster::sites::{self, Status};
+use node::cluster::disaster_recovery::{self, Status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StandbyCommand {
@@ -39,7 +39,7 @@ pub(super) fn run(command: StandbyCommand, sections: &[ProtocolSection]) -> Resu
     match command {
         StandbyCommand::Init(config) => initialize(&load(config)?),
         StandbyCommand::Status { config, format } => {
-            show(&sites::status(&load(config)?).map_err(one_line)?, format.output)
+            show(&disaster_recovery::status(&load(config)?).map_err(one_line)?, format.output)
         }
         StandbyCommand::Promote { force, config } => promote(&load(config)?, force),
     }
@@ -49,7 +49,7 @@ fn initialize(config: &Config) -> Result<(), String> {
     become_owner(&config.data_dir)?;
     let name = config.data_dir.display();
     let failed = |error| format!("failed to prepare data directory {name}: {error}");
-    if let Some(rescued) = sites::initialize(config).map_err(failed)? {
+    if let Some(rescued) = disaster_recovery::initialize(config).map_err(failed)? {
         print(&format!("moved the earlier data to {}\n", rescued.display()))?;
     }
     print("this is now a standby node; start it\n")
@@ -72,25 +72,28 @@ fn show(status: &Status, format: OutputFormat) -> Result<(), String> {
         ("complete_until", json!(status.complete_until_ms.map(time))),
         ("fault", json!(status.fault)),
     ];
+
     if format == OutputFormat::Json {
         return print(&format!("{:#}\n", serde_json::Value::from_iter(fields)));
     }
-    fields.iter().filter(|(_, value)| !value.is_null()).try_for_each(|(name, value)| {
-        print(&format!("{name:<15} {}\n", value.as_str().unwrap_or(&value.to_string())))
-    })
+    for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+        print(&format!("{name:<15} {}\n", value.as_str().unwrap_or(&value.to_string())))?;
+    }
+    Ok(())
 }
 
 fn promote(config: &Config, is_forced: bool) -> Result<(), String> {
     let failed = |error| format!("failed to promote the standby site: {error}");
-    let status = sites::promote(config, is_forced).map_err(failed)?;
+    let status = disaster_recovery::promote(config, is_forced).map_err(failed)?;
     print("promoted this site; its nodes now start as a cluster\n")?;
+
     let was_forced = status.promotion.as_ref().is_some_and(|promotion| promotion.is_forced);
-    match status.complete_until_ms.zip(lag_seconds(&status)).filter(|_| was_forced) {
-        Some((time_ms, lag)) => print(&format!(
+    match (status.complete_until_ms, lag_seconds(&status)) {
+        (Some(time_ms), Some(lag)) if was_forced => print(&format!(
             "the writes that the old site has acknowledged since {} ({lag:.1} seconds ago) can be \
              missing\n",
             time(time_ms)
         )),
-        None => print("the old site has stopped serving, and no write is missing\n"),
+        _ => print("the old site has stopped serving, and no write is missing\n"),
     }
 }

@@ -104,9 +104,15 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
             open(config, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
         }
     };
-    match result.and_then(|intact| Ok(out.flush().map(|()| intact)?)) {
+
+    let is_intact = result.and_then(|is_intact| {
+        out.flush()?;
+        Ok(is_intact)
+    });
+    match is_intact {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_CORRUPT),
+        // A reader such as `head` can close the pipe early, which is no failure.
         Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
@@ -132,6 +138,7 @@ fn open(
     let name = path.display().to_string();
     let unusable =
         |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+
     let files = RealFs::read_only(path).map_err(|error| {
         unusable(if error.kind() == io::ErrorKind::NotFound {
             "not found; pass the server's data directory with --data-dir or --config".to_owned()
@@ -143,6 +150,7 @@ fn open(
     Ok((name, data_dir))
 }
 
+/// Reads all stored data and prints a report. Returns `true` if the data is intact.
 fn verify(
     name: &str,
     data_dir: &DataDir,
@@ -155,6 +163,7 @@ fn verify(
     {
         return Err(CommandError::Failed(format!("{}. {}", other.reason, other.part.advice())));
     }
+
     let intact = report.corruptions.is_empty();
     match format.output {
         OutputFormat::Json => writeln!(out, "{:#}", report_json(&report))?,
@@ -255,6 +264,8 @@ pub(super) fn put_bytes(object: &mut Value, name: &str, bytes: Option<&Bytes>) {
 pub(super) fn time(ms: i64) -> String {
     let days = ms.div_euclid(86_400_000);
     let rest = ms.rem_euclid(86_400_000);
+
+    // This is Howard Hinnant's algorithm `civil_from_days`.
     // Days since 0000-03-01, in eras of 400 years; a year begins in March.
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
@@ -265,7 +276,9 @@ pub(super) fn time(ms: i64) -> String {
     let month = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month + 2) / 5 + 1;
     let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
+    let march_year = year_of_era + era * 400;
+    let year = if month <= 2 { march_year + 1 } else { march_year };
+
     let hour = rest / 3_600_000;
     let minute = rest / 60_000 % 60;
     let second = rest / 1_000 % 60;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker::BrokerHost;
+use broker::KernelSlot;
 use broker_api::{CurrentTopology, Node, NodeEndpoint};
 use bytes::Bytes;
 use cluster::{ClusterView, NodeOptions, Roles, ServingState};
@@ -24,7 +24,7 @@ use super::leader::LeaderParts;
 use super::shard_leaders::ShardLeaders;
 use super::signals::Signals;
 use super::{
-    BoundSockets, Server, StartError, check_authentication, listen, sites, system,
+    BoundSockets, Server, StartError, check_authentication, disaster_recovery, listen, system,
     wait_for_shutdown,
 };
 use crate::lame_duck::{self, Schedule};
@@ -32,11 +32,11 @@ use admin_http::ClusterFront;
 use config::{Config, ConfigHistory, Endpoint, Transport};
 use node::auth::AuthService;
 use node::cluster::backup;
+use node::cluster::disaster_recovery::{RunningPrimary, is_standby};
 use node::cluster::messages::Announcement;
 use node::cluster::shard_connections;
-use node::cluster::sites::{PrimarySite, is_standby};
 use node::cluster::view::{self, AlarmSampler, TLS_SUFFIX, WEBSOCKET_SUFFIX};
-use node::monitor::LocalStorage;
+use node::monitor::{AlarmSample, LocalStorage};
 use node::net::bind;
 use node::os::{VERSION, systemd};
 use node::registry::shard_directories::{
@@ -62,16 +62,26 @@ pub(super) fn run(
     let secrets = config.cluster.secrets();
     let secrets =
         secrets.map_err(|(key, reason)| StartError::Cluster(format!("{key}: {reason}")))?;
-    // The users are in the kernel. Until one exists, a listener that needs a login admits nobody.
-    check_authentication(&config.security, &validated.remote, true)?;
+    // Assume that users exist, because they are in the kernel, which is not open yet. That is safe:
+    // without users, a listener that needs a login admits nobody.
+    let has_users = true;
+    check_authentication(&config.security, &validated.remote, has_users)?;
+
     if is_standby(config) {
-        return sites::run_standby(server, &start_node(server, &bound, secrets, None)?, signals);
+        return disaster_recovery::run_standby(
+            server,
+            &start_node(server, &bound, secrets, None)?,
+            signals,
+        );
     }
-    let open_replica = || open_or_replace_replica(server, &secrets, signals);
-    let replica = config.cluster.has_storage().then(open_replica).transpose()?;
-    let directories = replica.is_some().then(|| Arc::new(ShardDirectories::new(config)));
-    if replica.is_some() {
-        // A mistake in these settings must stop the node now, and not when it becomes the leader.
+
+    let mut replica = None;
+    let mut directories = None;
+    if config.cluster.has_storage() {
+        replica = Some(open_or_replace_replica(server, &secrets, signals)?);
+        directories = Some(Arc::new(ShardDirectories::new(config)));
+        // Start the service only to validate its settings, and drop it. A mistake must stop the
+        // node now, and not when it becomes the leader.
         AuthService::start(
             1,
             Bytes::new(),
@@ -81,20 +91,31 @@ pub(super) fn run(
             &server.state,
         )?;
     }
-    let node =
-        start_node(server, &bound, secrets.clone(), replica.clone().zip(directories.clone()))?;
-    let site = sites::start_primary(config, &node, signals)?;
-    let serves_clients = !site.as_ref().is_some_and(PrimarySite::has_started_stopped);
+
+    let storage = replica.clone().zip(directories.clone());
+    let node = start_node(server, &bound, secrets.clone(), storage)?;
+    let primary_role = disaster_recovery::start_primary(config, &node, signals)?;
+    // A node whose cluster was stopped for a takeover by the standby cluster serves no clients.
+    let serves_clients = !primary_role.as_ref().is_some_and(RunningPrimary::has_started_stopped);
     if serves_clients {
-        let parts =
-            NodeParts { node, secrets, replica: replica.clone(), directories, site: site.as_ref() };
+        let parts = NodeParts {
+            node,
+            secrets,
+            replica: replica.clone(),
+            directories,
+            primary_role: primary_role.as_ref(),
+        };
         serve(server, parts, bound, signals)?;
     } else {
-        sites::run_stopped(&node, signals)?;
+        disaster_recovery::run_stopped(&node, signals)?;
     }
-    replica.iter().for_each(|replica| replica.close());
-    if serves_clients && site.is_some_and(|site| site.is_stopped()) {
-        return Err(sites::restart(server));
+
+    if let Some(replica) = &replica {
+        replica.close();
+    }
+    // If the other cluster has taken over, the node starts again without serving clients.
+    if serves_clients && primary_role.is_some_and(|role| role.is_stopped()) {
+        return Err(disaster_recovery::restart(server));
     }
     tracing::info!("shutdown complete");
     Ok(())
@@ -107,7 +128,7 @@ struct NodeParts<'a> {
     /// The replica of shard 0.
     replica: Option<Arc<dyn Replica>>,
     directories: Option<Arc<ShardDirectories>>,
-    site: Option<&'a PrimarySite>,
+    primary_role: Option<&'a RunningPrimary>,
 }
 
 /// Serves clients until a signal, and shuts the node down.
@@ -119,16 +140,18 @@ fn serve(
 ) -> Result<(), StartError> {
     let config = &server.loaded.config;
     let validated = &server.validated;
-    let NodeParts { node, secrets, replica, directories, site } = parts;
+    let NodeParts { node, secrets, replica, directories, primary_role } = parts;
+
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
     let topology = CurrentTopology::pending();
-    let own = Node { topology, ..reload::node(config, validated, String::new()) };
-    let settings = server.settings(own, node.name())?;
-    let host = BrokerHost::new(worker_queues.clone(), validated.workers, broker_api::ShardId::META);
-    let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
-    let (listeners, datagrams) = listen(bound)?;
-    let local_clients = LocalClients::new(&host, worker_queues.clone());
+    // The id of the cluster is not known yet. It is applied with the cluster's settings.
+    let properties = Node { topology, ..reload::node(config, validated, String::new()) };
+    let settings = server.settings(properties, node.name())?;
+    let slot = KernelSlot::new(worker_queues.clone(), validated.workers, broker_api::ShardId::META);
+    let dispatchers = (0..validated.workers).map(|worker| slot.dispatcher(worker)).collect();
+    let (listeners, quic_sockets) = listen(bound)?;
+    let local_clients = LocalClients::new(&slot, worker_queues.clone());
     let (driver, meta_shard_conns) = Driver::serve_cluster(
         settings.clone(),
         (polls, worker_queues),
@@ -138,27 +161,30 @@ fn serve(
         timing(config).election_timeout,
     )
     .map_err(system("failed to start the I/O threads"))?;
+
     let storage =
         replica.map_or(LocalStorage::None, |meta| LocalStorage::Replicas(meta, node.clone()));
     let meta = DataShard {
-        host,
+        slot,
         local_clients: local_clients.clone(),
         shard_conns: meta_shard_conns.clone(),
     };
     let services = server.node_services(&settings, driver.counters(), local_clients, storage);
     server.start_monitor(&services, None)?;
+
     let is_broker = config.cluster.has_role("broker");
     server.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
     if is_broker && config.cluster.direct_routes {
-        server
-            .runtime
-            .spawn(shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone()));
+        let direct_routes =
+            shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone());
+        server.runtime.spawn(direct_routes);
     }
+
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
     shard_connections::accept(&node, front.shards.clone());
     backup::accept(&node, front.shards.clone());
-    if let Some(site) = site {
-        front.shards.primary.get_or_init(|| site.primary.clone());
+    if let Some(primary_role) = primary_role {
+        front.shards.primary.get_or_init(|| primary_role.primary.clone());
     }
     if let Some(directories) = &directories {
         found_restored_cluster(server, &node, directories)?;
@@ -167,6 +193,7 @@ fn serve(
     server.runtime.spawn(front.clone().share_rates());
     server.status.set_cluster(front.clone());
     admin_http::serve_node_metrics(&server.status, server.runtime.clone());
+
     let workers = driver.injector();
     let leaders = ShardLeaders::new(LeaderParts { server, front: &front, settings, workers });
     server.announce_started()?;
@@ -175,29 +202,36 @@ fn serve(
         node.name(),
         config.cluster.roles.join(", ")
     );
+
     std::thread::scope(|scope| {
         // All threads end when the sender is dropped.
-        let (_running, stop) = watch::channel(());
+        let (_stop_sender, stop_receiver) = watch::channel(());
         let no_thread = || system("failed to start a thread of the cluster node");
-        leaders.start(scope, &stop, 0, meta).map_err(no_thread())?;
-        let follower = Follower::new(server, &front, &driver, datagrams, directories);
+        leaders.start(scope, &stop_receiver, 0, meta).map_err(no_thread())?;
+
+        let follower = Follower::new(server, &front, &driver, quic_sockets, directories);
         let leaders = &leaders;
-        let follow = move || follower.run(stop.clone(), |view| leaders.follow(scope, &stop, view));
+        let follow = move || {
+            follower.run(stop_receiver.clone(), |view| leaders.follow(scope, &stop_receiver, view))
+        };
         let thread = std::thread::Builder::new().name("topology".to_owned());
         thread.spawn_scoped(scope, follow).map_err(no_thread())?;
+
         let manager = &front.services.config;
         let status = &server.status;
         let audit = || drop(server.runtime.spawn(Arc::clone(&front).audit_reload()));
         wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
-        // When the other site takes over, all nodes stop together and their processes continue.
-        if !site.is_some_and(PrimarySite::is_stopped) {
+        // When the other cluster takes over, all nodes stop together and their processes continue.
+        if !primary_role.is_some_and(RunningPrimary::is_stopped) {
             systemd::stopping();
             leaders.hand_over();
         }
         Ok::<_, StartError>(())
     })?;
+
     driver.drain();
-    leaders.shut_down(site.filter(|site| site.is_stopped()).map(|_| sites::LINGER));
+    let is_taken_over = primary_role.is_some_and(RunningPrimary::is_stopped);
+    leaders.shut_down(is_taken_over.then_some(disaster_recovery::LINGER));
     Ok(())
 }
 
@@ -221,15 +255,18 @@ fn open_or_replace_replica(
             "failed to prepare data directory {name} for a cluster: {error}"
         ))
     })?;
+
     let open = || {
         engines::open_replica(config, &server.state, 0, &config.data_dir)
-            .map(|it| it as Arc<dyn Replica>)
+            .map(|replica| replica as Arc<dyn Replica>)
     };
     let damage = match open() {
         Err(error) if error.is_damaged_replica => error,
         opened => return Ok(opened?),
     };
     tracing::error!("{damage}");
+
+    // Replace the replica only if another node leads, because the data is then copied from it.
     let name = &config.node.name;
     let peers = &config.cluster.peers;
     let began = Instant::now();
@@ -237,11 +274,13 @@ fn open_or_replace_replica(
         began.elapsed() < DAMAGED_REPLICA_WAIT
             && !signals.pending().any(|signal| [SIGTERM, SIGINT].contains(&signal))
     };
-    let found =
-        cluster::await_other_leader(name, peers, secrets, timing(config), &mut keep_waiting);
-    if !found.map_err(system("failed to ask the other nodes for their leader"))? {
+    let has_other_leader =
+        cluster::await_other_leader(name, peers, secrets, timing(config), &mut keep_waiting)
+            .map_err(system("failed to ask the other nodes for their leader"))?;
+    if !has_other_leader {
         return Err(damage.into());
     }
+
     tracing::warn!("replacing the damaged replica with a copy from the leader");
     engines::set_replica_aside(config, &config.data_dir)?;
     Ok(open()?)
@@ -284,6 +323,7 @@ fn start_node(
         "" => socket.address().unwrap_or(address).to_string(),
         given => given.to_owned(),
     };
+
     let (replica, directories) = storage.unzip();
     let state = server.state.clone();
     let shard_storage =
@@ -325,26 +365,31 @@ fn endpoints(server: &Server<'_>, bound: &BoundSockets, advertise: &str) -> Vec<
         (Transport::WebSocket, [WEBSOCKET_SUFFIX, ""], &None),
         (Transport::WebSocketTls, [WEBSOCKET_SUFFIX, TLS_SUFFIX], &None),
     ];
-    let mut all = Vec::new();
+
+    let mut endpoints = Vec::new();
     for (index, protocol) in server.protocols.iter().enumerate() {
         for (transport, suffixes, advertised) in transports {
-            let own = bound
+            let listeners = bound
                 .iter()
                 .filter(|(info, socket)| info.protocol == index && socket.transport() == transport);
-            let addresses = own.filter_map(|(_, socket)| socket.address());
-            let Some(address) = addresses.min_by_key(|one| one.ip().is_loopback()) else {
+            let addresses = listeners.filter_map(|(_, socket)| socket.address());
+            // A loopback address is chosen only if there is no other.
+            let Some(address) = addresses.min_by_key(|address| address.ip().is_loopback()) else {
                 continue;
             };
+
             let (host, port) = match advertised {
+                // The configured advertised addresses apply only to Kafka.
                 Some(advertised) if protocol.name() == protocols::ADVERTISED => advertised.clone(),
                 _ if !client_host.is_empty() => (client_host.clone(), address.port()),
                 _ if address.ip().is_unspecified() => (own_host.to_owned(), address.port()),
                 _ => (address.ip().to_string(), address.port()),
             };
-            all.push((protocol.name().to_owned() + &suffixes.concat(), format!("{host}:{port}")));
+            let name = protocol.name().to_owned() + &suffixes.concat();
+            endpoints.push((name, format!("{host}:{port}")));
         }
     }
-    all
+    endpoints
 }
 
 /// Applies the state of the cluster to this node: its settings, topology, alarms and draining.
@@ -352,6 +397,8 @@ struct Follower<'a, C: Send + 'static> {
     server: &'a Server<'a>,
     front: &'a ClusterFront,
     driver: &'a Driver<C>,
+    /// The node has started to accept clients.
+    is_accepting: bool,
     /// The sockets for QUIC, until the node accepts clients.
     datagrams: Option<BoundSockets>,
     /// The last announcement, which stays in effect while there is no leader.
@@ -384,6 +431,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             server,
             front,
             driver,
+            is_accepting: false,
             datagrams: Some(datagrams),
             announcement: None,
             saved: saved.and_then(|json| serde_json::from_slice(&json).ok()),
@@ -396,32 +444,36 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         }
     }
 
-    /// Calls `add_shards` with each view before the sessions learn of it.
+    /// Follows the cluster until the sender of `stop` is dropped. Calls `add_shards` with each view
+    /// before the sessions learn of it.
     fn run(mut self, mut stop: watch::Receiver<()>, add_shards: impl Fn(&ClusterView)) {
         let mut view = self.front.node.view();
         let mut announcements = self.front.announcement.subscribe();
         loop {
             let current = view.borrow_and_update().clone();
-            let announcement = announcements.borrow_and_update().clone();
+            let mut announcement = announcements.borrow_and_update().clone();
             let has_leader = announcement.is_some();
-            let needs_saved = self.announcement.is_none() && !current.shards.is_empty();
-            let announcement = announcement.or_else(|| self.saved.clone().filter(|_| needs_saved));
+            // The leader of shard 0 announces the cluster's settings. If none has done so since
+            // this node started, use the announcement on disk, so that the data shards can work.
+            if !has_leader && self.announcement.is_none() && !current.shards.is_empty() {
+                announcement.clone_from(&self.saved);
+            }
             if let Some(announcement) = announcement {
                 self.apply_settings(&announcement);
                 self.announcement = Some(announcement);
             }
+
             add_shards(&current);
             self.accept_after_definitions(has_leader);
             self.apply_topology(&current);
-            let mut samples = self.alarms.sample(Instant::now(), &current);
-            let discarded = self.front.node.metrics().possibly_dropped_entries;
-            samples.push(view::discarded_writes_sample(discarded));
-            samples.extend([self.front.shards.relay_sample(), self.front.shards.move_sample()]);
-            samples.push(self.front.shards.standby_sample());
+
+            let samples = self.sample_alarms(&current);
             self.save_announcement();
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);
+
             let is_draining = self.continue_drain();
             self.report_health(&current);
+
             let tick =
                 if is_draining || !self.has_been_ready { lame_duck::TICK } else { IDLE_TICK };
             let is_stopped = self.server.runtime.block_on(async {
@@ -438,18 +490,35 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         }
     }
 
-    /// Starts to accept clients when the definitions are imported. Before that, a message could be
-    /// confirmed although its binding is still missing (ADR 128).
+    fn sample_alarms(&mut self, current: &ClusterView) -> Vec<AlarmSample> {
+        let mut samples = self.alarms.sample(Instant::now(), current);
+        let discarded = self.front.node.metrics().possibly_dropped_entries;
+        samples.push(view::discarded_writes_sample(discarded));
+        let shards = &self.front.shards;
+        samples.extend([shards.relay_sample(), shards.move_sample(), shards.standby_sample()]);
+        samples
+    }
+
+    /// Starts to accept clients, also over QUIC, once the leader has announced that the definitions
+    /// file is imported. Before that, a message could be confirmed although its binding is still
+    /// missing (ADR 128). Later calls do nothing.
     fn accept_after_definitions(&mut self, has_leader: bool) {
+        let Some(last) = &self.announcement else { return };
+        if self.is_accepting || last.is_importing {
+            return;
+        }
+
+        // Without a leader, trust the last announcement only if it has the digest of the current
+        // definitions file, because the file can have changed since.
         let server = self.server;
-        let last = self.announcement.as_ref();
-        // The file can have changed since the announcement of an earlier leader was saved.
-        let is_current = |last: &Announcement| {
-            has_leader
-                || server.definitions.as_ref().is_none_or(|own| own.digest() == last.definitions)
-        };
-        let is_due = |_: &mut _| last.is_some_and(|last| !last.is_importing && is_current(last));
-        let Some(datagrams) = self.datagrams.take_if(is_due) else { return };
+        let is_current = has_leader
+            || server.definitions.as_ref().is_none_or(|file| file.digest() == last.definitions);
+        if !is_current {
+            return;
+        }
+
+        self.is_accepting = true;
+        let datagrams = self.datagrams.take().unwrap_or_default();
         if let Err(error) = server.serve_quic(datagrams, &self.driver.injector()) {
             tracing::error!("{error}; continuing without QUIC");
         }
@@ -459,11 +528,16 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
 
     /// Keeps the availability of this node current, and tells the others if they cannot rely on it.
     fn report_health(&mut self, view: &ClusterView) {
-        if self.front.availability().is_ok() && !std::mem::replace(&mut self.has_been_ready, true) {
+        if self.front.availability().is_ok() && !self.has_been_ready {
+            self.has_been_ready = true;
             self.server.log_ready();
         }
-        let unreached = self.front.shards.unreached(view);
-        self.unreached_since = unreached.map(|_| self.unreached_since.unwrap_or_else(Instant::now));
+
+        if self.front.shards.unreached(view).is_none() {
+            self.unreached_since = None;
+        } else if self.unreached_since.is_none() {
+            self.unreached_since = Some(Instant::now());
+        }
         let grace = self.front.failover_grace();
         self.front.node.set_serving(ServingState {
             is_cut_off: self.unreached_since.is_some_and(|since| since.elapsed() >= grace),
@@ -485,14 +559,12 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     }
 
     fn save_announcement(&mut self) {
-        let Some((directories, current)) =
-            self.directories.as_ref().zip(self.announcement.as_ref())
-        else {
-            return;
-        };
+        let Some(directories) = &self.directories else { return };
+        let Some(current) = &self.announcement else { return };
         if self.saved.as_ref() == Some(current) {
             return;
         }
+
         let json = serde_json::to_vec(current).map_err(std::io::Error::from);
         if let Err(error) = json.and_then(|json| directories.write(SETTINGS_FILE, &json)) {
             tracing::warn!(%error, "failed to store this node's copy of the cluster's settings");
@@ -500,21 +572,26 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         self.saved = Some(current.clone());
     }
 
+    /// Gives the sessions the current topology, once this node has the settings of the cluster.
     fn apply_topology(&mut self, view: &ClusterView) {
         let node = self.front.services.config.node();
-        let Some(announcement) = self.announcement.as_ref().filter(|_| !node.cluster_id.is_empty())
-        else {
+        let Some(announcement) = &self.announcement else { return };
+        let has_cluster_settings = !node.cluster_id.is_empty();
+        if !has_cluster_settings {
             return;
-        };
-        // A stream that is created before the first data shards exist would not be spread.
+        }
+        // Delay the first topology until the first data shards exist, because a stream that is
+        // created earlier would not be spread over them.
         if view.is_forming && node.topology.is_pending() {
             return;
         }
+
         let stores = &self.server.state.object_storage;
         let mut topology =
             view::topology(view, announcement, node.topology.get().as_deref(), stores);
         topology.balances_partitions &=
             self.front.services.config.current().config.cluster.balance_partitions;
+
         let endpoints = topology.brokers().flat_map(|broker| &broker.endpoints);
         let brokers = Some(endpoints.map(NodeEndpoint::to_string).collect());
         node.topology.set(topology);
@@ -524,12 +601,14 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         }
     }
 
-    /// Disconnects the clients that are due while the node is drained. Returns `true` until all are.
+    /// While an operator drains this node, disconnects a growing fraction of its clients. Returns
+    /// `true` while that is in progress.
     fn continue_drain(&mut self) -> bool {
-        // Lame duck mode has its own schedule.
+        // Do nothing in lame duck mode, which disconnects the clients on its own schedule.
         if !self.server.status.is_serving() {
             return false;
         }
+
         if !*self.front.node.draining().borrow() {
             if self.drain.take().is_some() {
                 tracing::info!("this node is no longer drained");
@@ -537,12 +616,11 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             }
             return false;
         }
+
         let (began, schedule) = self.drain.get_or_insert_with(|| {
             tracing::info!("this node is drained; disconnecting its clients gradually");
-            (
-                Instant::now(),
-                Schedule::of(&self.server.loaded.config.node, &self.front.services.counters),
-            )
+            let config = &self.server.loaded.config.node;
+            (Instant::now(), Schedule::of(config, &self.front.services.counters))
         });
         let fraction = schedule.fraction(began.elapsed());
         self.driver.evacuate(Some(fraction));

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use broker::{BrokerHost, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants};
+use broker::{DefaultStream, KernelSlot, OptionsFactory, Protocols, TenantOptions, Tenants};
 use broker_api::{Seed, ShardId, StreamDeclaration};
 use driver::{InjectConnection, LocalClients, Settings, read_clocks};
 use service::{ServiceContext, ServiceRegistry};
@@ -37,7 +37,7 @@ impl Kernel {
     /// Recovers the tenants from an engine and passes them to the workers. Blocks.
     pub(super) fn recover(
         server: &Server<'_>,
-        host: &BrokerHost,
+        slot: &KernelSlot,
         shard: ShardId,
         settings: &Settings,
         engine: Arc<dyn Engine>,
@@ -56,6 +56,7 @@ impl Kernel {
             accounts,
             &server.state,
         )?;
+
         let registry = Arc::<ServiceRegistry>::default();
         let seed = Seed(random_bytes()?);
         let factory = options(
@@ -66,7 +67,8 @@ impl Kernel {
             server.loaded,
             server.validated.streams.clone(),
         );
-        let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
+        let tenants = slot.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
+
         server.trusted_accounts.add_kernel(&tenants);
         if shard == ShardId::META {
             auth.store_hashes_in(tenants.first());
@@ -105,6 +107,7 @@ impl Kernel {
         let raft_id = cluster.as_ref().and_then(|cluster| cluster.node.raft_cluster_id());
         let stores = &server.state.object_storage;
         start_uploader(stores, &self.engine, self.shard.0, raft_id, &current.config, context)?;
+
         if self.shard == ShardId::META
             && let Some(source) = backup::source(cluster, &self.engine, stores)
         {
@@ -129,11 +132,13 @@ impl Kernel {
         let context = running.context.clone();
         #[cfg(feature = "standard")]
         self.start_object_storage(server, node, &context)?;
+
         let tenants = self.tenants.clone();
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         #[cfg(feature = "standard")]
         running.context.spawn(super::tenant_monitor::record_usage(tenants.clone()));
         node.monitor.watch_kernel(&tenants, &running);
+
         status.set_services(Services {
             node: node.clone(),
             broker: tenants.first().clone(),
@@ -149,10 +154,12 @@ impl Kernel {
             running,
             cluster_id: node.config.node().cluster_id.clone(),
         });
+
         admin_http::start_history(status, &node.config.current().config.history);
         #[cfg(feature = "standard")]
         self.registry.add(admin_http::system_service(status));
         self.tenants.first().set_quota(node.config.current().config.quota.quota());
+
         if self.shard == ShardId::META {
             server.state.imports.start(&context, node.config.node());
             server.trusted_accounts.create_tenants(&self.tenants);
@@ -161,6 +168,8 @@ impl Kernel {
             let tenants = self.tenants.clone();
             node.config.set_kernel(Some(KernelTargets { engine, tenants }));
         }
+
+        // Leaf links and the `$SYS` topics run only on the default tenant's home shard.
         if self.tenants.first().is_home() {
             node::leaf_links::connect(config, &context, &server.state, workers)?;
             let engine = self.engine.clone();
@@ -183,8 +192,10 @@ impl Drop for Kernel {
 /// Returns the value of a key that limits the use of the disk. A size that the operator has not chosen
 /// is reduced to a quarter of the disk, which leaves room for the WAL, merges and other data.
 fn fit_to_disk(loaded: &LoadedConfig, key: &'static str, bytes: u64) -> u64 {
-    let disk = process::disk(&loaded.config.data_dir).filter(|(_, size)| *size > 0);
-    disk.filter(|_| !loaded.source(key).is_chosen()).map_or(bytes, |(_, size)| bytes.min(size / 4))
+    match process::disk(&loaded.config.data_dir) {
+        Some((_, size)) if size > 0 && !loaded.source(key).is_chosen() => bytes.min(size / 4),
+        Some(_) | None => bytes,
+    }
 }
 
 /// Returns the settings of the default stream.
@@ -221,12 +232,13 @@ fn options(
         .max_delayed_bytes
         .0
         .map(|size| fit_to_disk(loaded, "limits.max_delayed_bytes", size.0));
+
     // The broker and the coordinators of each tenant get independent seeds.
     let seeds = AtomicU64::new(0);
     Box::new(move || {
         let next_seed = || seed.derive(seeds.fetch_add(1, Ordering::Relaxed));
         let Settings { protocols, node, budget, .. } = &settings;
-        BrokerOptions {
+        TenantOptions {
             node: node.clone(),
             seed: next_seed(),
             default_stream,

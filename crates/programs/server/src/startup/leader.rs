@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use broker::{Broker, Tenants};
+use broker::{TenantBroker, Tenants};
 use broker_api::{PeerInfo, ShardId};
 use cluster::{Leadership, Operation, ShardLoad};
 use driver::{DataShard, HandoverAction, InjectConnection, Quorum, Settings, read_clocks};
@@ -90,41 +90,44 @@ impl<'a> Leader<'a> {
         let shard = self.shard;
         let runtime = &self.server.runtime;
         let mut leadership = self.front.node.shard_leadership(shard);
+        // `has_changed` fails once the sender is dropped.
         while stop.has_changed().is_ok() {
-            let current = leadership.borrow_and_update().clone();
-            let epoch = current.as_ref().map(Leadership::epoch);
-            // Clients reach the kernel while it opens, so a transfer must wait from now on. One that has
-            // begun already does not wait, and the kernel then stays closed.
-            let handover = current.as_ref().map(Leadership::watch_handover);
-            let mut handover = handover.filter(|is_due| !*is_due.borrow());
-            let current = current.filter(|_| handover.is_some());
-            if let Some(Err(error)) = current.as_ref().map(|current| self.open_kernel(current)) {
-                drop(handover);
-                self.close_kernel();
-                if leadership.borrow().as_ref().map(Leadership::epoch) == epoch {
-                    tracing::error!(
-                        shard,
-                        "failed to open the kernel: {error}; giving up the leadership"
-                    );
-                    runtime.block_on(self.transfer_leadership());
-                    std::thread::sleep(RETRY_DELAY);
-                }
-                continue;
-            }
-            drop(current);
-            loop {
-                match runtime.block_on(next_event(&mut leadership, epoch, &mut handover, &mut stop))
+            let held_leadership = leadership.borrow_and_update().clone();
+            let epoch = held_leadership.as_ref().map(Leadership::epoch);
+
+            // A transfer of the leadership waits while `handover` holds a receiver. Take one before
+            // the kernel opens, because clients reach it meanwhile. If a transfer has already
+            // begun, it does not wait, so leave the kernel closed.
+            let mut handover = None;
+            if let Some(held_leadership) = held_leadership {
+                handover =
+                    Some(held_leadership.watch_handover()).filter(|has_begun| !*has_begun.borrow());
+                if handover.is_some()
+                    && let Err(error) = self.open_kernel(&held_leadership)
                 {
+                    drop(handover);
+                    self.close_kernel();
+                    let is_still_leader = epoch_of(&leadership) == epoch;
+                    if is_still_leader {
+                        self.give_up_leadership(&error);
+                    }
+                    continue;
+                }
+            }
+
+            loop {
+                let event = next_event(&mut leadership, epoch, &mut handover, &mut stop);
+                match runtime.block_on(event) {
                     Event::EpochChanged => break,
                     Event::Handover => {
-                        self.finish_work(|| {
-                            leadership.borrow().as_ref().map(Leadership::epoch) != epoch
-                        });
+                        self.finish_work(|| epoch_of(&leadership) != epoch);
+                        // Dropping the receiver lets the transfer continue.
                         handover = None;
                     }
                     Event::Stop => return,
                 }
             }
+
             if let Some(epoch) = epoch {
                 tracing::info!(shard, epoch, "closing the kernel");
                 self.close_kernel();
@@ -132,12 +135,23 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Leaves no request unanswered and no delivery unrecorded before a transfer (ADR 118).
+    /// Lets another node lead after the kernel has failed to open, and delays the next attempt.
+    fn give_up_leadership(&self, error: &StartError) {
+        let shard = self.shard;
+        tracing::error!(shard, "failed to open the kernel: {error}; giving up the leadership");
+        self.server.runtime.block_on(self.transfer_leadership());
+        std::thread::sleep(RETRY_DELAY);
+    }
+
+    /// Runs the steps that precede a transfer of the leadership, so that all requests are answered
+    /// and all deliveries are recorded (ADR 118). A step that involves the other nodes waits for
+    /// them until a timeout, or until the epoch ends.
     fn finish_work(&self, has_epoch_ended: impl Fn() -> bool) {
         let shard = self.shard;
         let shard_conns = &self.place.shard_conns;
         let began = Instant::now();
         let Some(tenants) = self.tenants() else { return };
+
         for action in HandoverAction::SEQUENCE {
             match action {
                 HandoverAction::Call(call) => call(&tenants, read_clocks()),
@@ -174,6 +188,7 @@ impl<'a> Leader<'a> {
         let began = Instant::now();
         self.front.shards.set_engine(shard, Some(leadership.engine()));
         let open = self.open_services(leadership)?;
+
         let front = self.front.clone();
         let tenants = open.kernel.tenants.clone();
         self.front.shards.set_kernel(shard, Some(tenants.clone()));
@@ -184,6 +199,7 @@ impl<'a> Leader<'a> {
             tenants,
         ));
         *self.lock() = Some(open);
+
         let epoch = leadership.epoch();
         let took_ms = began.elapsed().as_millis();
         tracing::info!(shard, epoch, "opened the kernel in {took_ms} ms");
@@ -195,11 +211,12 @@ impl<'a> Leader<'a> {
         let shard = ShardId(self.shard);
         let kernel = Kernel::recover(
             self.server,
-            &self.place.host,
+            &self.place.slot,
             shard,
             &self.settings,
             leadership.engine(),
         )?;
+
         let confirmer = leadership.clone();
         let observer = leadership.clone();
         let quorum = Quorum {
@@ -211,52 +228,55 @@ impl<'a> Leader<'a> {
     }
 
     /// Waits for something that only another shard can provide, unless the epoch ends or the node stops.
+    /// Returns `true` if the condition is met.
     fn await_other_shards(&self, leadership: &Leadership, is_met: impl Fn() -> bool) -> bool {
         let current = self.front.node.shard_leadership(self.shard);
-        let is_leading =
-            || current.borrow().as_ref().map(Leadership::epoch) == Some(leadership.epoch());
+        let is_leading = || epoch_of(&current) == Some(leadership.epoch());
         wait_until(FORMING_TIMEOUT, || {
             is_met() || !is_leading() || !self.server.status.is_serving()
         });
         is_met()
     }
 
+    /// Recovers the kernel, and starts its services, admin handlers and periodic tasks.
     fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
         let server = self.server;
         let node = &self.front.services;
         let engine = leadership.engine();
+        let has_topology = || !node.config.node().topology.is_pending();
         if self.shard == 0 {
             let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
             node.config
                 .restore(&*engine, cluster_id)
                 .map_err(system("failed to restore the settings"))?;
-        } else if !self.await_other_shards(leadership, || !node.config.node().topology.is_pending())
-        {
+        } else if !self.await_other_shards(leadership, has_topology) {
             tracing::warn!(
                 "the list of shards is incomplete, so configured streams are not spread"
             );
         }
+
         let kernel = self.recover(leadership)?;
         let clients = &self.place.local_clients;
         if !self.await_other_shards(leadership, || kernel.tenants.has_metadata()) {
             return Err(StartError::Cluster("shard 0 has not sent the users".to_owned()));
         }
         let identity = service::privileged_identity("cluster");
-        if !wait_until(KERNEL_TIMEOUT, || {
-            clients.connect(PeerInfo::default(), identity.clone()).is_some()
-        }) {
+        let admits_client = || clients.connect(PeerInfo::default(), identity.clone()).is_some();
+        if !wait_until(KERNEL_TIMEOUT, admits_client) {
             return Err(StartError::Cluster("the kernel admits no local client".to_owned()));
         }
+
         let runtime = KernelRuntime::start().map_err(system("failed to start the services"))?;
         let running = kernel.start_services(server, clients, runtime.handle())?;
         let status = server.status.for_kernel(&server.budget);
         kernel.serve(server, node, &status, clients.clone(), running, &self.workers)?;
-        let (sender, announcements) = watch::channel(None);
+        let (announcement_sender, announcements) = watch::channel(None);
         let streams = runtime.serve(status.clone(), announcements);
         self.front.set_kernel(self.shard, Some((status.clone(), streams)));
         let open = OpenKernel { runtime, kernel };
+
         if self.shard == 0 {
-            self.start_meta_tasks(&open, engine, status, sender);
+            self.start_meta_tasks(&open, engine, status, announcement_sender);
         } else {
             let tenants = open.kernel.tenants.clone();
             open.runtime.handle().spawn(report_load(
@@ -275,20 +295,31 @@ impl<'a> Leader<'a> {
         OpenKernel { runtime, kernel }: &OpenKernel,
         engine: Arc<dyn Engine>,
         status: Arc<ServerStatus>,
-        sender: watch::Sender<Option<Announcement>>,
+        announcement_sender: watch::Sender<Option<Announcement>>,
     ) {
         let server = self.server;
         let front = self.front.clone();
         let broker = kernel.tenants.first().clone();
-        let definitions = server.definitions.clone().filter(|it| !it.is_imported(&kernel.tenants));
-        let is_new = front.node.view().borrow().is_forming;
-        let is_importing = Arc::new(AtomicBool::new(is_new || definitions.is_some()));
+
+        let definitions =
+            server.definitions.clone().filter(|file| !file.is_imported(&kernel.tenants));
+        let is_new_cluster = front.node.view().borrow().is_forming;
+        // Nodes accept no clients while this flag is set. Set it for a new cluster even without
+        // definitions, so that clients wait until its first kernels are open.
+        let is_importing = Arc::new(AtomicBool::new(is_new_cluster || definitions.is_some()));
         let digest = server.definitions.as_ref().map(Definitions::digest).unwrap_or_default();
         let import = ImportState { digest, is_importing: is_importing.clone() };
-        runtime.handle().spawn(announce(self.front.clone(), broker, engine, import, sender));
+        runtime.handle().spawn(announce(
+            self.front.clone(),
+            broker,
+            engine,
+            import,
+            announcement_sender,
+        ));
         runtime.handle().spawn(self.front.clone().collect_tier_faults());
+
         runtime.handle().spawn(async move {
-            if is_new {
+            if is_new_cluster {
                 front.await_first_kernels().await;
             }
             match definitions {
@@ -298,6 +329,7 @@ impl<'a> Leader<'a> {
                 None => is_importing.store(false, Ordering::Relaxed),
             }
         });
+
         if !broker::Authenticator::has_users(&*kernel.auth, &kernel.tenants.first().policy()) {
             tracing::info!(
                 "no user exists, so clients that need a login are refused; `robust-ctl setup` creates one"
@@ -319,10 +351,13 @@ impl<'a> Leader<'a> {
                  persistent messages or use quorum queues to keep them"
             );
         }
-        self.place.host.close();
+
+        self.place.slot.close();
         self.place.shard_conns.clear_epoch();
         self.front.shards.set_kernel(shard, None);
         let open = self.lock().take();
+        // Dropping `open` ends the kernel's tasks. Reset the state that they report only after
+        // that, so that they cannot set it again.
         match ShardId(shard) {
             ShardId::META => {
                 node.config.set_kernel(None);
@@ -337,7 +372,8 @@ impl<'a> Leader<'a> {
             _ => drop(open),
         }
         self.front.shards.set_engine(shard, None);
-        if !wait_until(KERNEL_TIMEOUT, || self.place.host.release()) {
+
+        if !wait_until(KERNEL_TIMEOUT, || self.place.slot.release()) {
             tracing::error!(
                 shard,
                 "the closed kernel is still in use after {KERNEL_TIMEOUT:?} by a connection, a write \
@@ -372,6 +408,7 @@ impl<'a> Leader<'a> {
             0 => Operation::TransferLeadership { node: None },
             shard => Operation::TransferShard { shard, node: None },
         };
+
         match timeout(HANDOVER_TIMEOUT, self.front.node.execute(operation)).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
@@ -383,6 +420,11 @@ impl<'a> Leader<'a> {
         }
         false
     }
+}
+
+/// Returns the epoch in which this node leads a shard now, if it does.
+fn epoch_of(leadership: &watch::Receiver<Option<Leadership>>) -> Option<u64> {
+    leadership.borrow().as_ref().map(Leadership::epoch)
 }
 
 async fn next_event(
@@ -420,22 +462,25 @@ async fn report_load(
     engine: Arc<dyn Engine>,
     tenants: Arc<Tenants>,
 ) {
-    let mut applied = None;
-    let mut since = Instant::now();
-    let mut written = engine.stats().written_bytes;
+    let mut applied_quota = None;
+    let mut interval_start = Instant::now();
+    let mut written_at_start = engine.stats().written_bytes;
     let mut write_rate = None;
     loop {
         let quota = front.services.config.current().config.quota.quota();
-        if applied.replace(quota) != Some(quota) {
+        if applied_quota != Some(quota) {
+            applied_quota = Some(quota);
             tenants.first().set_quota(quota);
         }
+
         let stats = engine.stats();
-        if since.elapsed() >= RATE_INTERVAL {
-            write_rate =
-                Some(stats.written_bytes.saturating_sub(written) / since.elapsed().as_secs());
-            since = Instant::now();
-            written = stats.written_bytes;
+        if interval_start.elapsed() >= RATE_INTERVAL {
+            let written = stats.written_bytes.saturating_sub(written_at_start);
+            write_rate = Some(written / interval_start.elapsed().as_secs());
+            interval_start = Instant::now();
+            written_at_start = stats.written_bytes;
         }
+
         let load = ShardLoad {
             disk_bytes: stats.disk_bytes,
             write_rate,
@@ -471,39 +516,47 @@ struct ImportState {
     is_importing: Arc<AtomicBool>,
 }
 
-/// Keeps the announcement of a kernel current. A leader epoch is stored before it is announced, so
+/// Publishes the announcement, in which the leader of shard 0 tells all nodes the settings and the
+/// state of the cluster, whenever it changes. A leader epoch is stored before it is announced, so
 /// that the next leader continues with a higher one.
 async fn announce(
     front: Arc<ClusterFront>,
-    broker: Arc<Broker>,
+    broker: Arc<TenantBroker>,
     engine: Arc<dyn Engine>,
     import: ImportState,
     sender: watch::Sender<Option<Announcement>>,
 ) {
     let cluster_id = front.services.config.node().cluster_id.clone();
-    let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
-    next.key_check = front.services.state.secrets.key_check();
-    let mut brokers = None;
+    let mut announcement =
+        Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
+    announcement.key_check = front.services.state.secrets.key_check();
+
+    let mut previously_serving = None;
     let mut views = front.node.view();
     loop {
+        // The first round and each change of the serving nodes start a new leader epoch.
         let serving = Some(view::serving(&views.borrow_and_update()));
-        if serving != brokers {
+        if serving != previously_serving {
             let engine = engine.clone();
             let stored = tokio::task::spawn_blocking(move || next_leader_epoch(&*engine)).await;
-            brokers = serving;
-            next.leader_epoch = stored.unwrap_or(next.leader_epoch);
+            previously_serving = serving;
+            announcement.leader_epoch = stored.unwrap_or(announcement.leader_epoch);
         }
-        next.is_importing = import.is_importing.load(Ordering::Relaxed);
-        next.is_blocked = broker.blocked_reason().is_some();
+
+        announcement.is_importing = import.is_importing.load(Ordering::Relaxed);
+        announcement.is_blocked = broker.blocked_reason().is_some();
+        // The settings are `None` while they are locked, for example during a change.
         let settings = front.services.config.overrides();
-        let expects_change = next.is_importing || next.is_blocked || settings.is_none();
+        let expects_change =
+            announcement.is_importing || announcement.is_blocked || settings.is_none();
         if let Some(settings) = settings {
-            next.settings = settings;
-            let is_new = sender.borrow().as_ref() != Some(&next);
+            announcement.settings = settings;
+            let is_new = sender.borrow().as_ref() != Some(&announcement);
             if is_new {
-                sender.send_replace(Some(next.clone()));
+                sender.send_replace(Some(announcement.clone()));
             }
         }
+
         let interval = if expects_change { ANNOUNCE_INTERVAL } else { IDLE_ANNOUNCE_INTERVAL };
         tokio::select! {
             Ok(()) = views.changed() => {}

@@ -12,16 +12,21 @@ use node::net::bind::{BoundSocket, bind};
 ///
 /// # Errors
 ///
-/// Fails if a port that the configuration names is not available. The default port is skipped then.
+/// Fails if an explicitly configured port is unavailable. For the default port, it only warns.
 pub(super) fn listen(loaded: &LoadedConfig) -> io::Result<Vec<TcpListener>> {
     let port = u16::try_from(loaded.config.http.management_port).unwrap_or(0);
+    if port == 0 {
+        return Ok(Vec::new());
+    }
+
     let is_default = loaded.source("http.management_port") == ValueSource::Default;
-    let all = &loaded.config.http.listen.0;
-    // A server that lets the system choose its ports does not take a well-known one.
-    let hosts = all.iter().filter(|own| port != 0 && (own.port() != 0 || !is_default));
-    let addresses: BTreeSet<_> = hosts.map(|own| SocketAddr::new(own.ip(), port)).collect();
+    let http_addresses = &loaded.config.http.listen.0;
+    // Do not open the default port on a host whose HTTP port the system chooses (port 0).
+    let hosts = http_addresses.iter().filter(|http| http.port() != 0 || !is_default);
+    let addresses: BTreeSet<_> = hosts.map(|http| SocketAddr::new(http.ip(), port)).collect();
+
     let mut listeners = Vec::new();
-    for address in addresses.into_iter().filter(|address| !all.contains(address)) {
+    for address in addresses.into_iter().filter(|address| !http_addresses.contains(address)) {
         let bound = bind("management", Transport::Plain, &Endpoint::Ip(address));
         match bound.and_then(BoundSocket::listen) {
             Ok(socket) => listeners.push(socket.into()),

@@ -71,12 +71,14 @@ impl<'a> ShardLeaders<'a> {
                 front.shards.add_shard_conns(id, shard_conns.clone());
                 server.runtime.spawn(shard_connections::dial(front.node.clone(), id, shard_conns));
             }
-            let is_missing =
-                local.iter().any(|(own, _)| *own == id) && !self.lock().contains_key(&id);
-            if is_missing
-                && let Err(error) =
-                    self.start(scope, stop, id, front.shard_conns.add_shard(ShardId(id)))
-            {
+
+            let has_replica = local.iter().any(|(shard, _)| *shard == id);
+            if !has_replica || self.lock().contains_key(&id) {
+                continue;
+            }
+            // For a shard that was added before, this returns its existing place.
+            let place = front.shard_conns.add_shard(ShardId(id));
+            if let Err(error) = self.start(scope, stop, id, place) {
                 tracing::error!(shard = id, %error, "failed to start a thread for a shard; retrying");
             }
         }
@@ -91,8 +93,11 @@ impl<'a> ShardLeaders<'a> {
         let leaders = self.all();
         let transfers = leaders.iter().map(|leader| leader.transfer_leadership());
         let done = self.parts.server.runtime.block_on(futures_util::future::join_all(transfers));
-        let former = leaders.iter().zip(done).filter(|(_, is_done)| *is_done);
-        former.for_each(|(leader, _)| leader.await_resumed());
+        for (leader, is_transferred) in leaders.iter().zip(done) {
+            if is_transferred {
+                leader.await_resumed();
+            }
+        }
     }
 
     /// Stores the state that the open kernels write lazily, and shuts the node down. It does not wait
@@ -110,7 +115,10 @@ impl<'a> ShardLeaders<'a> {
                 }
                 Err(_) => flush(),
             }
-            linger.into_iter().for_each(std::thread::sleep);
+
+            if let Some(linger) = linger {
+                std::thread::sleep(linger);
+            }
             self.parts.front.node.shutdown();
         });
     }

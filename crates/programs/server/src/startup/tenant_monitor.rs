@@ -29,6 +29,7 @@ pub(super) async fn share_node(node: Arc<NodeServices>, tenants: Arc<Tenants>) {
         if tenants.shard() == ShardId::META {
             tenants.set_connection_capacity(node.config.max_connections() as u64);
         }
+
         let mut pause = INTERVAL;
         if tenants.count() > 1 {
             let node = node.clone();
@@ -62,8 +63,8 @@ pub(super) async fn record_usage(tenants: Arc<Tenants>) {
     const SAMPLES: u32 = 60;
     loop {
         let own = tenants.clone();
-        // The next checkpoint replaces one that has failed.
-        let _ = spawn_blocking(move || own.checkpoint_usage(driver::read_clocks())).await;
+        // The next write replaces one that has failed.
+        let _ = spawn_blocking(move || own.store_current_usage(driver::read_clocks())).await;
         for _ in 0..SAMPLES {
             tenants.sample_usage(driver::read_clocks());
             sleep(INTERVAL).await;

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use broker::{BrokerHost, BrokerOptions, DefaultStream, OptionsFactory, Protocols};
+use broker::{DefaultStream, KernelSlot, OptionsFactory, Protocols, TenantOptions};
 use broker_api::{Durability, Node, Protocol};
 use driver::{ConnectionLimits, Driver, Listener, ListenerInfo, LocalClients, Settings};
 use model::budget::MemoryBudget;
@@ -98,7 +98,7 @@ fn settings() -> Settings {
 
 fn options(settings: Settings) -> OptionsFactory {
     let durability = Durability::Durable;
-    Box::new(move || BrokerOptions {
+    Box::new(move || TenantOptions {
         node: settings.node.clone(),
         seed: broker_api::Seed([0; 32]),
         default_stream: DefaultStream {
@@ -132,18 +132,18 @@ fn broker_reopens_under_traffic_without_losing_acknowledged_messages() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     let (polls, worker_queues) = driver::worker_queues(WORKERS).unwrap();
-    let host = BrokerHost::new(worker_queues.clone(), WORKERS, broker_api::ShardId::META);
-    let local_clients = LocalClients::new(&host, worker_queues.clone());
+    let slot = KernelSlot::new(worker_queues.clone(), WORKERS, broker_api::ShardId::META);
+    let local_clients = LocalClients::new(&slot, worker_queues.clone());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let task = local_clients.clone();
     runtime.spawn(async move { task.run().await });
     let run_local_clients = || runtime.block_on(tokio::task::yield_now());
-    let dispatchers = (0..WORKERS).map(|worker| host.dispatcher(worker)).collect();
+    let dispatchers = (0..WORKERS).map(|worker| slot.dispatcher(worker)).collect();
     let listeners = vec![Listener { socket: socket.into(), info: ListenerInfo::default() }];
     let driver =
         Driver::serve(settings.clone(), (polls, worker_queues), dispatchers, listeners).unwrap();
     driver.start_accepting();
-    let open = || host.open(engine.clone(), Vec::new(), options(settings.clone())).unwrap();
+    let open = || slot.open(engine.clone(), Vec::new(), options(settings.clone())).unwrap();
     let connect = |id| wait_for("a connection", || Client::connect(address, id).ok());
 
     let mut missing = BTreeSet::new();
@@ -159,13 +159,13 @@ fn broker_reopens_under_traffic_without_losing_acknowledged_messages() {
         let (sender, acknowledged) = mpsc::channel();
         let publishing = std::thread::spawn(move || publisher.publish(cycle, &sender));
         missing.extend(acknowledged.iter().take(100));
-        host.close();
+        slot.close();
         let ended = publishing.join().unwrap().unwrap_err();
         assert_ne!(ended.kind(), io::ErrorKind::WouldBlock, "the connection was not closed");
         missing.extend(acknowledged);
         wait_for("the release", || {
             run_local_clients();
-            host.release().then_some(())
+            slot.release().then_some(())
         });
         assert_eq!((broker.strong_count(), Arc::strong_count(&engine)), (0, 1));
         drop(subscriber);

@@ -114,32 +114,36 @@ impl FrameBuffer {
         }
     }
 
-    /// Moves the content of the first frame to `plain`, which lacks `missing` bytes of an entry.
+    /// Moves the content of the first frame to `plain`, which lacks `missing_bytes` bytes of an entry.
     /// Returns `false` if more input is needed first.
     pub(super) fn decode(
         &mut self,
         plain: &mut BytesMut,
-        missing: usize,
+        missing_bytes: usize,
     ) -> Result<bool, MalformedFrame> {
-        // The headers of the frames tell whether the entry has arrived, without decompression.
-        while self.content_bytes <= missing
+        // Add up the sizes in the headers of the complete frames, to learn without decompression
+        // whether the whole entry has arrived.
+        while self.content_bytes <= missing_bytes
             && let Some(frame) = Frame::parse(&self.compressed[self.complete_bytes..])?
         {
             self.complete_bytes += frame.bytes;
             self.content_bytes += frame.content_bytes;
         }
 
-        // Frames that do not expand need not wait. This also keeps padding from piling up.
-        let expands = self.content_bytes > self.complete_bytes;
-        if self.content_bytes < missing && expands {
+        // Keep an incomplete entry compressed while that saves memory. Otherwise decode at once,
+        // which also keeps padding from piling up.
+        let is_smaller_compressed = self.content_bytes > self.complete_bytes;
+        let has_whole_entry = self.content_bytes >= missing_bytes;
+        if !has_whole_entry && is_smaller_compressed {
             return Ok(false);
         }
 
         let Some(frame) = Frame::parse(&self.compressed)? else { return Ok(false) };
-        let completes_large_entry = (CONTENT_BYTES_MAX..=self.content_bytes).contains(&missing);
-        if completes_large_entry {
-            // The buffer would otherwise grow by doubling, to twice the size of the entry.
-            plain.reserve(missing + CONTENT_BYTES_MAX);
+        let is_large_entry = missing_bytes >= CONTENT_BYTES_MAX;
+        if is_large_entry && has_whole_entry {
+            // Reserve the space at once, because growth by doubling could take twice the size of
+            // the entry.
+            plain.reserve(missing_bytes + CONTENT_BYTES_MAX);
         }
         frame.decode(plain)?;
 

@@ -89,15 +89,15 @@ impl From<Progress> for ConsumerState {
 #[derive(Debug, Default)]
 pub(super) struct Converter {
     /// The entries that must follow the records: the end offset and the states of the consumers.
-    closing: VecDeque<ArchiveEntry>,
-    closing_bytes: usize,
+    deferred: VecDeque<ArchiveEntry>,
+    deferred_bytes: usize,
     has_ended: bool,
 }
 
 impl Converter {
     /// Returns the approximate heap memory in bytes.
     pub(super) fn memory(&self) -> usize {
-        self.closing_bytes
+        self.deferred_bytes
     }
 
     /// Takes the next entry from the decompressed bytes.
@@ -108,7 +108,7 @@ impl Converter {
     ) -> Result<NextEntry, &'static str> {
         if self.has_ended {
             // Only the deferred entries remain, and no bytes may follow the end.
-            let next = self.closing.pop_front().map_or(NextEntry::Missing(1), NextEntry::Complete);
+            let next = self.deferred.pop_front().map_or(NextEntry::Missing(1), NextEntry::Complete);
             return if plain.is_empty() { Ok(next) } else { Err(CORRUPT) };
         }
 
@@ -127,6 +127,7 @@ impl Converter {
         let lengths = [name_len, headers_len, payload_len]
             .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
         let length = lengths.into_iter().fold(0, usize::saturating_add);
+        // The sequence 0 marks an entry that is not a message, such as the state of a consumer.
         let limit = if sequence == 0 { limits.state_bytes } else { limits.record_bytes };
         if length > limit {
             return Err(TOO_LARGE);
@@ -145,12 +146,14 @@ impl Converter {
         }
     }
 
-    /// Returns `true` once `state.json` has been read, whose end offset starts `closing`.
+    /// Returns `true` once `state.json` has been read, whose end offset starts `deferred`.
     fn has_stream_state(&self) -> bool {
-        !self.closing.is_empty()
+        !self.deferred.is_empty()
     }
 
-    /// Converts an entry that is not a message.
+    /// Converts an entry that is not a message. nats-server writes the end offset and the
+    /// consumers' states before the records, but a restore needs them afterward, so they wait in
+    /// `deferred`.
     fn convert(
         &mut self,
         name: &[u8],
@@ -162,25 +165,25 @@ impl Converter {
                 return Err(CORRUPT);
             }
             let state: StreamState = serde_json::from_slice(json).map_err(|_| CORRUPT)?;
-            self.closing.push_back(ArchiveEntry::EndOffset(state.last_seq));
+            self.deferred.push_back(ArchiveEntry::EndOffset(state.last_seq));
             Ok(ArchiveEntry::Header)
         } else if let Some(name) = name.strip_prefix(b"consumers/") {
             let consumer: Consumer<'_> = serde_json::from_slice(json).map_err(|_| CORRUPT)?;
             let state = ConsumerState::from(consumer.state);
-            self.closing_bytes +=
+            self.deferred_bytes +=
                 size_of::<ArchiveEntry>() + name.len() + size_of_val(&state.unsettled[..]);
-            if self.closing_bytes > limits.state_bytes {
+            if self.deferred_bytes > limits.state_bytes {
                 return Err("the states of the consumers in the archive exceed 24 MiB or a \
                             quarter of memory.budget");
             }
-            self.closing
+            self.deferred
                 .push_back(ArchiveEntry::ConsumerState(Bytes::copy_from_slice(name), state));
             Ok(ArchiveEntry::Consumer(Bytes::copy_from_slice(consumer.config.get().as_bytes())))
         } else if name.is_empty() {
             // This entry ends the archive, so the deferred entries follow.
             self.has_ended = true;
-            self.closing.push_back(ArchiveEntry::Trailer);
-            self.closing.pop_front().ok_or(CORRUPT)
+            self.deferred.push_back(ArchiveEntry::Trailer);
+            self.deferred.pop_front().ok_or(CORRUPT)
         } else {
             Err(CORRUPT)
         }

@@ -264,7 +264,7 @@ impl Config {
     }
 
     /// Returns `true` for the consumer of a mirror or a source of nats-server.
-    pub(super) fn is_for_copy(&self) -> bool {
+    pub(super) fn is_for_mirror_or_source(&self) -> bool {
         self.direct || self.sourcing
     }
 
@@ -423,23 +423,24 @@ impl Config {
     fn check_stream_limits(
         &self,
         stream: &StreamConfig,
-        server_pending: Option<i64>,
+        server_max_pending: Option<i64>,
         replicas: usize,
     ) -> Result<(), ApiError> {
-        let stream_pending =
+        let stream_max_pending =
             Some(stream.consumer_limits.max_ack_pending).filter(|limit| *limit > 0);
-        let lowest_limit = [stream_pending, server_pending].into_iter().flatten().min();
+        let lowest_limit = [stream_max_pending, server_max_pending].into_iter().flatten().min();
         // The value -1 means "unlimited", so it exceeds every limit.
-        if let Some(pending) = lowest_limit
-            && !(0..=pending).contains(&self.max_ack_pending)
+        if let Some(max_pending) = lowest_limit
+            && !(0..=max_pending).contains(&self.max_ack_pending)
         {
-            let text = format_args!("consumer max ack pending exceeds system limit of {pending}");
+            let text =
+                format_args!("consumer max ack pending exceeds system limit of {max_pending}");
             return Err(invalid(10121, text));
         }
 
-        let inactive = stream.consumer_limits.inactive_threshold;
-        if inactive > 0 && self.inactive_threshold > inactive {
-            let limit = duration_text(inactive.unsigned_abs().div_ceil(1_000_000));
+        let max_inactive_nanos = stream.consumer_limits.inactive_threshold;
+        if max_inactive_nanos > 0 && self.inactive_threshold > max_inactive_nanos {
+            let limit = duration_text(max_inactive_nanos.unsigned_abs().div_ceil(1_000_000));
             let text = format_args!("consumer inactive threshold exceeds system limit of {limit}");
             return Err(invalid(10153, text));
         }
@@ -653,7 +654,8 @@ impl Config {
         let waits =
             if uses_ack_wait { std::slice::from_ref(&self.ack_wait) } else { &self.backoff[..] };
 
-        // The broker keeps the end of the pause, because it changes without an update.
+        // Build the copy that the broker stores as metadata. It omits `pause_until`, which the
+        // broker tracks itself. To save space, a field with its usual default is stored as 0.
         let mut stored = Self { pause_until: None, ..self.clone() };
         for (value, usual) in stored.usual_values() {
             if *value == usual {
@@ -685,7 +687,8 @@ impl Config {
             headers_only: self.headers_only,
             is_stored: !self.mem_storage && !self.direct,
             is_ephemeral: self.durable_name.is_empty(),
-            // Only such a stream has a name without a partition.
+            // Clients address a stream with one partition by its plain name, and expect all its
+            // messages. The consumer must then stop if partitions are added.
             needs_single_partition: stream.partitions == 1,
             inactive_ms: nanos_to_ms(self.inactive_threshold),
             paused_until_ms: pause_time(self.pause_until.as_deref())?,
@@ -733,7 +736,7 @@ impl Config {
         let time = self.opt_start_time.as_deref().map(parse_start_time).transpose()?;
         let has_filter = !self.filter_subject.is_empty() || !self.filter_subjects.is_empty();
 
-        let (policy, missing) = match (self.deliver_policy, offset(self.opt_start_seq), time) {
+        let problem = match (self.deliver_policy, offset(self.opt_start_seq), time) {
             (DeliverPolicy::All, None, None) => return Ok(ConsumerStart::First),
             (DeliverPolicy::Last, None, None) => return Ok(ConsumerStart::Last),
             (DeliverPolicy::New, None, None) => return Ok(ConsumerStart::New),
@@ -747,29 +750,22 @@ impl Config {
                 return Ok(ConsumerStart::Time(time.0));
             }
 
-            // The policy lacks a setting that it needs.
-            (DeliverPolicy::LastPerSubject, None, None) => {
-                ("last per subject", Some("filter subject"))
+            (DeliverPolicy::LastPerSubject, None, None) => "filter subject is not set",
+            (DeliverPolicy::ByStartSequence, None, _) => "start sequence is not set",
+            (DeliverPolicy::ByStartTime, _, None) => "start time is not set",
+            (DeliverPolicy::ByStartSequence, Some(_), Some(_)) | (_, None, Some(_)) => {
+                "start time is also set"
             }
-            (DeliverPolicy::ByStartSequence, None, _) => {
-                ("by start sequence", Some("start sequence"))
-            }
-            (DeliverPolicy::ByStartTime, _, None) => ("by start time", Some("start time")),
-
-            // The policy has a start sequence or a start time that it does not use.
-            (DeliverPolicy::All, ..) => ("all", None),
-            (DeliverPolicy::Last, ..) => ("last", None),
-            (DeliverPolicy::New, ..) => ("new", None),
-            (DeliverPolicy::LastPerSubject, ..) => ("last per subject", None),
-            (DeliverPolicy::ByStartSequence, ..) => ("by start sequence", None),
-            (DeliverPolicy::ByStartTime, ..) => ("by start time", None),
+            (_, Some(_), _) => "start sequence is also set",
         };
 
-        let is_sequence =
-            self.opt_start_seq > 0 && self.deliver_policy != DeliverPolicy::ByStartSequence;
-        let problem = match missing {
-            Some(setting) => format!("{setting} is not set"),
-            None => format!("start {} is also set", if is_sequence { "sequence" } else { "time" }),
+        let policy = match self.deliver_policy {
+            DeliverPolicy::All => "all",
+            DeliverPolicy::Last => "last",
+            DeliverPolicy::New => "new",
+            DeliverPolicy::LastPerSubject => "last per subject",
+            DeliverPolicy::ByStartSequence => "by start sequence",
+            DeliverPolicy::ByStartTime => "by start time",
         };
         Err(invalid(
             10094,

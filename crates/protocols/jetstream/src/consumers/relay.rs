@@ -114,6 +114,8 @@ impl LocalConsumers {
             }
             // Clients take any answer for a confirmation, so a failure gets none.
             Step::Local { .. } if matches!(reply, Reply::Error(_)) => {}
+            // A flow control answer asks to acknowledge the messages up to `offset`. Look up the
+            // consumer first, because only the ack policy `flow_control` allows that.
             Step::Local { consumer, last_stored: Some(offset), .. } => {
                 let (stream, name) = &consumer;
                 let describe =

@@ -47,7 +47,7 @@ struct Batch {
     transform: Option<SubjectTransform>,
     records: Vec<NewRecord>,
     /// The subjects under which the records will be stored.
-    stored: Vec<Subject>,
+    stored_subjects: Vec<Subject>,
     /// The approximate memory of the records in bytes.
     bytes: usize,
     /// The time at which the batch is abandoned, unless it gets another message.
@@ -89,6 +89,8 @@ impl Batches {
         self.try_add(cx, message, target).unwrap_or_else(|error| reject(cx, to, error))
     }
 
+    /// Adds a message to its batch, and commits the batch if the message asks for that. A new batch
+    /// needs `target`, the partition that captures the message.
     fn try_add(
         &mut self,
         cx: &mut Connection<'_>,
@@ -96,7 +98,7 @@ impl Batches {
         target: Option<(&TargetPartition, &StreamOptions)>,
     ) -> Result<Next<Step>, ApiError> {
         let id = id_of(&message).ok_or(INVALID_ID)?.to_owned();
-        let to = message.reply.as_deref().map(Bytes::copy_from_slice);
+        let reply_to = message.reply.as_deref().map(Bytes::copy_from_slice);
         let deadline = cx.now.instant + Duration::from_millis(IDLE_MS.unsigned_abs());
 
         // The batch returns to the map only at the end, so every error abandons it.
@@ -110,16 +112,17 @@ impl Batches {
                 partition: target.reference(),
                 transform: options.transform.clone(),
                 records: Vec::new(),
-                stored: Vec::new(),
+                stored_subjects: Vec::new(),
                 bytes: 0,
                 deadline,
             },
             (None, None) => return Err(INCOMPLETE.into()),
         };
 
-        let number = message.header("Nats-Batch-Sequence").map(String::from_utf8_lossy);
-        let number: usize = number.and_then(|text| text.parse().ok()).ok_or(MISSING_SEQUENCE)?;
-        if number != batch.records.len() + 1 {
+        let batch_sequence = message.header("Nats-Batch-Sequence").map(String::from_utf8_lossy);
+        let batch_sequence: usize =
+            batch_sequence.and_then(|text| text.parse().ok()).ok_or(MISSING_SEQUENCE)?;
+        if batch_sequence != batch.records.len() + 1 {
             return Err(INCOMPLETE.into());
         }
 
@@ -127,7 +130,7 @@ impl Batches {
         let (is_stored, is_last) = match message.header("Nats-Batch-Commit") {
             None => (true, false),
             Some(b"1") => (true, true),
-            Some(b"eob") if number > 1 => (false, true),
+            Some(b"eob") if batch_sequence > 1 => (false, true),
             Some(b"eob") => return Err(INCOMPLETE.into()),
             Some(_) => return Err(INVALID_COMMIT.into()),
         };
@@ -144,20 +147,23 @@ impl Batches {
         }
 
         if is_last {
-            for new in &mut batch.records {
-                start_at(&mut new.record, cx.now.unix_ms);
-            }
-            let target = WriteTarget::Publish(Some(batch.partition));
-            let write = WriteRecords { target, records: batch.records, checkpoint: None };
-            return Ok(Next::Request(
-                Request::Write(WriteRequest::Records(Box::new(write))),
-                Step::Commit(id, to),
-            ));
+            let request = Self::commit_request(cx, batch);
+            return Ok(Next::Request(request, Step::Commit(id, reply_to)));
         }
 
         self.0.insert(id, Batch { deadline, ..batch });
-        respond(cx, to, Bytes::new());
+        respond(cx, reply_to, Bytes::new());
         Ok(Next::Done)
+    }
+
+    /// Builds the request that stores all messages of a batch in one write.
+    fn commit_request(cx: &Connection<'_>, mut batch: Batch) -> Request {
+        for new in &mut batch.records {
+            start_at(&mut new.record, cx.now.unix_ms);
+        }
+        let target = WriteTarget::Publish(Some(batch.partition));
+        let write = WriteRecords { target, records: batch.records, bookmark: None };
+        Request::Write(WriteRequest::Records(Box::new(write)))
     }
 }
 
@@ -171,8 +177,8 @@ fn start_at(record: &mut Record, unix_ms: i64) {
 }
 
 impl Batch {
-    /// Adds a message. The broker evaluates its conditions before the batch, so they are adjusted
-    /// for the earlier messages.
+    /// Adds a message. The broker checks its `Nats-Expected-*` conditions against the stream as it
+    /// was before the batch, so they are adjusted for the earlier messages of the batch.
     fn push(&mut self, mut message: IncomingMessage) -> Result<(), ApiError> {
         let unsupported = ["Nats-Expected-Last-Msg-Id", "Nats-Incr"];
         if let Some(name) = unsupported.into_iter().find(|name| message.header(name).is_some()) {
@@ -182,23 +188,24 @@ impl Batch {
 
         let mut write = message.conditions("Nats-Batch-")?;
         write.reject_duplicate = true;
-        let earlier = self.records.len() as u64;
-        // No stream ends at `u64::MAX`, so an impossible expectation still fails.
+        let earlier_messages = self.records.len() as u64;
+        // Subtract the earlier messages of the batch from the expected end. If that is impossible,
+        // use `u64::MAX`, at which no stream ends, so that the condition fails.
         write.expected_end =
-            write.expected_end.map(|end| end.checked_sub(earlier).unwrap_or(u64::MAX));
+            write.expected_end.map(|end| end.checked_sub(earlier_messages).unwrap_or(u64::MAX));
 
         let Address::Subject(_, subject) = &message.publish.to else {
             return Err(INCOMPLETE.into());
         };
         let transformed = self.transform.as_ref().and_then(|rule| rule.apply(subject));
-        let stored = transformed.unwrap_or_else(|| subject.detached());
+        let stored_subject = transformed.unwrap_or_else(|| subject.detached());
         if let Some((filter, _)) = &mut write.expected_subject_end {
             // A condition on the message's own subject applies to the subject that is stored.
             let is_own_subject = *filter == Filter::literal(subject);
             let conflicts = if is_own_subject {
-                self.stored.contains(&stored)
+                self.stored_subjects.contains(&stored_subject)
             } else {
-                self.stored.iter().any(|other| filter.matches(other))
+                self.stored_subjects.iter().any(|other| filter.matches(other))
             };
             if conflicts {
                 let text =
@@ -207,8 +214,8 @@ impl Batch {
             }
             *filter = filter.detached();
         }
-        self.bytes += size_of::<Subject>() + stored.as_bytes().len();
-        self.stored.push(stored);
+        self.bytes += size_of::<Subject>() + stored_subject.as_bytes().len();
+        self.stored_subjects.push(stored_subject);
 
         message.remove_reply_address();
         let to = detached_address(&message.publish.to);

@@ -164,7 +164,7 @@ impl Batches {
             return Next::Done;
         };
         let must_store = batch.receive(cx, control, &reply);
-        self.report(cx, key);
+        self.acknowledge_or_finish(cx, key);
         if !must_store {
             return Next::Done;
         }
@@ -247,11 +247,11 @@ impl Batches {
                 batch.error.get_or_insert(error);
             }
         }
-        self.report(cx, step.batch);
+        self.acknowledge_or_finish(cx, step.batch);
     }
 
     /// Sends the acknowledgement that is due, and removes a batch that has ended.
-    fn report(&mut self, cx: &mut Connection<'_>, key: u64) {
+    fn acknowledge_or_finish(&mut self, cx: &mut Connection<'_>, key: u64) {
         let Some(batch) = self.open.get_mut(&key) else { return };
         if !batch.is_ending && batch.settled() - batch.acknowledged >= u64::from(batch.flow) {
             batch.acknowledge(cx, batch.reply.clone());
@@ -280,45 +280,67 @@ impl Batch {
         respond(cx, Some(to), ack.to_string());
     }
 
-    /// Applies the reply subject of a message. Returns `true` if the message must be stored.
+    /// Updates the batch with the operation and the sequence of a message, and answers a ping or a
+    /// gap. Returns `true` if the message must be stored.
     fn receive(&mut self, cx: &mut Connection<'_>, control: Control<'_>, reply: &Bytes) -> bool {
         self.active_ms = cx.now.unix_ms;
 
-        // A ping repeats the sequence of the last message, and is answered on its own reply subject.
-        let is_ping = control.operation == Operation::Ping;
-        if is_ping && (self.is_ending || control.sequence <= self.received) {
-            self.acknowledge(cx, reply.clone());
+        if control.operation == Operation::Ping {
+            self.answer_ping(cx, control.sequence, reply);
             return false;
-        } else if self.is_ending {
+        }
+        if self.is_ending {
             return false;
         }
 
-        // The client has sent `previous` before this message. Any difference is reported as a gap.
-        let previous = if is_ping { control.sequence } else { control.sequence - 1 };
-        if previous != self.received {
-            let expected = self.received.saturating_add(1);
-            let next = previous.saturating_add(1);
-            let gap = json!({ "type": "gap", "last_seq": expected, "seq": next });
-            respond(cx, Some(reply.clone()), gap.to_string());
-            if !self.allows_gaps || previous < self.received {
-                self.is_ending = true;
-                return false;
-            }
-            self.received = previous;
+        let can_continue = self.handle_gap(cx, control.sequence - 1, reply);
+        if !can_continue {
+            return false;
         }
 
         if matches!(control.operation, Operation::AddAndEnd | Operation::End) {
             self.is_ending = true;
             self.reply = Bytes::copy_from_slice(reply);
         }
-        match control.operation {
-            Operation::Start | Operation::Add | Operation::AddAndEnd => {
-                self.received = control.sequence;
-                return self.in_flight.insert(control.sequence);
-            }
-            Operation::End => {}
-            Operation::Ping => self.acknowledge(cx, reply.clone()),
+        if control.operation == Operation::End {
+            return false;
         }
-        false
+
+        self.received = control.sequence;
+        // The sequence is above all earlier ones, so this returns `true`.
+        self.in_flight.insert(control.sequence)
+    }
+
+    /// Acknowledges a ping on its own reply subject, unless it reveals a gap that ends the batch.
+    /// `last_sent` is the sequence of the client's last message.
+    fn answer_ping(&mut self, cx: &mut Connection<'_>, last_sent: u64, reply: &Bytes) {
+        if !self.is_ending && last_sent > self.received {
+            let can_continue = self.handle_gap(cx, last_sent, reply);
+            if !can_continue {
+                return;
+            }
+        }
+        self.acknowledge(cx, reply.clone());
+    }
+
+    /// Reports a gap to the client if the last sequence that it has sent is not the last one
+    /// received. Returns `false` if the gap ends the batch.
+    fn handle_gap(&mut self, cx: &mut Connection<'_>, last_sent: u64, reply: &Bytes) -> bool {
+        if last_sent == self.received {
+            return true;
+        }
+
+        let server_next = self.received.saturating_add(1);
+        let client_next = last_sent.saturating_add(1);
+        let gap = json!({ "type": "gap", "last_seq": server_next, "seq": client_next });
+        respond(cx, Some(reply.clone()), gap.to_string());
+
+        let goes_backward = last_sent < self.received;
+        if !self.allows_gaps || goes_backward {
+            self.is_ending = true;
+            return false;
+        }
+        self.received = last_sent;
+        true
     }
 }

@@ -290,7 +290,8 @@ impl StreamConfig {
             self.max_msg_size = -1;
         }
 
-        // The shard decides the number of replicas, so two requests never differ by it.
+        // Replace the requested number of replicas, which the shard decides, so that it never makes
+        // two configurations differ.
         self.num_replicas = 1;
         if self.subjects.is_empty() && self.origins().is_empty() {
             // The default subject is the name, in which `~` stands for a dot.
@@ -487,7 +488,8 @@ impl StreamConfig {
 
     /// Returns the broker's options. `private` is the exchange for subjects that start with `$`.
     pub(crate) fn options(&self, private: &Exchange) -> StreamOptions {
-        // The metadata omits these fields, because `of` does not read them from it.
+        // The configuration is also stored as metadata. Clear the fields that `Self::of` restores
+        // without it.
         let stored =
             Self { name: String::new(), subjects: Vec::new(), num_replicas: 0, ..self.clone() };
 
@@ -558,7 +560,8 @@ impl StreamConfig {
         if let Some(rule) = &options.transform {
             stored.subject_transform = Some(TransformConfig::of(rule));
         } else {
-            // A transform without a destination exists only in the metadata, so it is kept.
+            // The stream has no transform, so remove an outdated one from the metadata. Keep one
+            // without a destination, which exists only there.
             stored.subject_transform.take_if(|rule| matches!(rule.to_broker(), Ok(Some(_))));
         }
 
@@ -575,7 +578,8 @@ impl StreamConfig {
         let stored = Self::from_metadata(options);
 
         // The limits of a stream that is only compacted have no effect.
-        let active = |limit: Option<u64>| if retention.cleanup.expires() { limit } else { None };
+        let if_enforced =
+            |limit: Option<u64>| if retention.cleanup.expires() { limit } else { None };
         let is_bounded = retention.max_bytes.or(retention.max_records).is_some();
         let window_ms = options.effective_dedup_window_ms(name, retention);
 
@@ -588,9 +592,9 @@ impl StreamConfig {
                 Consumption::WorkQueue => RetentionPolicy::WorkQueue,
             },
             max_consumers: from_limit(options.max_consumers),
-            max_msgs: from_limit(active(retention.max_records)),
-            max_bytes: from_limit(active(retention.max_bytes)),
-            max_age: from_ms(active(retention.max_age_ms), stored.max_age),
+            max_msgs: from_limit(if_enforced(retention.max_records)),
+            max_bytes: from_limit(if_enforced(retention.max_bytes)),
+            max_age: from_ms(if_enforced(retention.max_age_ms), stored.max_age),
             duplicate_window: from_ms(Some(window_ms), stored.duplicate_window),
             max_msgs_per_subject: from_limit(retention.max_per_subject),
             max_msg_size: from_limit(retention.max_message_bytes).try_into().unwrap_or(i32::MAX),

@@ -2,7 +2,7 @@
 //!
 //! As in nats-server, a consumer without a limit of its own does not prevent the change.
 
-use broker_api::{Call, ConsumerName, ConsumerPage, ConsumerStatus};
+use broker_api::{Call, ConsumerCounts, ConsumerName, ConsumerPage, ConsumerStatus};
 use bytes::Bytes;
 
 use super::config::ConsumerLimits;
@@ -20,8 +20,7 @@ pub(super) fn list(name: &StreamName, skip: usize) -> Call<ConsumerPage> {
         partition: name.partition(),
         name: Bytes::new(),
     };
-    let exact = false;
-    Call::list_consumers(consumer, skip, PAGE, exact)
+    Call::list_consumers(consumer, skip, PAGE, ConsumerCounts::Estimated)
 }
 
 /// Returns an error that names the consumers which exceed the limits, if there are any.

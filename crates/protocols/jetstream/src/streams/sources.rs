@@ -338,9 +338,11 @@ pub(super) fn with_progress(mut body: Value, reply: &Result<Record, RequestError
     body
 }
 
+/// Adds the field `mirror` or `sources` to each stream description that has such origins. `reply`
+/// comes from the service that copies their messages.
 fn add_progress(infos: &mut [Value], reply: &Result<Record, RequestError>) {
     // The reply has an array for each stream with origins, with one entry per origin.
-    let streams: Value = match reply {
+    let progress_by_stream: Value = match reply {
         Ok(record) => serde_json::from_slice(&record.payload()).unwrap_or_default(),
         Err(_) => Value::Null,
     };
@@ -350,7 +352,7 @@ fn add_progress(infos: &mut [Value], reply: &Result<Record, RequestError>) {
         ["mirror", "sources"].iter().any(|field| !info["config"][field].is_null())
     };
     for (index, info) in infos.iter_mut().filter(has_origins).enumerate() {
-        let progress = &streams[index];
+        let progress = &progress_by_stream[index];
         if let Some(configs) = info["config"]["sources"].as_array() {
             let sources: Value = configs
                 .iter()

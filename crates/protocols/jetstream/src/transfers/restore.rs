@@ -222,6 +222,7 @@ impl Restore {
 
     /// Continues with the broker's reply.
     pub(super) fn resume(&mut self, cx: &mut Context<'_, '_>, reply: Reply) -> Progress {
+        // The next stage is `Store`, unless an arm sets another.
         match (std::mem::replace(&mut self.stage, Stage::Store), reply) {
             (Stage::Validate, Reply::Declared(_)) => {
                 let create =
@@ -236,7 +237,8 @@ impl Restore {
                 Progress::End(Err(NAME_IN_USE.into()))
             }
 
-            // A consumer can expire during the restore.
+            // Store the next entries. A missing consumer is no error, because it can expire during
+            // the restore.
             (Stage::Store, Reply::Written(_) | Reply::Consumers(_) | Reply::Done)
             | (Stage::Store, Reply::Error(RequestError::Consumer(ConsumerError::NotFound))) => {
                 self.store(cx)
@@ -346,7 +348,9 @@ impl Restore {
                 }
                 Some(ArchiveEntry::Header) => {}
                 Some(ArchiveEntry::Trailer) => self.has_trailer = true,
-                Some(ArchiveEntry::EndOffset(end)) => return Ok(self.copy(records, Some(end))),
+                Some(ArchiveEntry::EndOffset(end)) => {
+                    return Ok(self.write_request(records, Some(end)));
+                }
                 Some(ArchiveEntry::Consumer(json)) => {
                     return consumers::create_request(
                         cx,
@@ -365,16 +369,17 @@ impl Restore {
                 }
             }
         }
-        Ok(if records.is_empty() { None } else { self.copy(records, None) })
+        Ok(if records.is_empty() { None } else { self.write_request(records, None) })
     }
 
-    fn copy(&self, records: Vec<NewRecord>, end: Option<u64>) -> Option<Request> {
+    /// Builds the request that stores archived records, or `None` before the stream is created.
+    fn write_request(&self, records: Vec<NewRecord>, end: Option<u64>) -> Option<Request> {
         let partition = PartitionRef { stream: StreamRef::Id(self.id?), partition: 0 };
         let target = WriteTarget::Copy { partition, end, origin: broker_api::CopyOrigin::Client };
         Some(Request::Write(WriteRequest::Records(Box::new(WriteRecords {
             target,
             records,
-            checkpoint: None,
+            bookmark: None,
         }))))
     }
 }

@@ -77,6 +77,23 @@ impl AssignedMember {
         MEMBER_BYTES + names + texts + self.classic.as_ref().map_or(0, Member::memory_bytes)
     }
 
+    /// Returns `true` if no revocation remains to be confirmed. A consumer confirms by leaving the
+    /// partitions out of `reported`. A member of a share group need not confirm.
+    fn has_revoked(&self, reported: Option<&Partitions>, is_share: bool) -> bool {
+        is_share
+            || self.revoking.is_empty()
+            || reported.is_some_and(|owned| {
+                self.revoking.keys().all(|partition| !owned.contains(partition))
+            })
+    }
+
+    /// Ends the revocation. Its partitions leave the group's `owned`, so others can claim them.
+    pub(super) fn release_revoked(&mut self, owned: &mut Partitions) {
+        for partition in std::mem::take(&mut self.revoking).keys() {
+            owned.remove(partition);
+        }
+    }
+
     /// Returns `true` if the member has exactly its target assignment.
     fn is_reconciled(&self, epoch: i32) -> bool {
         // A classic member gets a new epoch only by rejoining, which it does if its target changes.
@@ -157,7 +174,8 @@ impl AssignedGroup {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         let assignor = self.assignor();
 
-        // Static members keep their order, and so their ranges, when their member IDs change.
+        // Sort static members by instance ID, so that they keep their order, and thus their ranges,
+        // when their member IDs change.
         let mut members: Vec<_> = self.members.iter_mut().collect();
         members.sort_by(|(a_id, a), (b_id, b)| {
             a.instance.as_ref().unwrap_or(a_id).cmp(b.instance.as_ref().unwrap_or(b_id))
@@ -223,41 +241,34 @@ impl AssignedGroup {
         let timer = TimerKind::Revocation(id.clone());
         let Some(member) = self.members.get_mut(&id.clone()) else { return false };
 
-        // The first pass completes an earlier revocation, and starts that of the new epoch. The
-        // second pass completes the new one at once if the member owns none of its partitions.
+        // The member keeps its epoch and gains no partition until it has revoked those it has lost.
+        if !member.has_revoked(reported, self.is_share) {
+            return false;
+        }
+        member.release_revoked(&mut self.owned);
+        cx.timers.clear(&mut member.revocation, group, &timer);
+
         let mut has_changed = false;
-        for is_first_pass in [true, false] {
-            let is_revoked = self.is_share
-                || reported.is_some_and(|owned| {
-                    member.revoking.keys().all(|partition| !owned.contains(partition))
-                });
-            if !member.revoking.is_empty() && !is_revoked {
+        if member.epoch != self.epoch {
+            // Start to revoke the partitions that are not in the new target.
+            member.revoking = member
+                .assigned
+                .extract_if(.., |partition, _| !member.target.contains(partition))
+                .collect();
+            has_changed = !member.revoking.is_empty();
+            let deadline = cx.now.instant + member.rebalance_timeout;
+            cx.timers.set(&mut member.revocation, deadline, group, &timer);
+            if !member.has_revoked(reported, self.is_share) {
                 return has_changed;
             }
-            for partition in std::mem::take(&mut member.revoking).keys() {
-                self.owned.remove(partition);
-            }
+
+            // There is nothing to wait for, so the member enters the new epoch at once.
+            member.release_revoked(&mut self.owned);
             cx.timers.clear(&mut member.revocation, group, &timer);
-
-            if is_first_pass && member.epoch != self.epoch {
-                member.revoking = member
-                    .assigned
-                    .extract_if(.., |partition, _| !member.target.contains(partition))
-                    .collect();
-                has_changed = !member.revoking.is_empty();
-                cx.timers.set(
-                    &mut member.revocation,
-                    cx.now.instant + member.rebalance_timeout,
-                    group,
-                    &timer,
-                );
-            }
-        }
-
-        if member.epoch != self.epoch {
             member.previous_epoch = std::mem::replace(&mut member.epoch, self.epoch);
         }
 
+        // Give the member the partitions of its target that it still lacks.
         if member.assigned.len() < member.target.len() {
             for partition in &member.target {
                 if member.assigned.contains_key(partition) {
@@ -331,7 +342,7 @@ impl AssignedGroup {
     }
 
     /// Checks an offset commit. An older epoch is accepted for partitions that the member has had
-    /// since then (KIP-1251). Classic members send `generation` instead of an epoch.
+    /// since then (KIP-1251). For a classic member, `epoch` must be the group's `generation`.
     pub(super) fn check_commit<'a>(
         &self,
         id: &Text,

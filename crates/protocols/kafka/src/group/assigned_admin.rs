@@ -147,6 +147,7 @@ impl Group {
         cx: &mut Context<'_>,
     ) -> Result<(Vec<Topic>, Vec<i32>), ErrorCode> {
         if !command.added.is_empty() {
+            // Adding topics makes this a share group, unless it is in use as another type.
             let is_share = true;
             self.convert(is_share, &Resolution::default(), cx)?;
         }
@@ -161,7 +162,7 @@ impl Group {
 
         let new_topics =
             command.added.iter().filter(|topic| !assigned.consumed.contains_key(&topic.name));
-        // This is the estimate of `AssignedGroup::memory_bytes`.
+        // Estimate the memory of the new topics, with the formula of `AssignedGroup::memory_bytes`.
         let bytes: usize =
             new_topics.clone().map(|topic| 3 * (NAME_BYTES + topic.name.len())).sum();
         let topic_count = assigned.consumed.len() + new_topics.count();

@@ -16,8 +16,16 @@ pub(super) struct ReplyTo {
     pub(super) version: i16,
 }
 
-/// The connection, group ID and member ID of each parked or pending member.
-pub(super) type ParkedByConnection = BTreeSet<(ConnId, Text, Text)>;
+/// A parked or pending member, with the connection on which it waits.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ParkedMember {
+    pub(super) conn: ConnId,
+    pub(super) group: Text,
+    pub(super) member: Text,
+}
+
+/// The parked and pending members, ordered by connection.
+pub(super) type ParkedByConnection = BTreeSet<ParkedMember>;
 
 /// Generates member IDs, which authorize a member's requests and must not be predictable.
 #[derive(Debug)]

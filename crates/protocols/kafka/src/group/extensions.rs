@@ -36,6 +36,7 @@ impl GroupCoordinator {
                 let (command, _) = internal::decode(rest)?;
                 internal::encode(&self.share_command(&key, &command, now, out))
             }
+            // A heartbeat, preceded by the topics that the session has looked up for it.
             RESOLVED_HEARTBEAT => {
                 let (resolution, rest) = internal::decode(rest)?;
                 let Command::Valid { version, client, request } = Command::parse(rest, from.conn)
@@ -85,6 +86,7 @@ impl GroupCoordinator {
             group.restore_share(value);
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
             group.accounted_bytes = group.memory_bytes();
+            // This flag makes the coordinator start the timers of restored groups later.
             self.restored = true;
         } else if let Some((id, row)) = RowId::parse(key) {
             // A membership has several rows, so it is rebuilt after all of them have been read.

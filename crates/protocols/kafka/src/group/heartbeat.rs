@@ -79,6 +79,7 @@ impl Heartbeat {
             request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
         let is_valid_for_epoch = match request.member_epoch {
             JOIN_EPOCH => has_subscription && (self.is_share || request.rebalance_timeout_ms >= 0),
+            // Only a static member can leave temporarily.
             ABSENT_EPOCH => !self.is_share && request.instance_id.is_some(),
             epoch => epoch >= LEAVE_EPOCH,
         };
@@ -129,6 +130,7 @@ impl Heartbeat {
         }
 
         // A member that has dropped its regular expression loses the earlier matches.
+        // `has_matches` means that the session has searched again, even if it found no topic.
         if resolution.has_matches || member.regex.is_empty() {
             has_changed |= update_field(&mut member.matches, sorted_names(&resolution.matches));
             member.matched_at = Some(cx.now.instant);
@@ -176,6 +178,7 @@ pub(super) struct Timing {
 impl GroupCoordinator {
     /// Returns the topics that the session must look up for a heartbeat.
     pub(super) fn lookup(&self, Heartbeat { request, .. }: &Heartbeat, now: Now) -> Lookup {
+        // A member with a negative epoch is leaving, and needs no topics.
         if request.member_epoch < JOIN_EPOCH {
             return Lookup::default();
         }
@@ -187,17 +190,19 @@ impl GroupCoordinator {
             member.matched_at.is_none_or(|at| at + REGEX_INTERVAL <= now.instant)
         };
 
-        // A request omits the fields that have not changed.
+        // A request omits the fields that have not changed, so use the member's stored values.
         let names = match (&request.subscribed_topic_names, member) {
             (Some(names), _) => names.clone(),
             (None, Some(member)) => member.names.clone(),
             (None, None) => Vec::new(),
         };
+        // An empty expression means no search. A stored one is searched again only when stale.
         let regex = match (&request.subscribed_topic_regex, member) {
             (Some(regex), _) => regex.clone(),
             (None, Some(member)) if is_stale(member) => member.regex.clone(),
             (None, _) => Text::default(),
         };
+        // Add the topics of classic members, which cannot look them up themselves.
         Lookup { names, others: group.map(Group::classic_topics).unwrap_or_default(), regex }
     }
 
@@ -213,7 +218,8 @@ impl GroupCoordinator {
     ) -> Bytes {
         let id = &heartbeat.request.group_id;
         let is_join = heartbeat.request.member_epoch == JOIN_EPOCH;
-        let timing = self.timing(id, heartbeat.is_share);
+        let timing =
+            if heartbeat.is_share { self.share_timing(id) } else { self.consumer_timing(id) };
 
         let result = heartbeat.check(version).and_then(|()| {
             if is_join && !heartbeat.is_share && !self.allows_consumer_protocol() {
@@ -307,27 +313,28 @@ impl Group {
         let assigned = assigned.ok_or(ErrorCode::UnknownMemberId)?;
 
         let group = &self.id;
-        let is_new_member = if request.member_epoch == JOIN_EPOCH {
-            assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?
-        } else {
-            assigned.check_member(request, reported.as_ref())?;
-            false
+        let is_new_member = match request.member_epoch {
+            JOIN_EPOCH => assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?,
+            LEAVE_EPOCH => {
+                assigned.check_member(request, reported.as_ref())?;
+                self.remove_assigned(&id, cx);
+                return Ok(response);
+            }
+            _ => {
+                assigned.check_member(request, reported.as_ref())?;
+                false
+            }
         };
-        if request.member_epoch == LEAVE_EPOCH {
-            self.remove_assigned(&id, cx);
-            return Ok(response);
-        }
 
         assigned.touch(group, &id, timing.session_timeout, cx);
         assigned.changed.push(id.clone());
         let member = assigned.members.get_mut(&id).ok_or(ErrorCode::UnknownMemberId)?;
         member.client.conn = client.conn;
         if request.member_epoch == ABSENT_EPOCH {
-            // The member keeps its partitions until its session ends.
+            // A static member leaves temporarily. It keeps its assigned partitions until its
+            // session ends, and frees only those that it was revoking.
             member.epoch = ABSENT_EPOCH;
-            for partition in std::mem::take(&mut member.revoking).keys() {
-                assigned.owned.remove(partition);
-            }
+            member.release_revoked(&mut assigned.owned);
             cx.timers.clear(&mut member.revocation, group, &TimerKind::Revocation(id.clone()));
             return Ok(response);
         }
@@ -340,7 +347,8 @@ impl Group {
         }
         let has_new_assignment = assigned.reconcile(group, &id, reported.as_ref(), cx);
 
-        // A client sends all fields again after an error, so it may have missed an assignment.
+        // Answer a full request with the assignment even if it is unchanged. A client sends all
+        // fields again after an error, so it may have missed the last assignment.
         let is_full_request = request.member_epoch == JOIN_EPOCH
             || request.subscribed_topic_names.is_some()
             || request.rebalance_timeout_ms >= 0;
@@ -506,7 +514,8 @@ impl AssignedGroup {
             return Ok(());
         }
 
-        // The member may have missed the response that raised its epoch.
+        // Accept the previous epoch too, because the member may have missed the response that
+        // raised it. It must then own no partition outside its assignment.
         let is_previous_epoch = epoch == member.previous_epoch && member.epoch > 0;
         let owns_only_assigned = self.is_share
             || reported.is_some_and(|owned| {

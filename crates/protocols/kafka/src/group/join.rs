@@ -60,6 +60,7 @@ impl Group {
 
     fn try_join(&mut self, join: &JoinCommand, cx: &mut Context<'_>) -> Result<(), ErrorCode> {
         let request = &join.request;
+        // In these groups the coordinator assigns the partitions, so there is no join phase.
         if self.is_share() || self.has_assigned_members() {
             let response = self.join_assigned(join, cx)?;
             cx.respond(join.waiter, &response);
@@ -72,15 +73,26 @@ impl Group {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
 
-        let instance = request.group_instance_id.as_ref();
-        if !request.member_id.is_empty() {
-            if instance.is_none() && self.pending.contains_key(&request.member_id) {
-                return self.join_as(&request.member_id.detached(), join, cx);
-            }
-            self.check_member(&request.member_id, instance)?;
-            return self.rejoin(join, cx);
+        if request.member_id.is_empty() {
+            return self.join_without_id(join, cx);
         }
 
+        // A pending member got its ID from an earlier JoinGroup request, and now joins with it.
+        let instance = request.group_instance_id.as_ref();
+        if instance.is_none() && self.pending.contains_key(&request.member_id) {
+            return self.join_as(&request.member_id.detached(), join, cx);
+        }
+        self.check_member(&request.member_id, instance)?;
+        self.rejoin(join, cx)
+    }
+
+    /// Handles a client that has no member ID: a new member, or a static one that has restarted.
+    fn join_without_id(
+        &mut self,
+        join: &JoinCommand,
+        cx: &mut Context<'_>,
+    ) -> Result<(), ErrorCode> {
+        let instance = join.request.group_instance_id.as_ref();
         let current = instance.and_then(|instance| self.statics.get(instance)).cloned();
         if let Some(current) = current {
             return self.replace_static_member(&current, join, cx);
@@ -145,6 +157,7 @@ impl Group {
         }
         self.insert(id, member);
 
+        // Hold the request until the join phase completes, and start the member's session timer.
         self.park(id, ParkedRequest::Join(join.waiter), cx);
         self.touch(id, Some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
@@ -213,6 +226,7 @@ impl Group {
         self.check_capacity(member.memory_bytes(), before.memory_bytes(), cx)?;
 
         let id = new_member_id(join, cx);
+        // Remove the old entry. A request that it has parked fails with this code.
         self.take(old, ErrorCode::FencedInstanceId, cx);
         let leader_before = self.leader.clone();
         if self.leader.as_ref() == Some(old) {
@@ -220,7 +234,8 @@ impl Group {
         }
         self.insert(&id, member);
 
-        // The assignments stay valid unless the new member changes the selected protocol.
+        // Respond without a rebalance if the selected protocol stays the same, because the
+        // assignments are then still valid.
         if self.state == GroupState::Stable && self.select_protocol() == self.protocol {
             self.touch(&id, None, cx);
             if let Some(member) = self.members.get_mut(&id) {
@@ -233,6 +248,7 @@ impl Group {
 
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
         let is_new = self.members.get(&id).is_some_and(|member| member.is_new);
+        // Restart the session timer. A new member gets a fixed time instead of its own timeout.
         self.touch(&id, is_new.then_some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
         Ok(())

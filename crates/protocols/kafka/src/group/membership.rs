@@ -74,6 +74,7 @@ impl Group {
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
         if self.assigned.is_some() {
+            // The coordinator assigns the partitions of this group (KIP-848).
             let response = self.sync_assigned(request, cx)?;
             cx.respond(waiter, &response);
             return Ok(());
@@ -98,7 +99,7 @@ impl Group {
             GroupState::Preparing => Err(ErrorCode::RebalanceInProgress),
             GroupState::Completing => {
                 if self.leader.as_ref() == Some(id) {
-                    self.take_assignments(request, cx)?;
+                    self.store_assignments(request, cx)?;
                     self.on_synced(id, cx);
                     cx.respond(waiter, &self.assignment(id));
                     self.respond_to_syncs(cx);
@@ -125,7 +126,7 @@ impl Group {
     }
 
     /// Stores the leader's assignments. Members that the leader omitted get an empty assignment.
-    fn take_assignments(
+    fn store_assignments(
         &mut self,
         request: &SyncGroupRequest,
         cx: &Context<'_>,
@@ -137,8 +138,8 @@ impl Group {
         let old_bytes: usize = self.members.values().map(|member| member.assignment.len()).sum();
         let grown = new_bytes.saturating_sub(old_bytes);
 
-        // Members that were admitted must be able to get assignments of the usual size. The stored rows
-        // have a second copy of them.
+        // Growth counts twice, because the stored rows have a copy. Assignments of the usual size
+        // are accepted even without free memory, because their members were already admitted.
         let lacks_memory =
             2 * grown > cx.available_bytes && new_bytes > ASSIGNMENT_BYTES * self.members.len();
         if lacks_memory || (grown > 0 && cx.is_too_large(self.member_bytes() + grown)) {
@@ -181,6 +182,7 @@ impl Group {
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
         if self.assigned.is_some() {
+            // The coordinator assigns the partitions of this group (KIP-848).
             return self.heartbeat_assigned(request, cx);
         }
 

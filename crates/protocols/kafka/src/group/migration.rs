@@ -237,8 +237,8 @@ impl Group {
         let old_classic =
             assigned.members.get(&previous_id).and_then(|member| member.classic.as_ref());
         let old_bytes = old_classic.map_or(0, Member::memory_bytes);
-        let grown = MEMORY_FACTOR * classic.memory_bytes().saturating_sub(old_bytes);
-        if !cx.can_grow(assigned.memory_bytes(), grown)
+        let added_bytes = MEMORY_FACTOR * classic.memory_bytes().saturating_sub(old_bytes);
+        if !cx.can_grow(assigned.memory_bytes(), added_bytes)
             || (old_classic.is_none() && !cx.can_assign_another(assigned.members.len()))
         {
             return Err(ErrorCode::GroupMaxSizeReached);
@@ -246,7 +246,7 @@ impl Group {
 
         // A member that rejoins keeps its epoch and its partitions.
         let old = assigned.remove(&self.id, &previous_id, cx);
-        let has_changed =
+        let needs_new_epoch =
             old.as_ref().is_none_or(|old| old.names != names || old.classic.is_none());
         let member = AssignedMember {
             instance: classic.instance.clone(),
@@ -260,7 +260,7 @@ impl Group {
         };
         assigned.insert(&id, member);
 
-        if has_changed {
+        if needs_new_epoch {
             assigned.advance();
         }
         let reported = assigned.with_ids(&owned);
@@ -270,7 +270,8 @@ impl Group {
             assigned.await_rejoin(&self.id, &id, cx);
         }
 
-        // The member has no leader, so it only fetches its assignment.
+        // Name no leader, because the coordinator assigns the partitions. The member then acts as a
+        // follower, and fetches its assignment with SyncGroup.
         Ok(JoinGroupResponse {
             generation_id: self.generation,
             protocol_type: Some(CONSUMER),
@@ -347,6 +348,7 @@ impl Group {
             .filter(|assigned| !assigned.is_share)
             .ok_or(ErrorCode::UnknownMemberId)?;
 
+        // An instance ID selects the member. A member ID is then optional, but must match.
         let id = match assigned.static_member(instance) {
             Some(current) if !id.is_empty() && current != *id => {
                 return Err(ErrorCode::FencedInstanceId);

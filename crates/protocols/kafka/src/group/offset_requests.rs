@@ -173,6 +173,7 @@ impl Group {
                 leader_epoch: partition.committed_leader_epoch,
                 committed_ms: now_ms,
                 expires_at_ms,
+                // `commit_one` copies the metadata after it has checked its size.
                 metadata: Text::default(),
             };
             match self.commit_one(topic, partition, entry, cx) {
@@ -200,7 +201,8 @@ impl Group {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
 
-        // Each row repeats both names, so the rows can be far larger than the request.
+        // Charge a new offset for its stored row too. Each row repeats the names of the group and
+        // the topic, so the rows can be far larger than the request.
         let is_new = self.offsets.get(topic, index).is_none();
         let row_bytes = if is_new { row_memory(&self.id, topic, metadata_bytes) } else { 0 };
         let available_bytes = cx.available_bytes.saturating_sub(row_bytes);

@@ -52,8 +52,10 @@ impl Group {
             return;
         }
 
+        // Rows store an optional field as a list. Only a classic group has an empty `assigned`.
         let is_share = group.assigned.first().is_some_and(|assigned| assigned.is_share);
-        // A version that stores no members can have changed the type of the group.
+        // Ignore the members if the group's other rows show another type: a share group has no
+        // committed offsets. A server version that stores no members can have changed the type.
         let has_other_type = if is_share { !self.offsets.is_empty() } else { self.is_share() };
         if has_other_type {
             return;
@@ -95,7 +97,7 @@ impl Group {
         match state {
             GroupState::Preparing => self.await_joins(cx),
             GroupState::Completing => {
-                // A static follower can be absent during a rebalance.
+                // Wait for SyncGroup from all but the static followers, which may be absent.
                 for (id, row) in members {
                     let is_awaited = row.instance.is_empty() || self.leader.as_ref() == Some(id);
                     self.set_synced(id, !is_awaited);
@@ -147,6 +149,8 @@ impl AssignedGroup {
             self.touch(group, id, session_timeout, cx);
         }
 
+        // Keep the stored targets if the rows agree, and only update the memory estimate. Otherwise
+        // start a new epoch, which assigns all partitions again.
         if self.epoch == row.epoch && self.has_complete_targets() {
             self.measure();
         } else {

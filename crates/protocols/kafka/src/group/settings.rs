@@ -22,11 +22,16 @@ impl GroupCoordinator {
         items(&self.settings.text(GROUP_PROTOCOLS)).any(|protocol| protocol == "consumer")
     }
 
-    pub(super) fn timing(&self, group: &Text, is_share: bool) -> Timing {
-        let (session, heartbeat) = match is_share {
-            true => ("share.session.timeout.ms", "share.heartbeat.interval.ms"),
-            false => ("consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"),
-        };
+    pub(super) fn consumer_timing(&self, group: &Text) -> Timing {
+        self.timing(group, "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms")
+    }
+
+    pub(super) fn share_timing(&self, group: &Text) -> Timing {
+        self.timing(group, "share.session.timeout.ms", "share.heartbeat.interval.ms")
+    }
+
+    /// Reads the timing of a group from the settings named `session` and `heartbeat`.
+    fn timing(&self, group: &Text, session: &'static str, heartbeat: &'static str) -> Timing {
         let session_timeout = self.settings.group_duration(group, session);
         // The two are set independently, and a member must not expire between its heartbeats.
         let heartbeat_interval =

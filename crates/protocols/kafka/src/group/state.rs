@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kafka_codec::messages::{JoinGroupResponse, SyncGroupResponse};
 use kafka_codec::{ErrorCode, Text};
 
-use super::context::Context;
+use super::context::{Context, ParkedMember};
 use super::limits::{SWEEP_INTERVAL, VACANT_GROUP_RETENTION};
 use super::member::{Member, ParkedRequest};
 use super::offsets::CommittedOffsets;
@@ -142,7 +142,7 @@ impl Group {
         let now = cx.now.instant;
         let wait = if vacant {
             let since = *self.vacant_since.get_or_insert(now);
-            // Clients have never observed a group that had no generation.
+            // Drop a group without a generation at once, because no client has observed it.
             if self.generation == 0
                 || now.saturating_duration_since(since) >= VACANT_GROUP_RETENTION
             {
@@ -173,46 +173,49 @@ impl Group {
     }
 
     /// Handles a timer that was popped from the timer set.
-    pub(super) fn on_timer(&mut self, due: &TimerKind, cx: &mut Context<'_>) {
+    pub(super) fn on_timer(&mut self, kind: &TimerKind, cx: &mut Context<'_>) {
         let now = cx.now.instant;
-        if self.on_assigned_timer(due, cx) {
+        // The timers of the members of consumer groups and share groups are handled separately.
+        if self.on_assigned_timer(kind, cx) {
             return;
         }
 
-        match due {
+        // `fire` returns `true` if the timer has expired, and sets a postponed one again.
+        match kind {
             // Only `on_assigned_timer` has members with this timer.
             TimerKind::Revocation(_) => {}
             TimerKind::Session(id) => {
                 let Some(member) = self.members.get_mut(id) else { return };
-                if cx.timers.fire(&mut member.session, now, &self.id, due) {
+                if cx.timers.fire(&mut member.session, now, &self.id, kind) {
                     self.session_expired(id, cx);
                 }
             }
             TimerKind::Pending(id) => {
                 let Some(pending) = self.pending.get_mut(id) else { return };
-                if cx.timers.fire(&mut pending.timer, now, &self.id, due) {
+                if cx.timers.fire(&mut pending.timer, now, &self.id, kind) {
                     self.drop_pending(id, cx);
                     self.try_complete(cx);
                 }
             }
             TimerKind::Join => {
-                if cx.timers.fire(&mut self.join_timer, now, &self.id, due) {
+                if cx.timers.fire(&mut self.join_timer, now, &self.id, kind) {
                     self.complete(cx);
                 }
             }
             TimerKind::Sync => {
-                if cx.timers.fire(&mut self.sync_timer, now, &self.id, due) {
+                if cx.timers.fire(&mut self.sync_timer, now, &self.id, kind) {
                     self.sync_expired(cx);
                 }
             }
             TimerKind::Sweep => {
-                if cx.timers.fire(&mut self.sweep_timer, now, &self.id, due) {
+                if cx.timers.fire(&mut self.sweep_timer, now, &self.id, kind) {
                     self.sweep(cx);
                 }
             }
-            // The membership is stored after every operation, unless this timer is set.
+            // Clearing the timer is enough: the membership is stored after every operation,
+            // including this one, unless the timer is set.
             TimerKind::StoreRetry => {
-                cx.timers.fire(&mut self.stored.retry_timer, now, &self.id, due);
+                cx.timers.fire(&mut self.stored.retry_timer, now, &self.id, kind);
             }
         }
     }
@@ -240,7 +243,7 @@ impl Group {
         let mut timer = Timer::default();
         let due = TimerKind::Pending(id.clone());
         cx.timers.set(&mut timer, cx.now.instant + wait, &self.id, &due);
-        cx.parked.insert((conn, self.id.clone(), id.clone()));
+        cx.parked.insert(ParkedMember { conn, group: self.id.clone(), member: id.clone() });
         self.pending.insert(id.clone(), PendingMember { conn, timer });
     }
 
@@ -248,7 +251,11 @@ impl Group {
     pub(super) fn drop_pending(&mut self, id: &Text, cx: &mut Context<'_>) -> bool {
         let Some(mut pending) = self.pending.remove(id) else { return false };
         cx.timers.clear(&mut pending.timer, &self.id, &TimerKind::Pending(id.clone()));
-        cx.parked.remove(&(pending.conn, self.id.clone(), id.clone()));
+        cx.parked.remove(&ParkedMember {
+            conn: pending.conn,
+            group: self.id.clone(),
+            member: id.clone(),
+        });
         true
     }
 
@@ -371,7 +378,11 @@ impl Group {
             }
             ParkedRequest::Sync(waiter) => waiter,
         };
-        cx.parked.insert((waiter.from.conn, self.id.clone(), id.clone()));
+        cx.parked.insert(ParkedMember {
+            conn: waiter.from.conn,
+            group: self.id.clone(),
+            member: id.clone(),
+        });
         member.parked = Some(parked);
     }
 
@@ -385,7 +396,11 @@ impl Group {
             }
             ParkedRequest::Sync(waiter) => waiter,
         };
-        cx.parked.remove(&(waiter.from.conn, self.id.clone(), id.clone()));
+        cx.parked.remove(&ParkedMember {
+            conn: waiter.from.conn,
+            group: self.id.clone(),
+            member: id.clone(),
+        });
         Some(parked)
     }
 

@@ -101,14 +101,14 @@ impl Group {
         let old_version = std::mem::replace(&mut self.stored.version, version);
         // The members of a classic group determine its leader and its protocol type.
         let has_classic_changes = self.assigned.is_none() && !self.stored.changed.is_empty();
-        let mut has_changed = old_version != version || has_classic_changes;
+        let mut may_affect_group_row = old_version != version || has_classic_changes;
 
         for row in std::mem::take(&mut self.stored.changed).into_iter().map(RowId::Member) {
             let value = self.membership_row(&row);
-            has_changed |= self.store_row(row, value, cx);
+            may_affect_group_row |= self.store_row(row, value, cx);
         }
         // The group's row comes last, because it exists only while a member has a row.
-        if has_changed {
+        if may_affect_group_row {
             self.store_row(RowId::Group, self.group_row(), cx);
         }
         debug_assert!(self.has_current_rows(), "a change of group {} was not marked", self.id);

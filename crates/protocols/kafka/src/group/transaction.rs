@@ -198,6 +198,7 @@ impl Transaction {
             epoch: self.producer.epoch,
             previous_id: previous.id,
             previous_epoch: previous.epoch,
+            // The row has only the decision. A restart finds and writes any missing markers.
             state: match self.state {
                 TransactionState::Empty => 0,
                 TransactionState::Ongoing => 1,

@@ -30,17 +30,17 @@ const FIRST_WITH_FENCED: i16 = 2;
 const FIRST_COMMIT_THAT_BEGINS: i16 = 5;
 
 /// Returns the code of a result for a client that may not know `PRODUCER_FENCED`.
-pub(super) fn code_of<T>(result: Result<T, ErrorCode>, knows_fenced: bool) -> ErrorCode {
-    match result {
-        Ok(_) => ErrorCode::None,
-        Err(ErrorCode::ProducerFenced) if !knows_fenced => ErrorCode::InvalidProducerEpoch,
-        Err(code) => code,
-    }
+fn code_of<T>(result: Result<T, ErrorCode>, knows_fenced: bool) -> ErrorCode {
+    if knows_fenced { result.err().unwrap_or(ErrorCode::None) } else { legacy_code_of(result) }
 }
 
 /// Returns the code of a result for an API that never reports `PRODUCER_FENCED`.
-fn legacy_code_of<T>(result: Result<T, ErrorCode>) -> ErrorCode {
-    code_of(result, false)
+pub(super) fn legacy_code_of<T>(result: Result<T, ErrorCode>) -> ErrorCode {
+    match result {
+        Ok(_) => ErrorCode::None,
+        Err(ErrorCode::ProducerFenced) => ErrorCode::InvalidProducerEpoch,
+        Err(code) => code,
+    }
 }
 
 /// Copies the offsets of a request, without references to it.
@@ -208,6 +208,7 @@ impl GroupCoordinator {
             .map(|topic| topic.partitions.len() * (ENTRY_BYTES + topic.name.len()))
             .sum();
 
+        // `extend` also begins the transaction if none is ongoing.
         let transaction =
             self.transactions.extend(id, producer, bytes, now, |transaction, _| {
                 for topic in topics {
@@ -240,14 +241,14 @@ impl GroupCoordinator {
             None => {}
         }
 
-        // The estimate is that of `Transaction::add_offset`.
+        // Estimate the memory of the offsets, with the formula of `Transaction::add_offset`.
         let offsets = pending_offsets(request, now)?;
         let mut bytes = 0;
         for (key, offset) in &offsets {
             bytes += 2 * (ENTRY_BYTES + key.group.len() + key.topic.len()) + offset.metadata.len();
         }
 
-        // The commit cannot fail, so the limits of groups apply now.
+        // Check the group's limits now, because the later commit of the offsets must not fail.
         let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
         let has_room = match self.groups.get(&request.group_id) {
             Some(group) => offsets.iter().all(|(key, offset)| {
@@ -265,6 +266,7 @@ impl GroupCoordinator {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
 
+        // `unstable` counts the transactions that have a pending offset for each key.
         let transaction =
             self.transactions.extend(id, producer, bytes, now, |transaction, unstable| {
                 for (key, offset) in offsets {

@@ -65,7 +65,7 @@ pub(super) struct Transactions {
     pub(super) unstable: BTreeMap<OffsetKey, u32>,
     timers: BTreeSet<(Instant, Text)>,
     /// The open transactions that the partitions have reported at startup, by producer ID.
-    restored: Option<BTreeMap<i64, Vec<OpenPartition>>>,
+    open_at_startup: Option<BTreeMap<i64, Vec<OpenPartition>>>,
     random: SecureRandom,
     bytes: usize,
     /// The bytes by which the next command can grow the state.
@@ -80,7 +80,7 @@ impl Transactions {
             ending: HashMap::new(),
             unstable: BTreeMap::new(),
             timers: BTreeSet::new(),
-            restored: None,
+            open_at_startup: None,
             random: SecureRandom::new(seed),
             bytes: 0,
             available_bytes: usize::MAX,
@@ -89,7 +89,7 @@ impl Transactions {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.bytes + self.restored.as_ref().map_or(0, |open| (1 + open.len()) * ENTRY_BYTES)
+        self.bytes + self.open_at_startup.as_ref().map_or(0, |open| (1 + open.len()) * ENTRY_BYTES)
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -98,7 +98,7 @@ impl Transactions {
 
     pub(super) fn restore(&mut self, id: Text, transaction: Transaction) {
         self.insert(id, transaction);
-        self.restored.get_or_insert_default();
+        self.open_at_startup.get_or_insert_default();
     }
 
     fn insert(&mut self, id: Text, transaction: Transaction) {
@@ -120,7 +120,8 @@ impl Transactions {
     }
 
     pub(super) fn restore_open(&mut self, part: TransactionPart<'_>) {
-        let parts = self.restored.get_or_insert_default().entry(part.producer_id).or_default();
+        let parts =
+            self.open_at_startup.get_or_insert_default().entry(part.producer_id).or_default();
         parts.push(OpenPartition {
             epoch: part.epoch,
             topic: text(part.stream),
@@ -130,7 +131,7 @@ impl Transactions {
 
     /// Continues the restored transactions, and repeats the markers of those that were decided.
     pub(super) fn start(&mut self, now: Now, out: &mut Effects) {
-        let Some(mut open) = self.restored.take() else { return };
+        let Some(mut open) = self.open_at_startup.take() else { return };
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
             self.resume(&id, &mut open, now, out);
             self.set_deadline(&id, now);
@@ -148,7 +149,8 @@ impl Transactions {
         }
     }
 
-    /// Takes the partitions of one id out of `open`, and continues or ends their transaction.
+    /// Continues or ends the transaction of one id after a restart. `open` has the partitions with
+    /// records but no commit or abort marker, by producer ID. Those of this id are taken out.
     fn resume(
         &mut self,
         id: &Text,
@@ -158,14 +160,14 @@ impl Transactions {
     ) {
         let Some(transaction) = self.by_id.get_mut(id) else { return };
         let mut producers = [transaction.producer].into_iter().chain(transaction.previous);
-        let Some((producer_id, parts)) =
+        let Some((producer_id, open_partitions)) =
             producers.find_map(|producer| open.remove_entry(&producer.id))
         else {
             return;
         };
 
         let old_bytes = transaction.entry_bytes;
-        for part in &parts {
+        for part in &open_partitions {
             transaction.add_partition(&part.topic, part.partition);
         }
         self.bytes += transaction.entry_bytes - old_bytes;
@@ -173,8 +175,9 @@ impl Transactions {
             return;
         }
 
-        // No transaction has ended in this epoch, so a batch has begun one, which writes no row.
-        let writer = ProducerEpoch::new(producer_id, latest_epoch(&parts));
+        // The row shows no ongoing transaction, but a batch can begin one without writing a row.
+        // Continue it if the records have the current epoch, and no transaction has ended in that.
+        let writer = ProducerEpoch::new(producer_id, latest_epoch(&open_partitions));
         let is_current = writer == transaction.producer;
         if is_current && !transaction.reuses_epoch {
             transaction.state = TransactionState::Ongoing;
@@ -182,12 +185,13 @@ impl Transactions {
             return;
         }
 
-        // The markers are missing. A fenced id can have begun another transaction after its last
-        // commit, and the stored decision does not apply to that one.
-        let is_decided =
+        // Otherwise the transaction has ended, so write its missing markers. Commit only if the
+        // stored decision is about these records: a fenced id can have begun another transaction
+        // after its last commit, and that one is aborted.
+        let decision_covers_records =
             transaction.producer.epoch != FENCED_EPOCH || transaction.previous == Some(writer);
-        let is_commit =
-            is_decided && transaction.state == TransactionState::Ended { is_commit: true };
+        let is_commit = decision_covers_records
+            && transaction.state == TransactionState::Ended { is_commit: true };
         // As in `decide`, the markers have the next epoch if the producer's epoch was raised.
         let epoch = if is_current { writer.epoch } else { writer.epoch.saturating_add(1) };
         transaction.state = TransactionState::Ending { is_commit };
@@ -220,7 +224,8 @@ impl Transactions {
         let at = now.instant + limit.saturating_sub(elapsed);
         transaction.deadline = Some(at);
 
-        // A timer that is too early stays in the set, and `on_timeout` moves it.
+        // `armed` is the time of the id's entry in `timers`. Replace the entry only if it would
+        // fire too late, because `on_timeout` postpones one that fires early.
         if transaction.armed.is_none_or(|armed| armed > at) {
             if let Some(armed) = transaction.armed.replace(at) {
                 self.timers.remove(&(armed, id.clone()));
@@ -238,6 +243,7 @@ impl Transactions {
             let Some((_, id)) = self.timers.pop_first() else { return };
             let Some(transaction) = self.by_id.get_mut(&id) else { continue };
 
+            // If the deadline has moved into the future since the timer was set, set it again.
             transaction.armed = transaction.deadline.filter(|at| *at > now.instant);
             if let Some(postponed) = transaction.armed {
                 self.timers.insert((postponed, id));
@@ -278,32 +284,8 @@ impl Transactions {
         now: Now,
         out: &mut Effects,
     ) -> Result<ProducerEpoch, ErrorCode> {
-        if let Some(transaction) = self.by_id.get_mut(id) {
-            let is_outdated = expected.is_some_and(|producer| producer != transaction.producer);
-            let is_retry = expected.is_some() && expected == transaction.previous;
-            let is_ongoing = transaction.state == TransactionState::Ongoing;
-            // The previous producer can retry only until the current one begins a transaction.
-            if is_outdated && (!is_retry || is_ongoing) {
-                return Err(ErrorCode::ProducerFenced);
-            }
-
-            // This error makes the client try again, until the markers are stored.
-            if matches!(transaction.state, TransactionState::Ending { .. }) {
-                return Err(ErrorCode::ConcurrentTransactions);
-            }
-            if is_ongoing {
-                let decision =
-                    Decision { allows_retry: expected.is_some(), ..Decision::ABORT_AND_FENCE };
-                self.decide(id, decision, now, out);
-                return Err(ErrorCode::ConcurrentTransactions);
-            }
-
-            // A retry gets the epoch that was already raised, unless a transaction has ended in it.
-            if !is_retry || transaction.reuses_epoch {
-                transaction.producer =
-                    Self::next_producer(&mut self.random, Some(transaction.producer));
-                transaction.previous = expected;
-            }
+        if self.by_id.contains_key(id) {
+            self.replace_producer(id, expected, now, out)?;
         } else {
             self.create(id)?;
         }
@@ -317,6 +299,45 @@ impl Transactions {
         let producer = transaction.producer;
         self.set_deadline(id, now);
         Ok(producer)
+    }
+
+    /// Gives a known id its next producer epoch, which fences the current producer. If a
+    /// transaction is ongoing, this aborts it and fails with an error that makes the client retry.
+    /// `expected` is the producer ID and epoch that the client says it has, if it has sent them.
+    fn replace_producer(
+        &mut self,
+        id: &Text,
+        expected: Option<ProducerEpoch>,
+        now: Now,
+        out: &mut Effects,
+    ) -> Result<(), ErrorCode> {
+        let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+        let is_outdated = expected.is_some_and(|producer| producer != transaction.producer);
+        let is_retry = expected.is_some() && expected == transaction.previous;
+        let is_ongoing = transaction.state == TransactionState::Ongoing;
+        // The previous producer can retry only until the current one begins a transaction.
+        if is_outdated && (!is_retry || is_ongoing) {
+            return Err(ErrorCode::ProducerFenced);
+        }
+
+        // This error makes the client try again, until the markers are stored.
+        if matches!(transaction.state, TransactionState::Ending { .. }) {
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+        if is_ongoing {
+            let decision =
+                Decision { allows_retry: expected.is_some(), ..Decision::ABORT_AND_FENCE };
+            self.decide(id, decision, now, out);
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+
+        // A retry gets the epoch that was already raised, unless a transaction has ended in it.
+        if !is_retry || transaction.reuses_epoch {
+            transaction.producer =
+                Self::next_producer(&mut self.random, Some(transaction.producer));
+            transaction.previous = expected;
+        }
+        Ok(())
     }
 
     /// Adds a new transactional id with a new producer, if the limits allow it.
@@ -335,7 +356,7 @@ impl Transactions {
     }
 
     /// Returns the transaction of the current producer, unless it is being ended.
-    fn current(
+    fn check_current_producer(
         &mut self,
         id: &Text,
         producer: ProducerEpoch,
@@ -353,6 +374,7 @@ impl Transactions {
     }
 
     /// Begins a transaction unless one is ongoing, and lets `change` add about `bytes` bytes to it.
+    /// `change` also gets the number of transactions with a pending offset for each key.
     pub(super) fn extend(
         &mut self,
         id: &Text,
@@ -362,7 +384,7 @@ impl Transactions {
         change: impl FnOnce(&mut Transaction, &mut BTreeMap<OffsetKey, u32>),
     ) -> Result<&Transaction, ErrorCode> {
         let available_bytes = self.available_bytes;
-        let transaction = self.current(id, producer)?;
+        let transaction = self.check_current_producer(id, producer)?;
         if exceeds("bytes per transaction", transaction.entry_bytes + bytes, TRANSACTION_BYTES_MAX)
         {
             return Err(ErrorCode::InvalidRequest);
@@ -393,7 +415,7 @@ impl Transactions {
         producer: ProducerEpoch,
         may_begin: bool,
     ) -> Result<&Transaction, ErrorCode> {
-        let transaction = self.current(id, producer)?;
+        let transaction = self.check_current_producer(id, producer)?;
         // After a crash, its records could not be told from those of the previous transaction.
         let may_begin = may_begin && !transaction.reuses_epoch;
         match may_begin || transaction.state == TransactionState::Ongoing {
@@ -410,7 +432,7 @@ impl Transactions {
         part: TransactionPart<'_>,
         now: Now,
     ) -> Result<(), ErrorCode> {
-        if self.restored.is_some() {
+        if self.open_at_startup.is_some() {
             // The transactions that were open before the restart are not sorted out yet.
             return Err(ErrorCode::NotEnoughReplicas);
         }
@@ -423,7 +445,8 @@ impl Transactions {
             return Err(ErrorCode::InvalidTxnState);
         }
 
-        // The client would resend a rejected batch after later ones, so only the limit applies.
+        // Raise the memory budget so that it cannot reject the batch, because the client would
+        // resend it after later ones. The size limit of one transaction still applies.
         let (topic, partition) = key;
         let bytes = ENTRY_BYTES + topic.len();
         self.available_bytes = self.available_bytes.max(bytes);
@@ -447,27 +470,35 @@ impl Transactions {
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
 
         // A repeated request has the producer from before the decision.
-        let decided = if raises_epoch { transaction.previous } else { Some(transaction.producer) };
-        let is_retry = decided == Some(producer);
+        let producer_before_decision =
+            if raises_epoch { transaction.previous } else { Some(transaction.producer) };
+        let is_retry = producer_before_decision == Some(producer);
         if is_retry && transaction.state == (TransactionState::Ended { is_commit }) {
             out.replies
                 .push((waiter.from, end_response(transaction.producer).encode(waiter.version)));
             return Ok(());
         }
 
-        let joins_waiters = is_retry
-            && transaction.state == TransactionState::Ending { is_commit }
-            && transaction.waiters.len() < WAITERS_MAX;
-        if !joins_waiters {
-            let is_ongoing = self.current(id, producer)?.state == TransactionState::Ongoing;
-            // A producer does not know whether a batch that failed has begun a transaction.
-            if !is_ongoing && (is_commit || !raises_epoch) {
-                return Err(ErrorCode::InvalidTxnState);
-            }
-            let decision =
-                Decision { is_commit, raises_epoch, allows_retry: true, is_timeout: false };
-            self.decide(id, decision, now, out);
+        // A retry that arrives while the markers are written waits with the original request.
+        if is_retry
+            && transaction.state == (TransactionState::Ending { is_commit })
+            && transaction.waiters.len() < WAITERS_MAX
+        {
+            transaction.waiters.push(waiter);
+            return Ok(());
         }
+
+        // Allow an abort that raises the epoch even without a transaction, because a producer does
+        // not know whether a batch that failed has begun one.
+        let is_ongoing =
+            self.check_current_producer(id, producer)?.state == TransactionState::Ongoing;
+        let may_be_empty = !is_commit && raises_epoch;
+        if !is_ongoing && !may_be_empty {
+            return Err(ErrorCode::InvalidTxnState);
+        }
+
+        let decision = Decision { is_commit, raises_epoch, allows_retry: true, is_timeout: false };
+        self.decide(id, decision, now, out);
 
         self.by_id.entry(id.clone()).and_modify(|transaction| transaction.waiters.push(waiter));
         Ok(())
@@ -589,7 +620,8 @@ impl TransactionalIds for Transactions {
 
     fn uncommitted(&self, id: &Bytes) -> Uncommitted {
         let transaction = self.by_id.get(&text(id));
-        // A commit that is repeated after its decision changes nothing, and must get its result.
+        // Report nothing unless the transaction is ongoing. A commit that is repeated after its
+        // decision changes nothing, and must still get its result.
         let Some(open) =
             transaction.filter(|transaction| transaction.state == TransactionState::Ongoing)
         else {
@@ -612,7 +644,7 @@ impl TransactionalIds for Transactions {
 
     fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId> {
         // Before the start, an id does not know the transaction that a batch has begun.
-        if self.by_id.len() <= RESIDENT_TRANSACTIONAL_IDS || self.restored.is_some() {
+        if self.by_id.len() <= RESIDENT_TRANSACTIONAL_IDS || self.open_at_startup.is_some() {
             return Vec::new();
         }
         let following = self.by_id.range((Bound::Excluded(text(after)), Bound::Unbounded));

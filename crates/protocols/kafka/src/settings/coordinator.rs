@@ -65,7 +65,8 @@ impl SettingsCoordinator {
         old
     }
 
-    /// Executes [`Verb::Charge`].
+    /// Counts a client's traffic against its quotas. `command.changes` has the transferred bytes
+    /// under the name of each quota. Returns the quotas, and the required pause as one more config.
     fn charge(&mut self, now: Instant, command: &Command) -> DescribeConfigsResult {
         let mut configs = describe(&self.settings.read(), CLIENT, &command.name);
         let mut pause = Duration::ZERO;
@@ -96,7 +97,8 @@ impl SettingsCoordinator {
         let bytes = memory(&command.name, &values);
         let row = encode_row(&values);
 
-        // The checks read the effective settings, so the values are applied first and then undone.
+        // Apply the values before checking them, because the checks read the effective settings. A
+        // failure or a dry run restores the old ones.
         let old = self.put(&resource, values);
         let growth = bytes.saturating_sub(memory(&command.name, &old));
         let mut checked = check_combination(&self.settings.read(), command.kind, &command.name);
@@ -173,7 +175,7 @@ fn changed_values(
 
 /// Checks the configs of a resource that depend on each other.
 fn check_combination(stored: &StoredSettings, kind: i8, name: &str) -> Result<(), ConfigError> {
-    const ORDERED: [(&str, &str); 4] = [
+    const LOWER_AND_HIGHER: [(&str, &str); 4] = [
         ("group.consumer.heartbeat.interval.ms", "group.consumer.session.timeout.ms"),
         ("group.share.heartbeat.interval.ms", "group.share.session.timeout.ms"),
         ("group.min.session.timeout.ms", "group.max.session.timeout.ms"),
@@ -184,13 +186,16 @@ fn check_combination(stored: &StoredSettings, kind: i8, name: &str) -> Result<()
         return Err((ErrorCode::InvalidConfig, format!("{GROUP_PROTOCOLS} must include classic")));
     }
 
-    let number = |config: &str| {
+    let effective_value = |config: &str| {
         let key = find_key(BROKER, config)?;
         let (value, _source) =
             if kind == GROUP { stored.of_group(name, key) } else { stored.inherited(key) };
         value.parse::<i64>().ok()
     };
-    match ORDERED.into_iter().find(|(lower, higher)| number(lower) > number(higher)) {
+    match LOWER_AND_HIGHER
+        .into_iter()
+        .find(|(lower, higher)| effective_value(lower) > effective_value(higher))
+    {
         Some((lower, higher)) if kind != CLIENT => {
             Err((ErrorCode::InvalidConfig, format!("{lower} must not exceed {higher}")))
         }

@@ -47,7 +47,8 @@ impl ClientUsage {
         name: &[u8],
         available_bytes: usize,
     ) -> Option<&mut [RateUsage; 2]> {
-        // A client id that was idle for a whole period has no debt left.
+        // Start a new period. This forgets the client ids that are still in `previous`: they were
+        // idle for a whole period, so their traffic no longer counts against their quotas.
         if self.period_end.is_none_or(|end| end <= now) {
             self.previous = std::mem::take(&mut self.current);
             self.period_end = Some(now + PAUSE_MAX + BURST);

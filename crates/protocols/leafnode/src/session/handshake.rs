@@ -70,7 +70,8 @@ impl LeafLinkSession {
     }
 
     fn info(&self, compression: &str) -> LeafInfo {
-        // nats-server would compress the WebSocket frames instead of their content.
+        // Do not offer standard compression over WebSocket, because nats-server would compress the
+        // frames instead of their content.
         let compression =
             if self.is_websocket && compression == ACCEPT { "off" } else { compression };
 
@@ -92,7 +93,7 @@ impl LeafLinkSession {
             s2_in_websocket: true,
             metered: true,
             info_on_connect: true,
-            // A leaf node would leave its configured address for these, which it may not reach.
+            // List no addresses, because a leaf node would switch to them and may not reach them.
             leafnode_urls: Some(Vec::new()),
             ..LeafInfo::default()
         }
@@ -109,6 +110,7 @@ impl LeafLinkSession {
         info: &LeafInfo,
         out: &mut Outbox,
     ) -> Result<(), Close> {
+        let is_leaf_node = self.dialed.is_some();
         let is_plain = self.decompressed.is_none();
         let peer_compresses = info.compression.starts_with("s2_");
 
@@ -119,38 +121,48 @@ impl LeafLinkSession {
                 let info = self.info(COMPRESSION);
                 leaf::info(&mut self.sender.control, &info);
             }
-            Stage::Info if info.client_id == 0 || info.leafnode_urls.is_none() => {
-                let reason =
-                    "the address is not a leaf node port; use the hub's leaf node listener";
-                self.end = Some((reason.to_owned(), REFUSED_DELAY));
-                return Err(Close::Rejected(reason.to_owned()));
-            }
-            Stage::Info => {
-                let wanted = self.dialed.as_ref().is_some_and(|dialed| dialed.options.compression);
-                let is_offered = match self.is_websocket {
-                    true => info.s2_in_websocket,
-                    false => peer_compresses || info.compression == ACCEPT,
-                };
-                if is_plain && wanted && is_offered {
-                    // This INFO is the last plain line. CONNECT follows the hub's second INFO.
-                    let info = self.info(COMPRESSION);
-                    leaf::info(&mut self.sender.control, &info);
-                    self.start_compression(out);
-                } else {
-                    self.send_connect(now, info, out);
-                }
-            }
+            Stage::Info => self.on_hub_greeting(now, info, out)?,
             Stage::Acceptance if info.connect_info => {
                 self.set_peer_rules(info.import.as_ref(), info.export.as_ref())?;
                 self.open_outgoing(out);
             }
             // The hub has reloaded its configuration. A new link starts with exact interest.
-            Stage::Open
-                if self.dialed.is_some() && (info.import.is_some() || info.export.is_some()) =>
-            {
+            Stage::Open if is_leaf_node && (info.import.is_some() || info.export.is_some()) => {
                 return Err(Close::Rejected("the hub has changed its permissions".to_owned()));
             }
             Stage::Connect | Stage::Acceptance | Stage::Opening | Stage::Open => {}
+        }
+        Ok(())
+    }
+
+    /// Answers an INFO that the hub sends before CONNECT: starts compression, or sends CONNECT.
+    fn on_hub_greeting(
+        &mut self,
+        now: Now,
+        info: &LeafInfo,
+        out: &mut Outbox,
+    ) -> Result<(), Close> {
+        if info.client_id == 0 || info.leafnode_urls.is_none() {
+            let reason = "the address is not a leaf node port; use the hub's leaf node listener";
+            self.close_reason_and_delay = Some((reason.to_owned(), REFUSED_DELAY));
+            return Err(Close::Rejected(reason.to_owned()));
+        }
+
+        let is_plain = self.decompressed.is_none();
+        let peer_compresses = info.compression.starts_with("s2_");
+        let wants_compression =
+            self.dialed.as_ref().is_some_and(|dialed| dialed.options.compression);
+        let is_offered = match self.is_websocket {
+            true => info.s2_in_websocket,
+            false => peer_compresses || info.compression == ACCEPT,
+        };
+        if is_plain && wants_compression && is_offered {
+            // This INFO is the last plain line. CONNECT follows the hub's second INFO.
+            let info = self.info(COMPRESSION);
+            leaf::info(&mut self.sender.control, &info);
+            self.start_compression(out);
+        } else {
+            self.send_connect(now, info, out);
         }
         Ok(())
     }
@@ -193,6 +205,7 @@ impl LeafLinkSession {
     }
 
     /// Applies [`LeafConnect::keepalive_ms`], to which this server adds `grace`.
+    /// A nonzero value makes the link metered: it saves traffic with fewer pings and with DEFLATE.
     fn set_metered(&mut self, keepalive_ms: u64, grace: Duration) {
         if keepalive_ms > 0 {
             self.keepalive = Some(Keepalive::new(Duration::from_millis(keepalive_ms), grace));
@@ -270,7 +283,7 @@ impl LeafLinkSession {
         // The hub waits longer than the leaf node, so that only one of them pings.
         self.set_metered(connect.keepalive_ms, 2 * self.links.settings().ping_interval);
 
-        // A server has one link for each of its accounts.
+        // Include the account in the link's keys, because a server has one link per account.
         let key = |name: &str| {
             let mut account = DefaultHasher::new();
             connect.remote_account.hash(&mut account);
@@ -278,6 +291,7 @@ impl LeafLinkSession {
         };
         let name = &self.details.name;
         let cluster = if connect.cluster.is_empty() { name } else { &connect.cluster };
+        // Keep the request that opens the link until the login has succeeded.
         self.open_request = Some(self.open_request(key(name), key(cluster)));
 
         let client = Bytes::from(name.clone());
@@ -357,6 +371,7 @@ impl LeafLinkSession {
             leaf::info(&mut self.sender.control, &info);
         }
 
+        // Subscribe to a marker subject, which reveals a loop if it returns to this server.
         let marker = self.own_marker();
         leaf::subscription(&mut self.sender.control, marker.as_bytes(), None, 1);
         self.announce(&opened.interest);

@@ -96,7 +96,8 @@ impl LeafLinkSession {
             self.reject(format_args!("a message: it exceeds the payload limit of the JWT"));
             return;
         }
-        if self.on_sync_message(&message, out) {
+        let is_handled = self.on_sync_message(&message, out);
+        if is_handled {
             return;
         }
 
@@ -116,6 +117,7 @@ impl LeafLinkSession {
             return;
         }
 
+        // Apply the peer's user JWT, which can permit responses and forbid JetStream requests.
         if let Some(limits) = &mut self.user_limits {
             if !JetStream::handles_subject(&message.subject, &node) {
                 publish.is_response = limits.take_response(now, &message.subject);
@@ -146,12 +148,28 @@ impl LeafLinkSession {
             }
         }
 
-        if message.payload.len() > node.limits.max_message_bytes {
+        self.publish_forwarded(now, publish, message, groups, out);
+    }
+
+    /// Checks the size of an imported message, records the link as its origin, and publishes it.
+    #[inline]
+    fn publish_forwarded(
+        &mut self,
+        now: Now,
+        mut publish: broker_api::Publish,
+        message: Publish,
+        groups: Vec<Bytes>,
+        out: &mut Outbox,
+    ) {
+        if message.payload.len() > self.peer.node.limits.max_message_bytes {
             self.count_dropped("it exceeds limits.max_message_bytes");
             return;
         }
-        // A hub can tell a service on this leaf node which account has sent a request.
-        if self.dialed.is_some()
+
+        // Trust the headers from a hub, which can tell a service on this leaf node which account
+        // has sent a request.
+        let is_from_hub = self.dialed.is_some();
+        if is_from_hub
             && let Some(block) = message.headers.clone().filter(|block| !block.is_empty())
         {
             nats::leaf_link::set_trusted_block(&mut publish.record, block);
@@ -181,8 +199,10 @@ impl LeafLinkSession {
         };
         publish.extras = broker_api::BoxedExtras::of_write(write);
 
-        // The reply subject of a consumer's record expects the acknowledgement of a client.
+        // Send no publish acknowledgement to a `$JS.ACK.` subject, because the consumer behind it
+        // expects the acknowledgement of a client.
         let reply = message.reply.filter(|to| !to.starts_with(b"$JS.ACK."));
+        // The JetStream API handles the messages of batches and counters itself.
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
             let subject = message.subject;
             let headers = message.headers.unwrap_or_default();
@@ -260,7 +280,8 @@ impl LeafLinkSession {
         };
         step(self.jetstream.get_or_insert_default(), &mut connection);
 
-        // The API writes -ERR for a denied request, at which the other server would close the link.
+        // The API writes directly to the output only to deny a request with -ERR. Remove that,
+        // because it would make the other server close the link.
         if out.buffer().len() > written {
             out.buffer().truncate(written);
             self.reject(format_args!("a JetStream request: permission denied"));

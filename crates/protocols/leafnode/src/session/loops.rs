@@ -64,7 +64,7 @@ impl LeafLinkSession {
         let reason = "the links between the servers form a loop; remove one of them";
         let name = self.link.as_ref().map_or("", |link| &link.name);
         tracing::error!(peer = %self.peer.remote, "closing the link to {name:?}: {reason}");
-        self.end = Some((reason.to_owned(), LOOP_DELAY));
+        self.close_reason_and_delay = Some((reason.to_owned(), LOOP_DELAY));
         Close::Rejected(reason.to_owned())
     }
 }

@@ -73,12 +73,13 @@ impl LeafLinkSession {
         for copies in deliveries.chunk_by(|first, next| Arc::ptr_eq(&first.message, &next.message))
         {
             let message = &copies[0].message;
-            if self.send_sync_request(message) {
+            let was_sync_request = self.send_sync_request(message);
+            if was_sync_request {
                 continue;
             }
             let Some(encoded) = self.convert(now, message) else { continue };
 
-            // The peer's user can have permission to respond to the requests that it receives.
+            // Record the reply subject, because the peer's user JWT can permit a response to it.
             if let Some(limits) = self.user_limits.as_mut()
                 && let Some(reply) = &encoded.reply
             {
@@ -90,8 +91,8 @@ impl LeafLinkSession {
             let queues: Vec<Bytes> =
                 numbers.filter_map(|number| self.subscriptions.queue(*number).cloned()).collect();
             let when_full = if copies[0].is_live() { WhenFull::Drop } else { WhenFull::Enqueue };
-            if let Some(cause) = self.send(&encoded, &queues, when_full) {
-                out.dropped.push((message.clone(), cause));
+            if let Some(drop_reason) = self.send(&encoded, &queues, when_full) {
+                out.dropped.push((message.clone(), drop_reason));
             }
         }
     }
@@ -125,13 +126,16 @@ impl LeafLinkSession {
         // Only the messages of a JetStream consumer have an envelope.
         let Some(envelope) = &message.envelope else {
             let reply = nats::leaf_link::reply_subject(message, &self.private)?;
+            // An alias stands for a reply address and a correlation ID. It has no subscription in
+            // the broker, so the link announces it.
             return Some(match message.reply_alias.get() == Some(reply) {
                 true => self.announcements.export_alias(reply, self.peer.seed, control),
                 false => render::nats::to_bytes(reply),
             });
         };
 
-        // A heartbeat can name a flow control subject, and shows that the consumer is in use.
+        // Announce the consumer's subjects for every kind of output. Even a heartbeat can name a
+        // flow control subject, and shows that the consumer is in use.
         self.announcements.add_consumer(now.instant, envelope, control);
 
         let mut reply = BytesMut::with_capacity(128);

@@ -105,6 +105,7 @@ fn send_with_properties(
     writer: PacketWriter,
     cx: &mut Context<'_>,
 ) -> bool {
+    // If nothing in the packet is specific to this client, all receivers share one encoding.
     if aliases.is_none() && bare.qos == PublishQos::AtMostOnce && is_shared(message, options) {
         return send_cached_frame(message, bare, writer, cx);
     }
@@ -117,25 +118,25 @@ fn send_with_properties(
             .user_properties
             .extend(stream_subscription::offset_property(position));
     }
-    let plain =
+    let without_alias =
         PublishParts { subscription_ids: &options.ids, properties: properties.as_deref(), ..*bare };
 
     if let Some(aliases) = aliases
-        && let Some(alias) = aliases.lookup(plain.topic)
+        && let Some(alias) = aliases.lookup(without_alias.topic)
     {
-        let topic = if alias.is_known { &[] } else { plain.topic };
-        let parts = PublishParts { topic, topic_alias: Some(alias.number), ..plain };
+        let topic = if alias.is_known { &[] } else { without_alias.topic };
+        let parts = PublishParts { topic, topic_alias: Some(alias.number), ..without_alias };
         let is_sent = writer.publish(&parts, payload, cx);
         if is_sent {
             if !alias.is_known {
-                aliases.record(alias, plain.topic);
+                aliases.record(alias, without_alias.topic);
             }
             return true;
         }
     }
 
     // A packet that is too large with a new alias can still fit without it.
-    writer.publish(&plain, payload, cx)
+    writer.publish(&without_alias, payload, cx)
 }
 
 /// Sends the frame that all MQTT 5 subscribers share, which the first of them encodes.

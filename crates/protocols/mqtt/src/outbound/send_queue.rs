@@ -103,7 +103,8 @@ impl SendQueue {
             }
         }
 
-        // Each transient message can start a new set, and must not cause a disconnect.
+        // Extend the limit by an allowance for the queued transient messages. Each of them can
+        // force a new set of offsets behind it, and that overhead must not disconnect the client.
         self.offset_bytes <= limits.max_pending_bytes + 2 * self.transient_bytes
     }
 

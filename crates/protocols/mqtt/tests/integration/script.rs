@@ -556,9 +556,11 @@ fn show_request(request: &Request) -> String {
         Request::Session(SessionRequest::PutState(remember)) => {
             let row = |(key, value): &(Bytes, Option<Bytes>)| {
                 let sign = if value.is_some() { '+' } else { '-' };
-                let end = value.as_ref().filter(|_| key[0] == b'o').map_or("", |value| {
-                    if value.last() == Some(&1) { ":released" } else { ":sent" }
-                });
+                let end = match value {
+                    Some(value) if key[0] == b'o' && value.last() == Some(&1) => ":released",
+                    Some(_) if key[0] == b'o' => ":sent",
+                    Some(_) | None => "",
+                };
                 format!("{sign}{}{end}", show_key(key))
             };
             let rows: Vec<_> = remember.rows.iter().map(row).collect();

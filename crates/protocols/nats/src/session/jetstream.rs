@@ -186,19 +186,25 @@ impl NatsSession {
         if out.has_overflowed() {
             return;
         }
-        let Response { to, reply, headers, payload } = response;
-        let Ok(subject) = render::nats::parse(&to) else { return };
+        let Ok(subject) = render::nats::parse(&response.to) else { return };
 
         let numbers = self.subscriptions.matching(&subject);
         if numbers.is_empty() {
+            let Response { reply, headers, payload, .. } = response;
             let reply = reply.and_then(|name| publish::reply_address(&name, &self.private));
             let limits = &self.peer.node.limits;
             let record = publish::record(Some(&headers), payload, reply, limits, now);
             let to = Address::Subject(publish::exchange_of(&subject, &self.private), subject);
             out.send_oneway(Request::Publish(Publish::new(to, record)));
-            return;
+        } else {
+            self.write_response(response, numbers, out);
         }
+    }
 
+    /// Writes a copy of a response for each of this connection's subscriptions in `numbers`.
+    #[inline]
+    fn write_response(&mut self, response: Response, numbers: Vec<u32>, out: &mut Outbox) {
+        let Response { to, reply, headers, payload } = response;
         let headers = if self.options.headers { headers } else { Bytes::new() };
         let bytes = headers.len() + payload.len();
         let write_subject = |out: &mut BytesMut| out.extend_from_slice(&to);
@@ -214,6 +220,7 @@ impl NatsSession {
             let has_reached_max = subscription.count();
             let sid = subscription.sid();
             let is_first = copy == 0;
+            // Stop if this copy would exceed the client's limit of pending output.
             if !admit(is_first, to.len() + sid.len(), bytes, out) {
                 return;
             }

@@ -219,7 +219,7 @@ impl NatsSession {
             return;
         }
 
-        // Like the member of a group, it must not get the session's direct responses.
+        // Register it as a group member, which excludes it from the session's direct responses.
         let is_grouped = true;
         if let Some(ids) = self.subscriptions.add(&op.sid, filter, is_grouped, Exchanges::One) {
             let queue = op.queue.as_deref().map(Bytes::copy_from_slice);
@@ -228,7 +228,7 @@ impl NatsSession {
                 .insert(ids.first(), MailboxSubscription { rest, queue, position: None });
             state.poll(ids.first(), out);
         }
-        self.ok(out);
+        self.ok_if_verbose(out);
     }
 
     /// Handles the service's reply to a request or a poll.
@@ -289,13 +289,9 @@ impl NatsSession {
         // The entry is missing if the client has unsubscribed during the poll. It is put back only
         // if the subscription continues.
         let Some(mut polled) = state.subscriptions.remove(&number) else { return };
-        let record = match result {
-            Ok(record) if record.key.is_some() => record,
-            failed => {
-                let reason = match failed {
-                    Ok(record) => String::from_utf8_lossy(&record.payload()).into_owned(),
-                    Err(error) => error.to_string(),
-                };
+        let record = match Self::poll_response(result) {
+            Ok(record) => record,
+            Err(reason) => {
                 let was_subscribed = self.subscriptions.remove(number).is_some();
                 if was_subscribed {
                     subscription_error(&polled.rest, &reason, out);
@@ -308,6 +304,7 @@ impl NatsSession {
             let Some(subscription) = self.subscriptions.get_mut(number) else { break };
             let has_reached_max = subscription.count();
             let payload = value.unwrap_or_default();
+            // Stop if the message would exceed the client's limit of pending output.
             if !admit_single(subscription.sid().len(), payload.len(), out) {
                 return;
             }
@@ -323,6 +320,16 @@ impl NatsSession {
             polled.position = record.key;
             state.subscriptions.insert(number, polled);
             state.poll_or_pause(number, out);
+        }
+    }
+
+    /// Returns the response of a successful poll, or the reason for its failure.
+    #[inline]
+    fn poll_response(result: Result<Record, RequestError>) -> Result<Record, String> {
+        match result {
+            Ok(record) if record.key.is_some() => Ok(record),
+            Ok(record) => Err(String::from_utf8_lossy(&record.payload()).into_owned()),
+            Err(error) => Err(error.to_string()),
         }
     }
 }

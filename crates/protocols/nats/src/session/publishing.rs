@@ -40,7 +40,7 @@ impl NatsSession {
 
         #[cfg(feature = "mq9")]
         if super::mq9::handles_request(&op.subject) {
-            self.ok(out);
+            self.ok_if_verbose(out);
             self.call_mq9(op, out);
             return Ok(());
         }
@@ -58,7 +58,7 @@ impl NatsSession {
         if op.reply.is_some() || op.headers.is_some() {
             let is_handled = self.call_system(now, op, out);
             if is_handled {
-                self.ok(out);
+                self.ok_if_verbose(out);
                 return true;
             }
         }
@@ -74,7 +74,7 @@ impl NatsSession {
             return true;
         }
 
-        self.ok(out);
+        self.ok_if_verbose(out);
         self.echo_acknowledgement(now, op, out);
         self.with_jetstream(now, out, |api, connection| api.on_request(connection, op));
         true
@@ -93,12 +93,12 @@ impl NatsSession {
             if self.options.pedantic {
                 encode::err(out.buffer(), "Invalid Publish Subject");
             } else {
-                self.ok(out);
+                self.ok_if_verbose(out);
                 self.no_responders(&op.subject, op.reply.as_ref(), out);
             }
             return;
         };
-        self.ok(out);
+        self.ok_if_verbose(out);
 
         let reply = op.reply.as_ref().and_then(|name| publish::reply_address(name, &self.private));
         let limits = &self.peer.node.limits;
@@ -119,6 +119,7 @@ impl NatsSession {
         // Each branch builds the request, so that it is not copied.
         #[cfg(feature = "jetstream")]
         if op.reply.is_some() || op.headers.is_some() {
+            // A stream that stores the message acts on its headers and acknowledges it.
             let publish = publish::request(to, record, is_response);
             self.publish_capturable(now, publish, op.subject, op.reply, op.headers.as_ref(), out);
             return;

@@ -67,16 +67,16 @@ impl Locks {
         let row = Bytes::from([&now_ms.to_be_bytes()[..], client.as_bytes()].concat());
         queues.retain(|queue| {
             let key = queue_key(LOCK, group, queue);
-            let is_free = self
+            let is_granted = self
                 .map
                 .get(&key)
                 .is_none_or(|lock| lock.client == client || has_expired(lock.renewed_ms, now_ms));
-            if is_free {
+            if is_granted {
                 let lock = Lock { client: client.to_owned(), renewed_ms: now_ms };
                 self.map.insert(key.clone(), lock);
                 out.best_effort_rows.push((key, Some(row.clone())));
             }
-            is_free
+            is_granted
         });
         queues
     }

@@ -75,7 +75,8 @@ async fn queues(
         Error::invalid(Argument::Other, "the access point is missing or too long")
     })?;
 
-    // The topic of a subject is shared with other protocols, whose clients expect one order.
+    // Ask for only one queue for the topic of a subject, because it is shared with other protocols,
+    // whose clients expect one order.
     let queues_min = if name.starts_with(SUBJECT_PREFIX) { 1 } else { QUEUES_MIN };
     let topic = topic::open(client, &name, topic::automatic(client, &name, queues_min)).await?;
 
@@ -95,7 +96,8 @@ async fn queues(
         accept_message_types: vec![NORMAL, FIFO, DELAY, TRANSACTION],
     };
 
-    // Each queue repeats the access point, and one input can have hundreds of these calls.
+    // Build a large response only if the connection's output has room. Each queue repeats the
+    // access point, and one input can have hundreds of these calls.
     if topic.queues as usize * prost::Message::encoded_len(&queue(0)) > SMALL_RESPONSE_BYTES {
         client.check_output()?;
     }

@@ -112,7 +112,8 @@ pub(super) async fn serve(caller: &Caller, call: &mut Call) -> Result<()> {
         }
     };
 
-    // The client may already have opened another stream.
+    // Unregister by channel and not by client id, because the client may already have opened
+    // another stream.
     lock(&caller.streams.streams).retain(|_, stream| !stream.same_channel(&sender));
     result
 }
@@ -157,7 +158,8 @@ async fn complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
             Some(RetryPolicy { max_attempts: 3, exponential_backoff, customized_backoff: None });
 
         for resource in publishing.topics.iter().take(TOPICS_MAX) {
-            // A registration uses the coordinator's memory, so it needs access to the topic.
+            // Register the producer only for topics that it can access, because a registration uses
+            // the coordinator's memory.
             match topic::open(client, &name_of(Some(resource)), None).await {
                 Ok(_) => drop(register_producer(caller, resource.clone()).await?),
                 Err(error)

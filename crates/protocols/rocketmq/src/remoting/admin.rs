@@ -65,7 +65,7 @@ pub(super) async fn find_topic(client: &Client, name: &str) -> Result<Option<Arc
 }
 
 /// Returns the number of queues of a topic, and its settings.
-async fn shape(client: &Client, name: &str) -> Result<(u32, TopicSettings)> {
+async fn queues_and_settings(client: &Client, name: &str) -> Result<(u32, TopicSettings)> {
     let found = find_topic(client, name).await?;
     Ok(found.map_or((1, TopicSettings::default()), |topic| (topic.queues, topic.settings.clone())))
 }
@@ -94,10 +94,9 @@ pub(super) async fn route(client: &Client, request: &Command) -> Result<Command>
             (QUEUES_MIN, TopicSettings::default())
         }
         REPLY_TOPIC => (1, TopicSettings::default()),
-        name @ (CLUSTER_NAME | BROKER_NAME) => {
-            visible(shape(client, name).await)?.unwrap_or((1, TopicSettings::default()))
-        }
-        name => shape(client, name).await?,
+        name @ (CLUSTER_NAME | BROKER_NAME) => visible(queues_and_settings(client, name).await)?
+            .unwrap_or((1, TopicSettings::default())),
+        name => queues_and_settings(client, name).await?,
     };
 
     let mut queues = queue_data(queues, &settings);
@@ -178,7 +177,7 @@ fn with_fields(mut config: Value, fields: Map<String, Value>) -> Value {
 
 pub(super) async fn topic_config(client: &Client, request: &Command) -> Result<Command> {
     let name = request.text("topic");
-    let (queues, settings) = shape(client, name).await?;
+    let (queues, settings) = queues_and_settings(client, name).await?;
     Ok(json_response(&topic_json(name, queues, &settings)))
 }
 
@@ -237,7 +236,8 @@ async fn stored_topic_options(
     if flags != 0 {
         fields.insert("topicSysFlag".to_owned(), flags.into());
     }
-    // The settings of a topic represent only these two bits.
+    // Keep the whole value if it has other bits, because the settings of a topic represent only
+    // these two.
     if permission & !(READ | WRITE) != 0 {
         fields.insert("perm".to_owned(), permission.into());
     }
@@ -265,7 +265,7 @@ pub(super) async fn order_config(client: &Client, request: &Command) -> Result<C
         return Err(unsupported());
     }
 
-    let found = visible(shape(client, request.text("key")).await)?;
+    let found = visible(queues_and_settings(client, request.text("key")).await)?;
     let order = found.filter(|(_, settings)| settings.is_ordered).map(|(queues, settings)| {
         format!("{BROKER_NAME}:{}", settings.write_queues.unwrap_or(queues))
     });
@@ -328,7 +328,8 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
     if let Some(policy) = policy
         && let Some(Delays { next: mut delays }) = policy.customized_retry_policy
     {
-        // The first two entries are the delay levels that retries skip. The last one always counts.
+        // Retries skip the first two delay levels, so those are only stored. At least one entry
+        // remains as a retry delay.
         let skipped_count = delays.len().saturating_sub(1).min(2);
         retry_delays_ms = Some(delays.split_off(skipped_count));
         fields.insert(SKIPPED_DELAYS.to_owned(), json!(delays));

@@ -247,7 +247,8 @@ async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -
     };
     registrations::join(client, &group.group_name, id, Balancing::ByQueue, Some(details)).await?;
 
-    // The publishers of other protocols create no topic for their subject.
+    // Create the topics that stand for subjects now, because the publishers of other protocols do
+    // not.
     for name in
         subscriptions().map(|data| &data.topic).filter(|name| name.starts_with(SUBJECT_PREFIX))
     {
@@ -262,7 +263,8 @@ async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -
     for subscription in group.subscription_data_set.into_iter().flatten() {
         let filter_bytes = filter::memory(subscription.expression());
         charge.add(FILTER_ENTRY_BYTES + subscription.topic.len() + filter_bytes);
-        // The client learns of an invalid filter from `check_filter`, and its pulls fail.
+        // Leave out an invalid filter, so that the pulls for its topic fail. The client learns the
+        // reason from `check_filter`.
         if let Ok(filter) = subscription.compile(client) {
             filters.insert(subscription.topic, filter);
         }
@@ -403,11 +405,12 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     };
     let _charge = client.charge(filter::memory(request.text("subscription")));
 
-    // The wait for a reset starts before the check, so that none is missed between the two.
+    // An operator can reset the group's offset. Listen for the next reset before checking for an
+    // earlier one, so that none is missed between the two.
     let next_reset = caller.resets.notified();
     let reset =
         take_reset(caller, GroupQueue { client: &**client, group, topic: &topic, queue }).await?;
-    // After a reset, the client's own offset is outdated.
+    // Commit the offset that the pull carries, unless a reset has made it outdated.
     if flags & COMMITS != 0
         && reset.is_none()
         && let Some(offset) = request.optional("commitOffset")
@@ -450,7 +453,8 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
         let has_more = offset < next || next < end;
         return Ok(respond(if has_more { PULL_RETRY_IMMEDIATELY } else { PULL_NOT_FOUND }, next));
     }
-    // One message can end thousands of waiting pulls, and each response has its own copy of it.
+    // Have the client repeat the pull if the output is full. One message can end thousands of
+    // waiting pulls, and each response has its own copy of it.
     if client.is_output_full() {
         return Ok(respond(PULL_RETRY_IMMEDIATELY, offset));
     }

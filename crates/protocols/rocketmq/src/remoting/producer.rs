@@ -89,16 +89,15 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
     };
 
     let retry_group = name.strip_prefix(RETRY_PREFIX);
-    // A message that returns to a retry topic was sent by another client.
+    // If the message is a request, route its reply to this connection. That does not apply to a
+    // retried message, because another client was its original sender.
     if retry_group.is_none()
         && let [message] = &messages[..]
-        && let Some((token, wait_ms)) = relay::wanted_reply(message)
     {
-        // Only a client that can send to the topic may use the memory of the coordinator.
-        Box::pin(produce::find_queue(client, &topic, message)).await?;
-        Box::pin(relay::expect(caller, token, wait_ms)).await?;
+        expect_reply(caller, &topic, message).await?;
     }
 
+    // Transactional and delayed messages do not enter their queue yet.
     let is_deferred = |message: &Message| {
         message.system.producer_group.is_some() || produce::delay_ms(client, message) > 0
     };
@@ -118,7 +117,11 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
     if let Some(group) = retry_group {
         let retries_max = request.optional(field("maxReconsumeTimes", "l")).unwrap_or(RETRIES);
         Box::pin(retry(client, group, &topic, message, retries_max)).await?;
-    } else if let Some(group) = message.system.producer_group.clone() {
+        return Ok(respond(0, &[NO_POSITION]));
+    }
+
+    // Only a transactional message has a producer group.
+    if let Some(group) = message.system.producer_group.clone() {
         let owner = Box::pin(register(caller, &group, None)).await?;
         let message_id = message.id.clone();
         let id = Box::pin(transaction::begin(
@@ -132,10 +135,21 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
         .await?;
         // The client sends this physical offset back to end the transaction.
         return Ok(respond(0, &[id]).with("transactionId", message_id));
-    } else {
-        Box::pin(produce::send_delayed(client, &topic, queue, message)).await?;
     }
+
+    Box::pin(produce::send_delayed(client, &topic, queue, message)).await?;
     Ok(respond(0, &[NO_POSITION]))
+}
+
+/// Registers this connection as the receiver of the reply, if the message asks for one.
+#[inline]
+async fn expect_reply(caller: &Arc<Caller>, topic: &Topic, message: &Message) -> Result<()> {
+    let Some((token, wait_ms)) = relay::wanted_reply(message) else { return Ok(()) };
+    // `find_queue` checks the permission to send, which a client needs before it may use the
+    // memory of the coordinator.
+    Box::pin(produce::find_queue(&caller.client, topic, message)).await?;
+    Box::pin(relay::expect(caller, token, wait_ms)).await?;
+    Ok(())
 }
 
 /// Stores a message that a consumer sends to its own retry topic, as an ordered consumer does.

@@ -70,7 +70,12 @@ async fn stored_ms(client: &Client, topic: &Topic, queue: u32, offset: u64) -> R
 }
 
 /// Returns the time of the message before an offset, or 0, which tools show as unknown.
-async fn previous_ms(client: &Client, topic: &Topic, queue: u32, offset: u64) -> Result<i64> {
+async fn previous_message_ms(
+    client: &Client,
+    topic: &Topic,
+    queue: u32,
+    offset: u64,
+) -> Result<i64> {
     let Some(offset) = offset.checked_sub(1) else { return Ok(0) };
     Ok(stored_ms(client, topic, queue, offset).await?.unwrap_or_default())
 }
@@ -111,7 +116,7 @@ pub(super) async fn topic_offsets(client: &Client, request: &Command) -> Result<
 
     for queue in 0..topic.queues {
         let (first, end) = topic::bounds(client, &topic, queue).await?;
-        let last_ms = previous_ms(client, &topic, queue, end).await?;
+        let last_ms = previous_message_ms(client, &topic, queue, end).await?;
         table.insert(name, queue, &offsets(first, end, last_ms))?;
     }
 
@@ -171,7 +176,7 @@ impl Progress {
                 "brokerOffset": end,
                 "consumerOffset": position,
                 "pullOffset": pulled,
-                "lastTimestamp": previous_ms(client, topic, queue, position).await?,
+                "lastTimestamp": previous_message_ms(client, topic, queue, position).await?,
             });
             self.table.insert(&topic.name, queue, &offsets)?;
             self.lag += end - position;
@@ -331,35 +336,45 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
     let queue_count: u64 = topics.iter().map(|listed| u64::from(listed.queues)).sum();
     // These figures need several requests for each queue, so a large server omits them.
     if queue_count <= STATUS_QUEUES_MAX {
-        let mut recent = 0;
-        let mut earliest_ms = None::<i64>;
-        for listed in topics {
-            let Some(topic) = visible(topic::open(client, &listed.name, None).await)? else {
-                continue;
-            };
-            recent += appended(client, &topic, MINUTE_MS).await?;
-            for queue in 0..topic.queues {
-                let (first, _) = topic::bounds(client, &topic, queue).await?;
-                if let Some(first_ms) = stored_ms(client, &topic, queue, first).await? {
-                    earliest_ms = Some(earliest_ms.unwrap_or(first_ms).min(first_ms));
-                }
-            }
-        }
-        table.insert("putTps", per_second(recent, MINUTE_MS).to_string());
-        if let Some(ms) = earliest_ms {
-            table.insert("earliestMessageTimeStamp", ms.to_string());
-        }
+        add_storage_figures(client, topics, &mut table).await?;
     }
 
     let command = GroupCommand::Deliveries { stream: None };
     let sums = commands::execute(client.broker(), "", Operation::Describe, &command).await;
-    if let Some([recent, ..]) = visible::<[u64; 3]>(sums)? {
+    if let Some([last_minute, ..]) = visible::<[u64; 3]>(sums)? {
         // Tools before version 5 use the second spelling.
         for name in ["getTransferredTps", "getTransferedTps"] {
-            table.insert(name, per_second(recent, MINUTE_MS).to_string());
+            table.insert(name, per_second(last_minute, MINUTE_MS).to_string());
         }
     }
     Ok(json_response(&json!({ "table": table })))
+}
+
+/// Adds the rate of appends and the time of the earliest message, over all visible topics.
+async fn add_storage_figures(
+    client: &Client,
+    topics: Vec<topic::ListedTopic>,
+    table: &mut BTreeMap<&'static str, String>,
+) -> Result<()> {
+    let mut recent = 0;
+    let mut earliest_ms = None::<i64>;
+    for listed in topics {
+        let Some(topic) = visible(topic::open(client, &listed.name, None).await)? else {
+            continue;
+        };
+        recent += appended(client, &topic, MINUTE_MS).await?;
+        for queue in 0..topic.queues {
+            let (first, _) = topic::bounds(client, &topic, queue).await?;
+            if let Some(first_ms) = stored_ms(client, &topic, queue, first).await? {
+                earliest_ms = Some(earliest_ms.unwrap_or(first_ms).min(first_ms));
+            }
+        }
+    }
+    table.insert("putTps", per_second(recent, MINUTE_MS).to_string());
+    if let Some(ms) = earliest_ms {
+        table.insert("earliestMessageTimeStamp", ms.to_string());
+    }
+    Ok(())
 }
 
 /// Moves a group to a time, to the end for a negative time, or in one queue to an offset.

@@ -6,7 +6,7 @@ use broker_api::{
 };
 use model::record::Record;
 use model::subject::Subject;
-use rocketmq::{Broker, DeadLetter, ErrorKind, Grpc, groups};
+use rocketmq::{BrokerConnection, DeadLetter, ErrorKind, Grpc, groups};
 use testkit::{CallError, LocalClient, TestServer, block_on};
 
 use crate::codes::*;
@@ -15,7 +15,7 @@ use crate::server::{purge_below, start};
 
 struct Admin(LocalClient);
 
-impl Broker for Admin {
+impl BrokerConnection for Admin {
     async fn call<T>(&self, call: impl Into<Call<T>> + Send) -> Result<T, RequestError> {
         self.0.request(call).await.map_err(|error| match error {
             CallError::Rejected(error) => error,

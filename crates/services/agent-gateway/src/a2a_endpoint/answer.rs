@@ -103,7 +103,7 @@ struct EventStream {
     states: TaskHandle,
     /// The state and the turn that the client has seen last.
     shown: (TaskState, u32),
-    has_partial: bool,
+    has_sent_partial: bool,
 }
 
 impl EventStream {
@@ -111,7 +111,8 @@ impl EventStream {
     fn start(id: RawJson, watched: ObservedTask, question: OpenQuestion) -> Response {
         let ObservedTask { handle, version, history_length } = watched;
         let mut task = handle.details();
-        // A client can stop at a first event that is final, and would miss the results.
+        // Show a final task as still working in the first event, because a client can stop at a
+        // final event and would miss the results that follow.
         let is_final = task.state.is_finished()
             || (task.state.is_settled() && question == OpenQuestion::EndsStream);
         if is_final {
@@ -123,11 +124,12 @@ impl EventStream {
 
         let states = handle.clone();
         let shown = (task.state, task.turn);
-        let state = Self { version, events: handle, states, shown, has_partial: false };
+        let state = Self { version, events: handle, states, shown, has_sent_partial: false };
         let later = stream::unfold(Some(state), |state| async move {
             let mut state = state?;
             let (events, is_last) = state.next().await;
-            // The handles would keep the output in memory until the client has read it.
+            // Drop the state with the last events, because its handles would keep the output in
+            // memory until the client has read it.
             let next_state = if is_last { None } else { Some(state) };
             Some((stream::iter(events), next_state))
         });
@@ -153,13 +155,14 @@ impl EventStream {
         let task = self.events.snapshot();
         let view = View { version, task: &task };
         let mut events = Vec::new();
+        // The end of the task and its questions are reported above, when their events arrive.
         if !task.state.is_settled() && self.shown != (task.state, task.turn) {
             self.shown = (task.state, task.turn);
             events.push(Ok(view.status_event()));
         }
         if let Some(partial) = partial {
-            events.push(Ok(view.partial_event(&partial, self.has_partial)));
-            self.has_partial = true;
+            events.push(Ok(view.partial_event(&partial, self.has_sent_partial)));
+            self.has_sent_partial = true;
         }
         (events, false)
     }

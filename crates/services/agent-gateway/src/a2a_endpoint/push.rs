@@ -152,7 +152,7 @@ impl PushSender {
             self.prepare(webhook).map_err(NotifyError::Rejected)?;
         let permit = self.requests.clone().acquire_owned().await;
 
-        // The receiver gets a large output with `GetTask`.
+        // Leave out an output that refers to large values. The receiver gets it with `GetTask`.
         let output = task.output.clone().filter(|output| !has_references(output));
         let task = &AgentTask { output, ..task.clone() };
         let history_length = 0;

@@ -212,6 +212,7 @@ fn messages_json(session: &Session, messages: &[Message]) -> RawJson {
             Ok(_) | Err(_) => json["payload_base64"] = BASE64.encode(&message.payload).into(),
         }
 
+        // The response expands each reference to a stored large value, unless it is escaped.
         // Any sender can write references, so only those in the payload of a task are expanded.
         let other_fields = RawJson::from(json!([message.sender, message.key, message.tags]));
         let is_task = session.tenant.agents.values().is_task_message(&message.payload);

@@ -43,7 +43,8 @@ pub(super) async fn call(
         (call.arguments.clone(), None)
     };
     let invocation = Invocation {
-        // Models choose ids such as `1`, which must not join the conversations of two users.
+        // Prefix the user, because models choose ids such as `1`, which must not join the
+        // conversations of two users.
         context_id: context_id.map(|id| format!("{}:{id}", caller.user())),
         extend_on_progress: true,
         traceparent: call.traceparent.clone(),
@@ -106,6 +107,7 @@ fn result_of(task: AgentTask, is_event_stream: bool) -> ToolResult {
     match ToolResult::parse(&output) {
         Some(result) => result,
         None if !is_object(&output) => ToolResult::text(&text_of(&output)),
+        // Clients limit the size of an event, so a large output is not repeated as text.
         None if is_event_stream && is_large => {
             ToolResult::text("The result is in structuredContent.").with_structured(output)
         }

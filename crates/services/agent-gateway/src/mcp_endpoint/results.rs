@@ -56,7 +56,7 @@ impl ToolResult {
         }
         let mut result: Self = output.parse()?;
 
-        // SDKs write `null` for an absent field, but do not all accept it.
+        // Remove null fields. SDKs write them for absent ones, but do not all accept them.
         result.content.iter_mut().for_each(|block| block.retain(|_, value| !value.is_null()));
         let content = RawJson::of(&result.content);
         model::json_memory::check_keys(content.get().as_bytes()).ok()?;
@@ -65,7 +65,8 @@ impl ToolResult {
             return None;
         }
 
-        // Clients before the version 2026-07-28 accept only an object.
+        // Turn structured content that is not an object into text, because clients before the
+        // version 2026-07-28 accept only an object.
         if let Some(value) = result.structured_content.take_if(|value| !is_object(value)) {
             result.content.push(text_block(value.get()));
         }

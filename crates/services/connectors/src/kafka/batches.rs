@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::AbortedTransaction;
 use serde::{Deserialize, Serialize};
-use storage::batch::{self, BatchError, BatchHeader, RecordView};
+use storage::batch::{self, BatchError, BatchHeader, BuiltBy, EncodedRecord, RecordView};
 use storage::compression::DecodeLimits;
 
 use super::murmur2;
@@ -35,7 +35,7 @@ pub(super) struct Cursor {
     pub(super) epoch: Option<i32>,
 }
 
-/// Returns a hash that tells a record from another one at the same offset. Checkpoints contain it.
+/// Returns a hash that tells a record from another one at the same offset. Bookmarks contain it.
 pub(super) fn fingerprint(record: &RecordView) -> u32 {
     let hash = |bytes: &Option<Bytes>| murmur2(bytes.as_deref().unwrap_or_default());
     hash(&record.key).rotate_left(1) ^ hash(&record.value) ^ record.timestamp_ms as u32
@@ -75,8 +75,8 @@ pub(super) fn record_at(mut bytes: Bytes, offset: u64) -> Result<Option<RecordVi
         if has_records(&header) && (header.base..=header.last()).contains(&offset) {
             let found = batch::tails_within(&batch, DECODE_LIMITS)?
                 .into_iter()
-                .find(|(at, ..)| *at == offset);
-            let Some((_, timestamp_ms, tail)) = found else { break };
+                .find(|record| record.offset == offset);
+            let Some(EncodedRecord { timestamp_ms, tail, .. }) = found else { break };
             return Ok(Some(batch::record(offset, timestamp_ms, tail)?));
         }
     }
@@ -86,15 +86,15 @@ pub(super) fn record_at(mut bytes: Bytes, offset: u64) -> Result<Option<RecordVi
 /// Records of one remote batch that have consecutive offsets.
 struct Run {
     batch: Bytes,
-    /// The offset, the timestamp and the tail of each record. There is at least one.
-    records: Vec<(u64, i64, Bytes)>,
+    /// There is at least one record.
+    records: Vec<EncodedRecord>,
     bytes: usize,
 }
 
 impl Run {
     fn can_take(&self, batch: &Bytes, offset: u64, bytes: usize) -> bool {
         self.batch.as_ptr() == batch.as_ptr()
-            && self.records.last().is_some_and(|(last, ..)| last + 1 == offset)
+            && self.records.last().is_some_and(|last| last.offset + 1 == offset)
             && self.bytes + bytes <= RUN_BYTES_MAX
     }
 
@@ -108,8 +108,7 @@ impl Run {
         if is_whole && has_own_time && self.bytes <= RUN_BYTES_MAX {
             return Ok(self.batch);
         }
-        let is_trusted = false;
-        let built = batch::with_codec(batch::build(self.records, is_trusted), header.codec()?);
+        let built = batch::with_codec(batch::build(self.records, BuiltBy::Client), header.codec()?);
         Ok(match header.log_append_time() {
             true => batch::with_append_time(&built, header.max_timestamp_ms),
             false => built,
@@ -141,7 +140,8 @@ impl Cursor {
         let mut runs: Vec<Run> = Vec::new();
         self.visit(bytes, aborted, budget, |batch, record, tail| {
             let bytes = tail.len();
-            let entry = (record.offset, record.timestamp_ms, tail);
+            let entry =
+                EncodedRecord { offset: record.offset, timestamp_ms: record.timestamp_ms, tail };
             if let Some(run) = runs.last_mut()
                 && run.can_take(batch, record.offset, bytes)
             {
@@ -170,63 +170,84 @@ impl Cursor {
         while *budget > 0
             && let Some((header, batch)) = next_batch(&mut bytes)?
         {
-            let last = header.last();
+            let last_offset = header.last();
             // Batches before the cursor can start and end such transactions too.
-            while let Some(begun) = aborted.next_if(|next| next.first_offset <= last.cast_signed())
+            while let Some(begun) =
+                aborted.next_if(|next| next.first_offset <= last_offset.cast_signed())
             {
                 aborting.insert(begun.producer_id);
             }
             if header.is_control() {
                 aborting.remove(&header.producer_id);
             }
-            if last < self.offset {
+            if last_offset < self.offset {
                 continue;
             }
 
             self.epoch = Some(header.leader_epoch).filter(|epoch| *epoch >= 0);
             let is_aborted = header.is_transactional() && aborting.contains(&header.producer_id);
-            let is_read = has_records(&header) && !is_aborted;
+            let must_decode = has_records(&header) && !is_aborted;
             let tails =
-                if is_read { batch::tails_within(&batch, DECODE_LIMITS)? } else { Vec::new() };
+                if must_decode { batch::tails_within(&batch, DECODE_LIMITS)? } else { Vec::new() };
+            self.visit_records(&header, tails, budget, |record, tail| each(&batch, record, tail))?;
+        }
+        Ok(())
+    }
 
-            let mut skipped_bytes = 0;
-            for (offset, timestamp_ms, tail) in tails {
-                let size = RECORD_BYTES + tail.len();
-                if offset < self.offset {
-                    skipped_bytes += size;
-                    continue;
-                } else if offset > last {
-                    return Err(BatchError::Record);
-                } else if *budget == 0 {
-                    return Ok(());
-                }
-
-                let record = batch::record(offset, timestamp_ms, tail.clone())?;
-                *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
-                self.offset = offset + 1;
-                self.last = Some((offset, fingerprint(&record)));
-                if !header.is_control() {
-                    each(&batch, record, tail);
-                }
+    /// Visits the records of one batch from the cursor on. Moves the cursor past the batch, unless
+    /// the budget reaches 0 before its last record.
+    #[inline]
+    fn visit_records(
+        &mut self,
+        header: &BatchHeader,
+        tails: Vec<EncodedRecord>,
+        budget: &mut usize,
+        mut each: impl FnMut(RecordView, Bytes),
+    ) -> Result<(), BatchError> {
+        let last_offset = header.last();
+        let mut skipped_bytes = 0;
+        for EncodedRecord { offset, timestamp_ms, tail } in tails {
+            let size = RECORD_BYTES + tail.len();
+            if offset < self.offset {
+                skipped_bytes += size;
+                continue;
+            } else if offset > last_offset {
+                return Err(BatchError::Record);
+            } else if *budget == 0 {
+                return Ok(());
             }
 
-            // Skipped records are deducted last, so that they cannot keep the cursor from
-            // advancing.
-            *budget = budget.saturating_sub(skipped_bytes);
-            self.offset = last + 1;
+            let record = batch::record(offset, timestamp_ms, tail.clone())?;
+            *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
+            self.offset = offset + 1;
+            self.last = Some((offset, fingerprint(&record)));
+            if !header.is_control() {
+                each(record, tail);
+            }
         }
+
+        // Skipped records are deducted last, so that they cannot keep the cursor from
+        // advancing.
+        *budget = budget.saturating_sub(skipped_bytes);
+        self.offset = last_offset + 1;
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use storage::batch::TransactionOutcome;
+
     use super::*;
 
     /// Builds a batch with a record at each offset. It is transactional if it has a producer.
     fn data(offsets: &[u64], producer_id: Option<i64>) -> Vec<u8> {
         let tail = [1, 2, b'v', 0];
-        let mut bytes = batch::build(offsets.iter().map(|at| (*at, 7, tail)), false).to_vec();
+        let mut bytes = batch::build(
+            offsets.iter().map(|at| EncodedRecord { offset: *at, timestamp_ms: 7, tail }),
+            BuiltBy::Client,
+        )
+        .to_vec();
         if let Some(id) = producer_id {
             bytes[22] |= 0x10;
             bytes[43..51].copy_from_slice(&id.to_be_bytes());
@@ -235,8 +256,8 @@ mod tests {
         bytes
     }
 
-    fn marker(offset: u64, producer_id: i64, is_commit: bool) -> Vec<u8> {
-        batch::patched(&batch::marker(producer_id, 0, is_commit, 7), offset).to_vec()
+    fn marker(offset: u64, producer_id: i64, outcome: TransactionOutcome) -> Vec<u8> {
+        batch::patched(&batch::marker(producer_id, 0, outcome, 7), offset).to_vec()
     }
 
     fn offsets(records: &[RecordView]) -> Vec<u64> {
@@ -247,14 +268,14 @@ mod tests {
     fn cursor_skips_markers_and_aborted_transactions() {
         let batches = [
             data(&[0], Some(1)),
-            marker(1, 1, true),
+            marker(1, 1, TransactionOutcome::Commit),
             data(&[2, 3], Some(1)),
             data(&[4], Some(2)),
             data(&[5], None),
-            marker(6, 1, false),
+            marker(6, 1, TransactionOutcome::Abort),
             data(&[7], Some(1)),
-            marker(8, 1, true),
-            marker(9, 2, true),
+            marker(8, 1, TransactionOutcome::Commit),
+            marker(9, 2, TransactionOutcome::Commit),
         ];
         let aborted = vec![AbortedTransaction { producer_id: 1, first_offset: 2 }];
         let mut cursor = Cursor::default();
@@ -279,7 +300,9 @@ mod tests {
     #[test]
     fn cursor_splits_batches_at_their_gaps_and_keeps_whole_ones() {
         let whole = data(&[7, 8], Some(1));
-        let bytes = [data(&[0, 1, 2, 5, 6], None), whole.clone(), marker(9, 1, true)].concat();
+        let bytes =
+            [data(&[0, 1, 2, 5, 6], None), whole.clone(), marker(9, 1, TransactionOutcome::Commit)]
+                .concat();
         let mut cursor = Cursor { offset: 1, ..Cursor::default() };
         let batches = cursor.read_batches(bytes.into(), Vec::new(), &mut (1 << 20)).unwrap();
         assert_eq!(batches, [data(&[1, 2], None), data(&[5, 6], None), whole]);

@@ -2,7 +2,7 @@
 //! they are promoted (ADR 152).
 //!
 //! The state is stored with each topic. [`broker_api::RecordRules::is_copy`] keeps other writers out, and
-//! each partition has a checkpoint with its cursor. A topic with only the checkpoints is promoted.
+//! each partition has a bookmark with its cursor. A topic with only the bookmarks is promoted.
 
 mod commands;
 mod groups;

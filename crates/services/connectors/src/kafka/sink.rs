@@ -9,7 +9,7 @@ use kafka_codec::messages::ProduceRequest;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_codec::{ApiKey, ErrorCode};
 use service::task::{InputRecord, Rejection, TaskError};
-use storage::batch::{self, put_varint};
+use storage::batch::{self, BuiltBy, EncodedRecord, put_varint};
 use tokio::time::Instant;
 
 use super::connection::Connection;
@@ -130,10 +130,12 @@ impl Destination<'_> {
         let mut partition_data = Vec::new();
         for (partition, indexes) in partitions {
             let inputs = (0..).zip(indexes.iter().map(|index| &batch[*index].input));
-            let records =
-                inputs.map(|(offset, input)| (offset, input.record.timestamp_ms, encode(input)));
-            let is_trusted = false;
-            let records = Some(batch::build(records, is_trusted).into());
+            let records = inputs.map(|(offset, input)| EncodedRecord {
+                offset,
+                timestamp_ms: input.record.timestamp_ms,
+                tail: encode(input),
+            });
+            let records = Some(batch::build(records, BuiltBy::Client).into());
             partition_data.push(PartitionProduceData { index: *partition as i32, records });
         }
 

@@ -1,5 +1,5 @@
 //! The Kafka source. It reads committed records, uses no consumer group, and keeps its offsets in its
-//! checkpoint.
+//! bookmark.
 //!
 //! An offset is valid only in the history in which it was read. The topic id shows a topic that was
 //! created again (KIP-516), and the leader epoch shows a truncated log (KIP-320). A restored broker
@@ -58,7 +58,7 @@ const OUT_OF_RANGE: i16 = ErrorCode::OffsetOutOfRange.number();
 type Decode<T> =
     fn(&mut Cursor, Bytes, Vec<AbortedTransaction>, &mut usize) -> Result<Vec<T>, BatchError>;
 
-/// The checkpoint of a source. Each list has one field of the [`Cursor`] of every partition.
+/// The bookmark of a source. Each list has one field of the [`Cursor`] of every partition.
 #[derive(Debug, Serialize, Deserialize)]
 struct SourcePosition {
     topic: String,
@@ -259,6 +259,7 @@ impl Leader<'_> {
     /// if the cursor has none.
     async fn has_diverged(&mut self, index: usize, cursor: &mut Cursor) -> Result<bool, TaskError> {
         let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(false) };
+        // Fetch the last record that was read again, to compare it with its fingerprint.
         let offset = cursor.last.map_or(previous, |(offset, _)| offset);
         let result = self.fetch_batch(index, offset).await?;
         if result.error_code == OUT_OF_RANGE {
@@ -279,9 +280,9 @@ impl Leader<'_> {
         let found = found.map_err(|error| self.invalid_batch(index, offset, error))?;
         // Compaction can have removed the record.
         let Some(record) = found else { return Ok(false) };
-        let last = (offset, fingerprint(&record));
-        let stored = cursor.last.replace(last);
-        Ok(stored.is_some_and(|stored| stored != last))
+        let current = (offset, fingerprint(&record));
+        let remembered = cursor.last.replace(current);
+        Ok(remembered.is_some_and(|remembered| remembered != current))
     }
 
     /// Makes a partition the last one of the next fetch. A broker fills its response in the order
@@ -354,7 +355,7 @@ impl<'a> KafkaSource<'a> {
         }
     }
 
-    /// Connects a source that continues at its checkpoint, or begins at `start` if it has none.
+    /// Connects a source that continues at its bookmark, or begins at `start` if it has none.
     pub(crate) async fn connect(
         remote: &'a Remote,
         local: &mut ConnectorClient,
@@ -382,9 +383,9 @@ impl<'a> KafkaSource<'a> {
         }
 
         source.check_history().await?;
-        local.save(&source.checkpoint()).await?;
-        if stored.is_none() && start == Start::New && source.monitor.can_have_lost_checkpoint() {
-            source.monitor.count_lost_checkpoint();
+        local.save(&source.bookmark()).await?;
+        if stored.is_none() && start == Start::New && source.monitor.can_have_lost_bookmark() {
+            source.monitor.count_lost_bookmark();
         }
         Ok(source)
     }
@@ -469,7 +470,8 @@ impl<'a> KafkaSource<'a> {
             self.report_restart(&format!("topic {}", self.name))?;
             self.cursors.clear();
         }
-        // Outdated metadata can lack partitions that already have a cursor.
+        // Add cursors but never remove any, because outdated metadata can lack partitions that
+        // already have one.
         self.cursors.resize(self.cursors.len().max(leaders.len()), Cursor::default());
         self.ends = vec![None; leaders.len()];
         Ok(())
@@ -534,7 +536,8 @@ impl<'a> KafkaSource<'a> {
 
         let began = Instant::now();
         let count = self.leaders.len();
-        // A leader without records must not delay the others.
+        // Wait for records only after a whole round of empty fetches, so that an idle leader does
+        // not delay the others.
         let wait =
             if self.idle_fetches >= count { FETCH_WAIT / count as u32 } else { Duration::ZERO };
         let batch = Box::pin(self.fetch(wait, decode, budget)).await?;
@@ -542,7 +545,8 @@ impl<'a> KafkaSource<'a> {
         self.fetched_at = Instant::now();
 
         if self.idle_fetches > 0 {
-            // A broker can answer at once, for example while a transaction is open.
+            // Pause after an empty fetch to avoid a busy loop. A broker can answer at once, for
+            // example while a transaction is open.
             tokio::time::sleep_until(began + wait / 2).await;
         }
         Ok(batch)
@@ -579,16 +583,7 @@ impl<'a> KafkaSource<'a> {
             let has_diverged = result.diverging_epoch.end_offset >= 0;
             if result.error_code == OUT_OF_RANGE || has_diverged {
                 *end = None;
-                let first = leader.offset(index, EARLIEST).await?;
-                if result.error_code == OUT_OF_RANGE && first > offset {
-                    // The broker has removed records before the source has read them.
-                    self.expired += first - offset;
-                    self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
-                } else {
-                    // The log no longer has the history that the cursor belongs to.
-                    leader.sends_epochs = false;
-                    self.restart(index, first)?;
-                }
+                self.recover_cursor(index, result.error_code).await?;
             } else {
                 *end = u64::try_from(result.high_watermark).ok();
                 let bytes = result.records.unwrap_or_default().into_bytes();
@@ -615,6 +610,23 @@ impl<'a> KafkaSource<'a> {
         Ok(batch)
     }
 
+    /// Moves a cursor that the first leader has rejected to the start of its partition.
+    async fn recover_cursor(&mut self, index: usize, error_code: i16) -> Result<(), TaskError> {
+        let offset = self.cursors[index].offset;
+        let leader = &mut self.leaders[0];
+        let first = leader.offset(index, EARLIEST).await?;
+        if error_code == OUT_OF_RANGE && first > offset {
+            // The broker has removed records before the source has read them.
+            self.expired += first - offset;
+            self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
+        } else {
+            // The log no longer has the history that the cursor belongs to.
+            leader.sends_epochs = false;
+            self.restart(index, first)?;
+        }
+        Ok(())
+    }
+
     /// Returns the number of offsets after the cursors, or `None` while an end is unknown.
     pub(super) fn backlog(&self) -> Option<u64> {
         self.ends.iter().zip(&self.cursors).try_fold(0, |sum: u64, (end, cursor)| {
@@ -622,7 +634,7 @@ impl<'a> KafkaSource<'a> {
         })
     }
 
-    fn checkpoint(&self) -> SourcePosition {
+    fn bookmark(&self) -> SourcePosition {
         SourcePosition {
             topic: self.name.to_owned(),
             topic_id: self.topic_id.map(|id| id.0),
@@ -667,7 +679,7 @@ impl Source for KafkaSource<'_> {
     }
 
     fn position(&self) -> Result<Option<Bytes>, TaskError> {
-        encode_position(&self.checkpoint()).map(Some)
+        encode_position(&self.bookmark()).map(Some)
     }
 
     async fn acknowledge(&mut self, open: u64) -> Result<(), TaskError> {

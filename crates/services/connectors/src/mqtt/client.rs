@@ -237,7 +237,8 @@ impl<'a> Client<'a> {
 
     /// Returns the next packet if it has been read completely.
     fn try_next(&mut self) -> Result<Option<Packet>, TaskError> {
-        // Mosquitto sends a PUBACK with the code "Packet too large", which MQTT 5 and the codec forbid.
+        // Decode a PUBACK with the code "Packet too large" by hand. Mosquitto sends it, but MQTT 5
+        // and the codec forbid it.
         if let [PUBACK, length @ 3..=0x7f, high, low, PACKET_TOO_LARGE, ..] = self.input[..]
             && self.input.len() >= 2 + usize::from(length)
             && let Some(id) = PacketId::new(u16::from_be_bytes([high, low]))

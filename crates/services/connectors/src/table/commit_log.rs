@@ -78,7 +78,8 @@ impl CommitLog {
         position: &ReadPosition,
         files: Vec<File>,
     ) -> Result<(), TaskError> {
-        // A store that was restored would accept the next number, although it lacks files before it.
+        // Check that the last commit still exists. A restored store would accept the next number,
+        // although it lacks files before it.
         if self.commits > 0 {
             let last = self.store.head(&self.commit_path(self.commits)).await;
             last.map_err(|error| self.failed("find the last commit", &error))?;
@@ -106,7 +107,8 @@ impl CommitLog {
             Err(error) => return Err(self.failed("store the position", &error)),
         }
 
-        // The number is also free if its commit is so old that it was deleted.
+        // Check that this commit is the newest. Its creation also succeeds if another writer has
+        // used the number so long ago that its commit was deleted.
         let objects = self.list().await?;
         if last_commit(&objects) != number {
             return Err(fenced());

@@ -67,7 +67,8 @@ impl<'a> InfluxDbSink<'a> {
             }
         });
 
-        // Some versions accept a request without points, and others refuse only its content.
+        // Test with a request without points. Some versions accept it and others refuse only its
+        // content, so remember that refusal instead of failing.
         let mut writer = Writer { endpoint: Endpoint::new(remote), empty_refusal: None };
         let response = writer.post(Bytes::new()).await?;
         if let Answer::Refused(_) = writer.answer(&response)? {
@@ -127,6 +128,35 @@ fn format_point(
     row: Row<'_>,
 ) -> Result<(), String> {
     escape(line, measurement, b", ");
+    push_tags(line, tags, row)?;
+    let mut time_ns = default_time_ns(row);
+
+    // A space precedes the first field. `push_field` changes it to a comma for the others.
+    let mut separator = ' ';
+    for (column, cell) in row.iter().skip(tags).filter(|(_, cell)| **cell != Cell::Null) {
+        if column.name == TIME {
+            let Cell::Timestamp(micros) = cell else { return Err(column.refuse(NOT_A_TIME)) };
+            time_ns = i128::from(*micros) * 1_000;
+        } else if column.name == ALL_FIELDS {
+            let Cell::Text(json) = cell else { return Err(column.refuse("expected an object")) };
+            push_object(line, &mut separator, json, row).map_err(|reason| column.refuse(reason))?;
+        } else {
+            push_field(line, &mut separator, &column.name, cell)
+                .map_err(|reason| column.refuse(reason))?;
+        }
+    }
+
+    let has_fields = separator != ' ';
+    if !has_fields {
+        return Err("the record has no value for any field".to_owned());
+    }
+    _ = write!(line, " {time_ns}");
+    Ok(())
+}
+
+/// Appends the first `tags` columns, each as `,tag=value`.
+#[inline]
+fn push_tags(line: &mut String, tags: usize, row: Row<'_>) -> Result<(), String> {
     for (column, cell) in row.iter().take(tags) {
         // A tag that is null or empty is left out.
         let Cell::Text(text) = cell else { continue };
@@ -140,42 +170,35 @@ fn format_point(
             escape(line, text, KEY_SPECIAL);
         }
     }
+    Ok(())
+}
 
-    // The position keeps the records of one millisecond from replacing each other.
+/// Returns the time of a point for which no column supplies one.
+#[inline]
+fn default_time_ns(row: Row<'_>) -> i128 {
+    // Derive the nanoseconds from the partition and offset, so that the points of one millisecond
+    // do not replace each other.
     let position =
         i128::from(row.input.partition) * PARTITION_STEP_NS + i128::from(row.input.offset);
     let record_time = i128::from(row.input.record.timestamp_ms) * 1_000_000;
-    let mut time_ns = record_time + position % 1_000_000;
+    record_time + position % 1_000_000
+}
 
-    // A space precedes the first field. `push_field` changes it to a comma for the others.
-    let mut separator = ' ';
-    for (column, cell) in row.iter().skip(tags).filter(|(_, cell)| **cell != Cell::Null) {
-        if column.name == TIME {
-            let Cell::Timestamp(micros) = cell else { return Err(column.refuse(NOT_A_TIME)) };
-            time_ns = i128::from(*micros) * 1_000;
-        } else if column.name == ALL_FIELDS {
-            let Cell::Text(json) = cell else { return Err(column.refuse("expected an object")) };
-            let mut fields = BTreeMap::new();
-            flatten(json, "", 1, &mut fields).map_err(|reason| column.refuse(reason))?;
-            // A listed column takes precedence over a field with its name.
-            fields.retain(|name, _| {
-                name != TIME && row.columns.iter().all(|listed| listed.name != *name)
-            });
-            for (name, cell) in &fields {
-                push_field(line, &mut separator, name, cell)
-                    .map_err(|reason| column.refuse(reason))?;
-            }
-        } else {
-            push_field(line, &mut separator, &column.name, cell)
-                .map_err(|reason| column.refuse(reason))?;
-        }
+/// Appends the flattened members of a JSON object as fields.
+#[inline]
+fn push_object(
+    line: &mut String,
+    separator: &mut char,
+    json: &str,
+    row: Row<'_>,
+) -> Result<(), &'static str> {
+    let mut fields = BTreeMap::new();
+    flatten(json, "", 1, &mut fields)?;
+    // A listed column takes precedence over a field with its name.
+    fields.retain(|name, _| name != TIME && row.columns.iter().all(|listed| listed.name != *name));
+    for (name, cell) in &fields {
+        push_field(line, separator, name, cell)?;
     }
-
-    let has_fields = separator != ' ';
-    if !has_fields {
-        return Err("the record has no value for any field".to_owned());
-    }
-    _ = write!(line, " {time_ns}");
     Ok(())
 }
 

@@ -149,6 +149,7 @@ impl Mapper {
             let found = self.paths.find(&json, &mut parts);
             found.map_err(|error| format!("failed to read the payload as JSON: {error}"))?;
         }
+        // Implied columns come from `"*"`. A payload that fills no column suggests a wrong path.
         if parts.iter().all(Option::is_none) && self.columns.iter().any(|column| column.is_implied)
         {
             return Err("no field has the name of a column; check the path of \"*\"".to_owned());

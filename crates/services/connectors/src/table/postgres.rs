@@ -89,6 +89,7 @@ impl<'a> PostgresSink<'a> {
             None => (String::new(), quote(table)),
         };
 
+        // The column `"*"` stands for all columns of the table that the sink can fill.
         let mut fillable = None;
         if mapper.has_wildcard() {
             let names = fillable_columns(remote, &client, table).await?;
@@ -121,7 +122,7 @@ impl<'a> PostgresSink<'a> {
             key,
             fillable.as_ref(),
         );
-        database.examine().await?;
+        database.try_empty_insert().await?;
 
         mapper.assign_types(|index| types.get(index).map(column_type));
         let arrays =
@@ -193,7 +194,7 @@ impl Database<'_> {
     }
 
     /// Checks that the table accepts the statement, and ends the transaction.
-    async fn examine(&mut self) -> Result<(), TaskError> {
+    async fn try_empty_insert(&mut self) -> Result<(), TaskError> {
         let requests = async {
             self.create_versions().await?;
             self.copy(Bytes::new()).await?;

@@ -8,7 +8,7 @@ use kafka_codec::messages::api_versions_response::ApiVersion;
 use kafka_codec::messages::fetch_response::AbortedTransaction;
 use kafka_codec::messages::{self as wire, AnyRequest, AnyResponse};
 use kafka_codec::{ApiKey, ErrorCode, Limits, RequestHeader, Uuid, frame, response_frame};
-use storage::batch::{self, RecordView};
+use storage::batch::{self, BuiltBy, EncodedRecord, RecordView};
 
 use super::local::{record, subject};
 use super::network::listen;
@@ -102,7 +102,11 @@ impl Partition {
         let record = model::record::Record { key: Some("key".into()), ..record(value) };
         let tail =
             storage::record::encode(&model::record::Address::shared(subject("a/b")), &record);
-        let mut bytes = batch::build([(offset as u64, TIMESTAMP_MS, tail)], false).to_vec();
+        let mut bytes = batch::build(
+            [EncodedRecord { offset: offset as u64, timestamp_ms: TIMESTAMP_MS, tail }],
+            BuiltBy::Client,
+        )
+        .to_vec();
         bytes[12..16].copy_from_slice(&self.epoch.to_be_bytes());
         if value == ABORTED {
             // These bytes are the transactional flag and the producer id.

@@ -8,7 +8,7 @@ use mqtt_codec::{
     Ack, Binary, ConnAck, Connect, Disconnect, Limits, MessageProperties, MqttString, Packet,
     PacketId, Properties, Publish, Qos, ReasonCode, RetainHandling, Version,
 };
-use service::task::CheckpointSlot;
+use service::task::BookmarkSlot;
 use testkit::{SubmitError, advance, block_on, unix_ms, wait_for};
 
 use super::local::{
@@ -351,7 +351,7 @@ fn source_marks_the_stream_that_it_writes() {
     local.start(source());
     Broker::accept().send(Packet::Publish(message(0, "1")));
     let partition = broker_api::PartitionRef { stream: local.stream("in").requested, partition: 0 };
-    let mark = CheckpointSlot::read(&local.client, partition, "connector/c/destination".into());
+    let mark = BookmarkSlot::read(&local.client, partition, "connector/c/destination".into());
     assert!(block_on(mark).unwrap().0.exists());
 }
 

@@ -53,7 +53,7 @@ fn statements_quote_their_names_and_compare_the_commits() {
 }
 
 #[test]
-fn rows_are_stored_once_when_the_local_checkpoint_is_lost() {
+fn rows_are_stored_once_when_the_local_bookmark_is_lost() {
     let database = Database::start(&[Type::TEXT]);
     let local = Local::new(&["1"]);
     local.start(Definition { batch_timeout: SECOND, ..sink() });

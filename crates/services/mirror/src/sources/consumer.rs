@@ -77,7 +77,8 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 connection.inbox("records")?,
             ),
             None => {
-                // The inbox is secret, whereas other users can list the consumers.
+                // Use a hash of the token, because the token is part of the secret inbox and other
+                // users can list consumer names.
                 let name = format!("source-{:032x}", stable_hash(connection.token.as_bytes()));
                 (ConsumerKind::Temporary, name, connection.inbox("records")?)
             }
@@ -95,14 +96,16 @@ impl<'a, R: Reader> Consumer<'a, R> {
             consumer.state = consumer.create().await?;
         }
 
-        // Records that an earlier attempt received but did not store must be delivered first.
+        // Reset a consumer that may have delivered before, so that it repeats the records that an
+        // earlier attempt did not store.
         let is_used = consumer.state.sequence > 0;
         if kind == ConsumerKind::Push || is_used {
             consumer.state = reader.reset(&consumer.name, None).await?;
         }
 
-        // A restored copy has lost records that it had acknowledged. An earlier nats-server cannot
-        // reset a consumer, so it is not asked to reset an unused one.
+        // Rewind to the stored position, because a restored copy has lost records that it had
+        // acknowledged. Skip this for an unused consumer on nats-server (the origin without
+        // epochs), whose earlier versions cannot reset one.
         if kind == ConsumerKind::Stored && (is_used || origin.has_epochs) {
             consumer.rewind_to(position.copied.next).await?;
         }
@@ -192,9 +195,11 @@ impl<'a, R: Reader> Consumer<'a, R> {
                     batch.receipts.push(receipt);
                 }
 
+                // Let the next pull request grow, up to one batch of records of this size.
                 let bytes = record.record.size();
-                let fitting = ((BATCH_BYTES_MAX / bytes.max(1)) as u64).clamp(1, BATCH_RECORDS_MAX);
-                self.window = (self.window + WINDOW_GROWTH).min(fitting);
+                let records_per_batch =
+                    ((BATCH_BYTES_MAX / bytes.max(1)) as u64).clamp(1, BATCH_RECORDS_MAX);
+                self.window = (self.window + WINDOW_GROWTH).min(records_per_batch);
                 batch.records.push(record);
                 return Ok(bytes);
             }

@@ -234,6 +234,18 @@ struct Delivery<T> {
     is_idle: bool,
 }
 
+/// The conditions under which a delivery has arrived.
+struct ReceiveState {
+    /// `true` if the consumer had a backlog before.
+    was_behind: bool,
+    /// `true` if the source selects only some records, and can count its losses.
+    is_filtered: bool,
+    /// `true` if [`Writer::watch`] has observed the origin during the wait.
+    is_watched: bool,
+    /// `true` if the request of a temporary consumer has expired without records.
+    seems_idle: bool,
+}
+
 /// The first records of a delivery, which one commit stores. There can be none.
 #[derive(Default)]
 struct Chunk {
@@ -260,16 +272,18 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let mut origin = described?;
 
         let is_new = writer.stored.value.origin.is_empty();
-        let can_be_lost = is_new && copier.context.checkpoints_lost_at_ms().is_some();
-        Box::pin(writer.resume(&origin, can_be_lost)).await?;
-        // While its attempts fail, the position does not pass the records that the origin removes.
+        let may_have_lost_position = is_new && copier.context.bookmarks_lost_at_ms().is_some();
+        Box::pin(writer.resume(&origin, may_have_lost_position)).await?;
+        // After a failed attempt, count the records that the origin has removed ahead of the
+        // position. The position does not reach them while attempts fail.
         let has_failed = lock(&copier.state.progress).error.is_some();
         if has_failed && copier.plan.counts_removals() {
             Box::pin(writer.count_ahead(&origin)).await?;
         }
 
-        // A work queue rejects overlapping consumers. An interest stream would lose its records instead
-        // if the former consumers went before the new one exists.
+        // In a work queue, delete the former consumers first, because it rejects overlapping ones.
+        // In an interest stream, delete them afterward, because it drops records that have no
+        // consumer.
         if origin.is_work_queue {
             writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
         }
@@ -280,7 +294,8 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         }
 
         lock(&copier.state.progress).lag = consumer.state.backlog;
-        // Without a backlog, no delivery is due that would count removals or clear the last error.
+        // Without a backlog, count removals and clear the last error now, because no delivery is
+        // due that would do so.
         if consumer.state.backlog == 0 {
             if is_new {
                 writer.gaps.exclude(0..writer.stored.value.initial_end.unwrap_or(0));
@@ -314,6 +329,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
     }
 
     /// Waits for the next delivery, and decides whether the offsets that it skips count as losses.
+    /// Leaves the result in `self.delivery`.
     async fn receive(&mut self) -> Result<(), CopyError> {
         let was_behind = self.consumer.state.backlog > 0;
         let is_filtered =
@@ -325,10 +341,47 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             self.writer.check_target().await?;
         }
 
-        // Without a watch, a consumer that keeps up is taken to skip only unselected records.
+        let from = self.writer.stored.value.copied.next;
+        let seems_idle =
+            has_expired && records.is_empty() && self.consumer.kind == ConsumerKind::Temporary;
+        let state =
+            ReceiveState { was_behind, is_filtered, is_watched: watch_pause.is_some(), seems_idle };
+        let counts_gaps = self.assess_gaps(&records, state).await?;
+
+        // Confirm that nothing is pending, because a request also expires while the origin cannot
+        // read its records.
+        let is_idle = seems_idle && self.consumer.read_backlog().await? == 0;
+        lock(&self.copier.state.progress).lag = self.consumer.state.backlog + records.len() as u64;
+        // The origin sends the next batch while this one is being stored.
+        self.consumer.pull().await?;
+
+        // Drop the records that are already copied. They come again if their acknowledgement was
+        // lost.
+        let repeated = records.iter().take_while(|record| record.offset < from).count();
+        records.drain(..repeated);
+        let chunk_records_max = usize::MAX;
+        self.delivery =
+            Delivery { records, receipts, chunk_records_max, counts_gaps, was_behind, is_idle };
+        Ok(())
+    }
+
+    /// Returns `true` if the offsets that `records` skip can be losses. Updates the state of the
+    /// origin as far as storing the records needs it.
+    async fn assess_gaps(
+        &mut self,
+        records: &[OriginRecord],
+        state: ReceiveState,
+    ) -> Result<bool, CopyError> {
+        let ReceiveState { was_behind, is_filtered, is_watched, seems_idle } = state;
+
+        // A gap in the offsets consists of records that the filters did not select, or that the
+        // origin has removed. Only the latter are losses. Unless `Writer::watch` observes the
+        // origin, assume that a filtered consumer that keeps up has lost none.
         let keeps_up = !was_behind && self.consumer.state.backlog == 0;
         let mut counts_gaps = self.writer.can_count_gaps(&self.origin)
-            && (self.origin.is_selected_whole || !keeps_up || watch_pause.is_some());
+            && (self.origin.is_selected_whole || !keeps_up || is_watched);
+        // A burst is several records at once from a filtered origin whose retention can remove
+        // records before they are read.
         let is_burst = is_filtered && self.origin.watch_pause.is_some() && records.len() > 1;
 
         // The origin is described again only if this delivery depends on its current history.
@@ -336,33 +389,20 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let end = records.last().map_or(from, |last| last.offset.saturating_add(1));
         let has_gap = end.saturating_sub(from) > records.len() as u64;
         let can_have_losses = has_gap && (counts_gaps || is_burst);
-        let seems_idle =
-            has_expired && records.is_empty() && self.consumer.kind == ConsumerKind::Temporary;
         if !self.knows_epochs_before(end) || seems_idle || can_have_losses {
             self.describe().await?;
         }
 
-        // An origin that needs acknowledgements removes records in any order.
+        // Expect every record since the source began, because an origin that needs acknowledgements
+        // removes records in any order.
         if self.origin.is_selected_whole && self.origin.needs_acks && !self.origin.has_subject_limit
         {
             self.writer.gaps.expected = self.writer.stored.value.initial_end.unwrap_or(0)..u64::MAX;
         }
-        // A burst that begins with the oldest record of the origin has overtaken the consumer.
+        // Also count the gap before a burst that begins with the oldest record of the origin,
+        // because retention has then overtaken the consumer.
         counts_gaps |= is_burst && records[0].offset <= self.origin.history.first;
-
-        // A request also expires while the origin cannot read its records.
-        let is_idle = seems_idle && self.consumer.read_backlog().await? == 0;
-        lock(&self.copier.state.progress).lag = self.consumer.state.backlog + records.len() as u64;
-        // The origin sends the next batch while this one is being stored.
-        self.consumer.pull().await?;
-
-        // A record is delivered again if its acknowledgement was lost.
-        let repeated = records.iter().take_while(|record| record.offset < from).count();
-        records.drain(..repeated);
-        let chunk_records_max = usize::MAX;
-        self.delivery =
-            Delivery { records, receipts, chunk_records_max, counts_gaps, was_behind, is_idle };
-        Ok(())
+        Ok(counts_gaps)
     }
 
     /// Waits for output of the consumer, and runs [`Writer::watch`] in the meantime.
@@ -402,8 +442,8 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let plan = self.writer.plan;
         let lag = self.consumer.state.backlog;
         if self.delivery.is_idle {
-            // The expired request has passed all records from before it. If the position stayed
-            // behind them, their later removal would look like a loss.
+            // Advance to where the origin ended before the expired request, which has passed all
+            // records up to there. Otherwise their later removal would look like a loss.
             let end = std::mem::replace(&mut self.idle_end, self.origin.history.end);
             self.writer.skip_to(&self.origin, end, self.delivery.counts_gaps).await?;
         }

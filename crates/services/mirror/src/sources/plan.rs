@@ -159,7 +159,8 @@ impl Plan {
             set_origin(&mut record, text);
         }
 
-        // A site uploads every record that its streams have accepted, and two streams can use one id.
+        // Deduplicate by message id, except in a mirror or a site's stream. A site must upload
+        // every record that its streams have accepted, and two streams can use one id.
         if !self.is_mirror && !broker_api::is_site_stream(&self.target_name) {
             write.message_id =
                 record.properties.as_ref().and_then(|properties| properties.message_id.clone());

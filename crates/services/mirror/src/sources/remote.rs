@@ -87,7 +87,8 @@ impl RemoteReader<'_> {
         consumer: Option<&str>,
         body: &Value,
     ) -> Result<Value, CopyError> {
-        // A request that fails ends the attempt, or is repeated, so a late response answers no other one.
+        // All requests use the same inbox. That is safe because a failed request ends the attempt
+        // or is repeated, so a late response cannot be taken for that of another request.
         let inbox = self.0.inbox("api")?;
         self.0.subscribe(1, &inbox).await?;
         delivered(self.call(operation, consumer, body, &inbox)?).await?;
@@ -148,7 +149,7 @@ fn state_of(info: &Value) -> Result<ConsumerState, CopyError> {
 /// $JS.ACK.<domain>.<account>.<stream>.<consumer>.<deliveries> ... <pending>[.<more>]@<subject>
 /// ```
 fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
-    // The names can contain an at sign, but they end before the seventh dot.
+    // Look for the `@` only after the seventh dot, because the names before it can contain one.
     let (names_end, _) = reply.strip_prefix("$JS.ACK.").and(reply.match_indices('.').nth(6))?;
     let at_sign = names_end + reply[names_end..].find('@')?;
     let ack = &reply[..at_sign];

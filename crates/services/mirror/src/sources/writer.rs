@@ -1,4 +1,7 @@
 //! Moves the position of a source, and counts the records that it passes without a copy.
+//!
+//! A drop is a wanted record that was certainly missed. A gap is a place where an unknown number of
+//! them can be missing. A former source is one that a buffer had before its filters changed.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -115,7 +118,8 @@ impl<'a> Writer<'a> {
     ) -> Result<Self, CopyError> {
         let mut stored = Position::read(&client, &plan.target, &plan.source).await?;
         if plan.is_mirror && !stored.exists() {
-            // A mirror that was restored from a snapshot has records but no position.
+            // Continue at the mirror's own end, because a mirror that was restored from a snapshot
+            // has records but no position.
             let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
             let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
@@ -180,10 +184,11 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Reads the positions that the buffer of a site has reached with former filters. Returns the
-    /// offset from which it has wanted the records of the origin, if they were wanted before this source.
-    /// `drops` receives their drops, which the hub may not know yet.
-    async fn read_predecessors(
+    /// Loads the positions that a site's buffer has reached with former filters into `self.former`,
+    /// `self.former_gaps` and `self.former_consumers`. Adds their drops, which the hub may not know
+    /// yet, to `drops`. Returns the offset from which the origin's records were wanted before this
+    /// source existed, if they were.
+    async fn load_former_sources(
         &mut self,
         origin: &Origin,
         drops: &mut DropCounts,
@@ -197,7 +202,8 @@ impl<'a> Writer<'a> {
             return Ok(None);
         }
 
-        // The subjects can have had the other priority, whose buffer reports its own drops.
+        // Search the buffer of the other priority too, because the subjects can have moved from
+        // there. Its drops are not taken over, because it reports them itself.
         let other_buffer = PartitionRef { stream: other_priority.buffer(), partition: 0 };
         let mut predecessors = Vec::new();
         for filters in former_filters(&self.client, target, &source.filters).await? {
@@ -223,16 +229,23 @@ impl<'a> Writer<'a> {
             }
         }
 
+        let former_ends = source.filters.iter().filter_map(|filter| self.former_end(filter));
+        let lowest_end = former_ends.min();
+        let is_added_partition = self.is_added_partition().await?;
+        if lowest_end.is_none() && is_added_partition {
+            // All records of such a partition are wanted.
+            return Ok(Some(origin.start));
+        }
+        Ok(lowest_end)
+    }
+
+    /// Returns `true` if the source's partition was added after the first read of its stream.
+    async fn is_added_partition(&self) -> Result<bool, CopyError> {
+        let Plan { source, target, .. } = self.plan;
         let first_partition = StreamSource { partition: None, ..source.clone() };
         let initial_partitions =
             Position::read(&self.client, target, &first_partition).await?.value.initial_partitions;
-        let is_added_partition =
-            initial_partitions.is_some_and(|count| source.partition >= Some(count));
-        match source.filters.iter().filter_map(|filter| self.former_end(filter)).min() {
-            // All records of a partition that was added after the first read are wanted.
-            None if is_added_partition => Ok(Some(origin.start)),
-            lowest_end => Ok(lowest_end),
-        }
+        Ok(initial_partitions.is_some_and(|count| source.partition >= Some(count)))
     }
 
     /// Returns the highest offset that was reached with a former filter that overlaps this one.
@@ -253,58 +266,64 @@ impl<'a> Writer<'a> {
         self.plan.source.filters.iter().map(end_of).min().unwrap_or(0)
     }
 
-    /// Moves the position to the first record of the origin that is not copied yet. `can_be_lost` is `true`
-    /// if the source has no position, but can have had one before a repair.
+    /// Moves the position to the first record of the origin that is not copied yet.
+    /// `may_have_lost_position` is `true` if the source has no position, but a repair of the
+    /// storage can have removed one.
     pub(super) async fn resume(
         &mut self,
         origin: &Origin,
-        can_be_lost: bool,
+        may_have_lost_position: bool,
     ) -> Result<(), CopyError> {
         let plan = self.plan;
         let history = &origin.history;
         let mut former_drops = DropCounts::default();
-        let mut wanted_from = self.read_predecessors(origin, &mut former_drops).await?;
-        let is_known = self.stored.value.origin == origin.identity;
-        let is_replaced = !is_known && !self.stored.value.origin.is_empty();
-        if is_replaced {
-            wanted_from = Some(origin.start);
+        let former_start = self.load_former_sources(origin, &mut former_drops).await?;
+        let is_same_origin = self.stored.value.origin == origin.identity;
+        let has_read_before = !self.stored.value.origin.is_empty();
+        let is_replaced = has_read_before && !is_same_origin;
+
+        // For an origin that is new to this source, find the offset from which its records were
+        // wanted even before this first read, if any were.
+        let wanted_from = if is_same_origin {
+            None
+        } else if is_replaced {
             self.drop_backlog().await?;
-        }
+            Some(origin.start)
+        } else {
+            former_start
+        };
 
         let mut position = self.stored.value.clone();
         position.drops.merge(&former_drops);
         position.drops.shorten();
 
-        // Without epochs, a restore shows only while the origin is shorter than the position.
-        let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
-        if is_replaced || is_shorter {
+        // Start again if the origin was replaced or restored. Without known epochs, the only sign
+        // of a restore is that the origin ends before the position.
+        let ends_before_position =
+            !(is_same_origin && origin.has_epochs) && position.copied.next > history.end;
+        if is_replaced || ends_before_position {
             self.restart(&mut position);
         }
 
-        // The records of a former source can still wait in a buffer, so no range may include them.
-        for (filter, end) in &self.former {
-            if let Some(record_end) = position.record_ends.get_mut(&plan.filter_key(filter)) {
-                *record_end = (*end).max(*record_end);
-            }
-        }
+        self.inherit_record_ends(&mut position);
         position.origin.clone_from(&origin.identity);
         position.copied.origin_gaps = self.counted_gaps(origin);
         let new_gaps = position.copied.rewind(history, plan);
 
-        // The records that were removed before the first read are losses if they were wanted already.
-        if is_known {
-            wanted_from = None;
-        }
-        let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
+        // Exclude from the losses the removed records that were never wanted, and the records that
+        // former sources have already copied or counted.
+        let was_wanted = wanted_from.is_some() || (is_same_origin && !ends_before_position);
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
 
-        // A lost position can have been among the removed records, which is one more gap.
-        let can_have_skipped = can_be_lost && !was_wanted && history.first > origin.start;
+        // Count one more gap if a repair can have lost a position among the removed records.
+        let can_have_skipped =
+            may_have_lost_position && !was_wanted && history.first > origin.start;
         let all_gaps = if can_have_skipped { new_gaps.saturating_add(1) } else { new_gaps };
         position.gaps = position.gaps.saturating_add(all_gaps);
 
+        // Move past the records that the origin no longer has, and store the position.
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
         let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
@@ -324,6 +343,16 @@ impl<'a> Writer<'a> {
         }
         self.state.counters.count_gaps(plan, all_gaps);
         Ok(())
+    }
+
+    /// Raises the record end of each filter to the offset that its former source has reached. The
+    /// records of that source can still wait in a buffer, so no later range may include them.
+    fn inherit_record_ends(&self, position: &mut Position) {
+        for (filter, end) in &self.former {
+            if let Some(record_end) = position.record_ends.get_mut(&self.plan.filter_key(filter)) {
+                *record_end = (*end).max(*record_end);
+            }
+        }
     }
 
     /// Forgets the offsets of an origin that was replaced or restored. The counted losses stay.
@@ -362,21 +391,26 @@ impl<'a> Writer<'a> {
 
     /// Counts the records that a local origin has removed after the position. A full buffer does not reach
     /// their offsets until the site is online, and the origin can be deleted before that.
+    /// Stores the count with the position. A hole is a removed record after the oldest remaining
+    /// one.
     pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
         let history = &origin.history;
         let mut missed = 0;
         position.origin_end = origin.is_in_memory.then_some(history.end);
 
+        // Count only if the origin has holes and has removed records since the last call. The count
+        // works on a copy, because it uses up `initial_holes`, which the position still needs.
         let ahead = position.copied.next..history.end;
         let examined = (history.first, origin.holes);
         if origin.holes > 0 && *lock(&self.state.examined) != examined {
             self.note_excluded(ahead.clone()).await?;
-            let mut unpassed = position.clone();
+            let mut scratch_position = position.clone();
             for span in history.spans(ahead).collect::<Vec<_>>() {
                 let offsets = span.offsets.clone();
                 let counts_gaps = self.can_count_gaps(origin);
-                let removed = self.count_removals(&mut unpassed, origin, offsets, &[], counts_gaps);
+                let removed =
+                    self.count_removals(&mut scratch_position, origin, offsets, &[], counts_gaps);
                 missed += position.count_ahead(self.plan, &span, removed.await?.dropped);
             }
         }
@@ -437,6 +471,7 @@ impl<'a> Writer<'a> {
 
     /// Counts the removed records at the end of a local origin, unless there are records to copy. No
     /// delivery would reveal them.
+    /// If it finds losses, it moves the stored position past them.
     pub(super) async fn count_last_removals(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
         let PartitionRef { stream, partition } = self.plan.origin();
@@ -455,7 +490,7 @@ impl<'a> Writer<'a> {
         }
 
         let missed = self.skip(&mut position, origin, end, self.can_count_gaps(origin)).await?;
-        // Other subjects alone are not worth a write.
+        // Store the position only if it has new losses, to save a write for other subjects alone.
         if missed == 0 && position.gaps == self.stored.value.gaps {
             return Ok(());
         }
@@ -492,6 +527,8 @@ impl<'a> Writer<'a> {
         let dropped_before = position.dropped;
         let received: Vec<u64> = records.iter().map(|record| record.offset).collect();
 
+        // A source that has not reached its configured start has missed nothing, so its range is
+        // empty.
         let start = if position.has_started(&plan.source) { position.copied.next } else { next };
         let spans: Vec<Span> = history.spans(start..next).collect();
         for span in spans {
@@ -507,7 +544,9 @@ impl<'a> Writer<'a> {
                 }
                 dropped = missed.dropped;
             } else {
-                // The expected offsets include the lost ones.
+                // Add the offsets that the origin has lost, unless some are expected.
+                // `Gaps::missed` counts every expected offset without a record, which includes the
+                // lost ones.
                 if self.gaps.expected.is_empty() {
                     dropped += history.lost_in(offsets.clone());
                 }
@@ -537,7 +576,8 @@ impl<'a> Writer<'a> {
             }
             let mut copy = self.plan.copy_of(record, origin, position);
 
-            // A mirror keeps the offsets of its origin, so its own copiers must know the skipped ones.
+            // For a mirror, attach the ranges that the origin has skipped before this record. A
+            // mirror keeps the offsets of its origin, so its own copiers must know those ranges.
             let passed = previous_offset..=record.offset;
             let shifted = |offset: u64| offset.saturating_add(position.shift);
             copy.skipped = origin

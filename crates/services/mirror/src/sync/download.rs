@@ -29,7 +29,7 @@ const FORMER_OFFSETS_MAX: usize = 4_096;
 
 /// The stored position of a download.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-struct DownloadCheckpoint {
+struct DownloadBookmark {
     #[serde(flatten)]
     position: DownloadPosition,
     /// The epochs of each partition.
@@ -40,7 +40,7 @@ struct DownloadCheckpoint {
     receipts: Vec<String>,
 }
 
-impl DownloadCheckpoint {
+impl DownloadBookmark {
     async fn read(
         client: &LocalClient,
         partition: &PartitionRef,
@@ -50,7 +50,8 @@ impl DownloadCheckpoint {
         Stored::read(client, partition.clone(), key.into()).await
     }
 
-    /// Returns the checkpoint for the position of a response, and the number of new gaps of unknown size.
+    /// Returns the bookmark for the position of a response, and the number of new gaps of unknown
+    /// size.
     fn after(&self, mut position: DownloadPosition) -> (Self, u64) {
         let mut known = BTreeMap::new();
         if position.stream == self.position.stream {
@@ -84,12 +85,12 @@ pub(super) async fn download(
 ) -> Result<Infallible, CopyError> {
     let client = &uplink.client;
     let (partition, captured) = find_target(client, filter).await?;
-    let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
+    let stored = DownloadBookmark::read(client, &partition, filter).await?;
     let (former, former_gaps) = Box::pin(find_former(uplink, &partition, filter)).await?;
 
     let copied = Some(stored.value.copied.clone());
     let on_progress = &mut on_progress;
-    let can_be_lost = former.is_empty() && context.checkpoints_lost_at_ms().is_some();
+    let may_have_lost_position = former.is_empty() && context.bookmarks_lost_at_ms().is_some();
     let mut task = DownloadTask {
         uplink,
         filter,
@@ -97,7 +98,7 @@ pub(super) async fn download(
         stored,
         former,
         former_gaps,
-        can_be_lost,
+        may_have_lost_position,
         copied,
         on_progress,
     };
@@ -110,7 +111,7 @@ pub(super) async fn stored_losses(
     filter: &Filter,
 ) -> Result<Losses, CopyError> {
     let (partition, _) = find_target(client, filter).await?;
-    Ok(DownloadCheckpoint::read(client, &partition, filter).await?.value.losses)
+    Ok(DownloadBookmark::read(client, &partition, filter).await?.value.losses)
 }
 
 /// Returns the partition that stores the downloads of a filter, and the filters of its stream.
@@ -131,12 +132,12 @@ struct DownloadTask<'a> {
     filter: &'a Filter,
     /// The filters of the receiving stream.
     captured: Vec<Filter>,
-    stored: Stored<DownloadCheckpoint>,
+    stored: Stored<DownloadBookmark>,
     former: Vec<FormerFilter>,
     /// The gaps of unknown size since the last download with one of these filters.
     former_gaps: u64,
     /// `true` if a download without a position can have had one before a repair.
-    can_be_lost: bool,
+    may_have_lost_position: bool,
     /// The epochs that the first request sends, so that the hub finds a fork.
     copied: Option<Vec<(u32, CopyPosition)>>,
     on_progress: &'a mut (dyn FnMut(Losses) + Send),
@@ -175,7 +176,7 @@ impl DownloadTask<'_> {
 struct DownloadBatch {
     entries: Vec<Entry>,
     limits: RecordLimits,
-    checkpoint: DownloadCheckpoint,
+    bookmark: DownloadBookmark,
     /// The losses that the position has passed, and the new gaps of the origin among them.
     losses: Losses,
     origin_gaps: u64,
@@ -202,7 +203,8 @@ impl CopyTask for DownloadTask<'_> {
         if !entries.iter().all(|(subject, _)| filter.matches(subject)) {
             return Err(CopyError::other("the hub sent a subject that the site did not request"));
         }
-        // A stream for `a.>` is accepted for the filter `a/#`, but cannot store the subject `a`.
+        // Count the records that the stream cannot store as losses. For example, a stream for `a.>`
+        // is accepted for the filter `a/#`, but cannot store the subject `a`.
         let received = entries.len();
         entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
         losses.add(Losses { records: (received - entries.len()) as u64, gaps: 0 });
@@ -213,21 +215,22 @@ impl CopyTask for DownloadTask<'_> {
         }
         let has_removed =
             position.histories.iter().any(|(_, history)| history.first > history.start());
-        let can_have_skipped = is_new && self.can_be_lost && has_removed;
-        let (checkpoint, gaps) = self.stored.value.after(position);
+        let can_have_skipped = is_new && self.may_have_lost_position && has_removed;
+        let (bookmark, gaps) = self.stored.value.after(position);
 
-        // The gaps before the first download are not losses.
+        // A new download counts only the gaps that its former filters have left uncounted. The
+        // other gaps precede its start and are not losses.
         let origin_gaps = if is_new { self.former_gaps } else { gaps };
         losses.add(Losses { records: 0, gaps: origin_gaps });
         if can_have_skipped {
             losses.add(Losses { records: 0, gaps: 1 });
         }
-        losses.add(checkpoint.losses);
+        losses.add(bookmark.losses);
 
         Ok(DownloadBatch {
             entries,
             limits: RecordLimits::NONE,
-            checkpoint,
+            bookmark,
             losses,
             origin_gaps,
             can_have_skipped,
@@ -240,23 +243,24 @@ impl CopyTask for DownloadTask<'_> {
 
     async fn write(&mut self, batch: &mut DownloadBatch) -> Result<Option<Commit<'_>>, CopyError> {
         let records = batch.limits.records(&batch.entries);
-        let DownloadCheckpoint { losses, receipts, .. } = &mut batch.checkpoint;
+        let DownloadBookmark { losses, receipts, .. } = &mut batch.bookmark;
         *losses = Losses { records: batch.limits.left_out(&batch.entries), gaps: 0 };
         losses.add(batch.losses);
         let current = records.iter().filter(|new| !new.record.is_expired(service::now_ms()));
         *receipts = current.filter_map(|new| receipt_id(&new.record)).map(str::to_owned).collect();
 
-        if batch.checkpoint == self.stored.value {
+        if batch.bookmark == self.stored.value {
             return Ok(None);
         }
 
         let client = &self.uplink.client;
         let slot = &mut self.stored.slot;
-        // Only the first attempt for a batch stores its retained messages.
+        // Store the retained messages only in the first attempt. That is the one without limits,
+        // because only a rejection sets them.
         if batch.limits == RecordLimits::NONE {
             set_retained(client, &batch.entries).await?;
         }
-        let position = encode_position(&batch.checkpoint)?;
+        let position = encode_position(&batch.bookmark)?;
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
 
@@ -269,7 +273,7 @@ impl CopyTask for DownloadTask<'_> {
     }
 
     async fn acknowledge(&mut self, batch: DownloadBatch) -> Result<(), CopyError> {
-        self.stored.value = batch.checkpoint;
+        self.stored.value = batch.bookmark;
         if batch.origin_gaps > 0 {
             log_origin_gap(format_args!("the download of {}", self.filter));
         }
@@ -295,13 +299,14 @@ async fn find_former(
     let mut gaps = Vec::new();
     let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
     for other in former.iter().rev().take(FORMER_MAX) {
-        let stored = DownloadCheckpoint::read(client, partition, other).await?.value;
-        let DownloadCheckpoint { position: from, copied, .. } = stored.clone();
+        let stored = DownloadBookmark::read(client, partition, other).await?.value;
+        let DownloadBookmark { position: from, copied, .. } = stored.clone();
         offset_count += from.offsets.len();
         if from.offsets.is_empty() || offset_count > FORMER_OFFSETS_MAX {
             continue;
         }
 
+        // With `copied` set, the hub sends no records and only translates the position.
         let request = Download {
             filter: filter.to_bytes().to_vec(),
             from,

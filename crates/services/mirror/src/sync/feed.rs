@@ -68,7 +68,7 @@ impl Feed {
 
         self.selections = Some(selections.clone());
         if (0..self.partitions).any(|partition| self.selection(partition).is_none()) {
-            // This request checks the permissions of the site.
+            // Read as the site and discard the records, only to check its permissions.
             self.tail(StartPosition::First).await?;
             for partition in 0..self.partitions {
                 let end = self.history(partition).await?.end;
@@ -138,6 +138,8 @@ impl Feed {
             copied = BTreeMap::new();
         }
 
+        // A site whose stream was replaced wants the new one from its creation. For a new site,
+        // note the current end, so that earlier deletions do not count as its losses.
         for (partition, next) in &mut position.offsets {
             let history = self.history(*partition).await?;
             if is_replaced {
@@ -181,11 +183,11 @@ impl Feed {
         // The losses are not known yet, so the head is measured with the largest numbers.
         let largest = Losses { records: u64::MAX, gaps: u64::MAX };
         let head = frame::encode(&ResponseHead::Records(position.clone(), largest), []);
-        let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
-        let (records, skipped) = fitting_records(batch, &mut position.offsets, room);
+        let record_bytes_max = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
+        let (records, oversized) = fitting_records(batch, &mut position.offsets, record_bytes_max);
 
-        // The records that did not fit can have moved the end of the response back.
-        let mut losses = Losses { records: skipped, gaps: 0 };
+        // Count the losses only now, because `fitting_records` can have moved the offsets back.
+        let mut losses = Losses { records: oversized, gaps: 0 };
         for &(partition, next) in &position.offsets {
             let passed = from.get(&partition).map_or(next, |start| *start)..next;
             losses.add(self.losses(&position, partition, passed, &read_offsets).await?);
@@ -193,21 +195,22 @@ impl Feed {
         Ok(frame::encode(&ResponseHead::Records(position, losses), records))
     }
 
-    /// Waits for records. A position moves at once past losses, and past records whose later removal would
-    /// be a gap.
+    /// Returns the next records, or only an advanced position if there are none in time.
     async fn next_batch(&self, from: &DownloadPosition) -> Result<TailBatch, CopyError> {
         let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
         let offsets: Vec<_> = from.offsets.iter().map(offset).collect();
-        // This request checks the permissions of the site.
+        // Read as the site and discard the records, only to check its permissions.
         self.tail(StartPosition::First).await?;
 
-        let skipped = self.skip_unselected(offsets.clone()).await?;
-        for (&(partition, next), (_, end)) in from.offsets.iter().zip(offsets_of(&skipped)) {
+        // Answer at once if skipping the other subjects passes losses, or records that the hub has
+        // not compared with the filter. The later removal of those would count as a gap.
+        let advanced = self.skip_unselected(offsets.clone()).await?;
+        for (&(partition, next), (_, end)) in from.offsets.iter().zip(offsets_of(&advanced)) {
             let compared_from =
                 self.selection(partition).map_or(0, |selection| selection.compared.start);
             let losses = self.losses(from, partition, next..end, &[]).await?;
             if next < compared_from.min(end) || losses != Losses::default() {
-                return Ok(skipped);
+                return Ok(advanced);
             }
         }
 

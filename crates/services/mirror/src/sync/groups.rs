@@ -1,7 +1,7 @@
 //! The settings that a hub has for groups of sites (ADR 56).
 //!
 //! A site downloads them as a record with the subject [`SETTINGS_SUBJECT`]. The hub serves that subject
-//! from a checkpoint instead of a stream, so no client can publish to it, read it or purge it.
+//! from a bookmark instead of a stream, so no client can publish to it, read it or purge it.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ impl HubSettings {
     ///
     /// # Errors
     ///
-    /// Fails if the checkpoint cannot be read.
+    /// Fails if the bookmark cannot be read.
     pub async fn read(context: &ServiceContext) -> Result<Self, CopyError> {
         Ok(Self::open(context).await?.1.value)
     }
@@ -50,7 +50,7 @@ impl HubSettings {
     ///
     /// # Errors
     ///
-    /// Fails if the checkpoint cannot be written.
+    /// Fails if the bookmark cannot be written.
     pub async fn save(&self, context: &ServiceContext) -> Result<(), CopyError> {
         let (client, mut stored) = Self::open(context).await?;
         if stored.value == *self { Ok(()) } else { stored.save(&client, self.clone()).await }

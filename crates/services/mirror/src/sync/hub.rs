@@ -1,7 +1,11 @@
 //! The side of edge synchronization that runs at the hub.
 //!
-//! The durable state of a site is one checkpoint in the stream that stores its records. A checkpoint
+//! The durable state of a site is one bookmark in the stream that stores its records. A bookmark
 //! of the default stream lists the names of the sites, so that offline sites can be shown.
+//!
+//! A site is listed if it has an entry in its tenant's directory in memory. An installation is one
+//! buffer of a site, so a site that is installed again has a new one. Its ledger holds the drops
+//! and the origin offsets of all its stored uploads.
 
 mod fleet;
 
@@ -64,9 +68,9 @@ const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongSt
 
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
-/// The checkpoint of a site.
+/// The bookmark of a site.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-struct SiteCheckpoint {
+struct SiteBookmark {
     /// The id and the progress of the recent installations. The last has uploaded most recently.
     recent: Vec<(String, Received)>,
     installations: u64,
@@ -78,20 +82,20 @@ struct SiteCheckpoint {
     seen_ms: Option<i64>,
 }
 
-impl SiteCheckpoint {
+impl SiteBookmark {
     fn received(&self, installation: &str) -> Received {
         let found = self.recent.iter().find(|(id, _)| id == installation);
         found.map(|(_, received)| received.clone()).unwrap_or_default()
     }
 
     /// Returns the number of recent installations that have the same priority as this one.
-    fn count_like(&self, installation: &str) -> u64 {
+    fn count_with_same_priority(&self, installation: &str) -> u64 {
         let priority = Priority::of_installation(installation);
         self.recent.iter().filter(|(id, _)| Priority::of_installation(id) == priority).count()
             as u64
     }
 
-    /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
+    /// Returns the bookmark after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
         let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
         let before = self.received(&upload.installation);
@@ -119,8 +123,8 @@ impl SiteCheckpoint {
 /// The state of a site that the admin API shows.
 #[derive(Debug)]
 struct ListedSite {
-    /// The checkpoint without the positions, and with the latest report.
-    summary: SiteCheckpoint,
+    /// The bookmark without the positions, and with the latest report.
+    summary: SiteBookmark,
     /// The number of open links on which the site has attached.
     links: usize,
     /// `false` until the hub has tried to store the name.
@@ -134,7 +138,7 @@ struct ListedSite {
     duplicated_at: Option<Instant>,
     /// The last time at which records were reported as dropped.
     dropped_at: Option<Instant>,
-    /// Held during a request that uses the checkpoint, because an upload can take several writes.
+    /// Held during a request that uses the bookmark, because an upload can take several writes.
     busy: Arc<tokio::sync::Mutex<()>>,
     member: Member,
     /// The time at which the site was listed, or its last link has ended.
@@ -349,8 +353,8 @@ impl Hub {
         for site in &sites {
             let target = target_of(client, site).await?;
             let location = Location::read(client, site).await?;
-            self.list(tenant, site, Some(Member::read(client, site).await?.value))?;
-            if let Some(stored) = Box::pin(location.find::<SiteCheckpoint>(&target)).await? {
+            self.ensure_listed(tenant, site, Some(Member::read(client, site).await?.value))?;
+            if let Some(stored) = Box::pin(location.find::<SiteBookmark>(&target)).await? {
                 tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
             }
             tokio::task::consume_budget().await;
@@ -364,7 +368,12 @@ impl Hub {
     }
 
     /// Adds a site to the directory, unless it is listed. `stored` is `None` for a new site.
-    fn list(&self, tenant: &Tenant, site: &str, stored: Option<Member>) -> Result<(), CopyError> {
+    fn ensure_listed(
+        &self,
+        tenant: &Tenant,
+        site: &str,
+        stored: Option<Member>,
+    ) -> Result<(), CopyError> {
         let mut sites = lock(&tenant.directory.sites);
         if sites.contains_key(site) {
             return Ok(());
@@ -379,7 +388,7 @@ impl Hub {
             memory.set(SITE_BYTES);
         }
 
-        let summary = SiteCheckpoint::default();
+        let summary = SiteBookmark::default();
         let mut member = stored.unwrap_or_default();
         let unlinked_at = member.offline_since().unwrap_or_else(Instant::now);
         member.join(tenant.directory.groups.borrow().of_site(site));
@@ -413,7 +422,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Executes a request, and returns the frame of its response. An empty one stands for a ping.
+    /// Executes a request, and returns the frame of its response. An empty request on an attached
+    /// link is a ping.
     async fn serve(&self, caller: &Caller, call: ServiceCall) -> Result<Bytes, CopyError> {
         let request = call.record.payload();
         let link = call.operation;
@@ -431,29 +441,28 @@ impl Hub {
         operation.check_limits().map_err(CopyError::other)?;
 
         let tenant = self.open(&caller.tenant).await?;
-        self.list(&tenant, &site, None)?;
+        self.ensure_listed(&tenant, &site, None)?;
         // A download can wait for minutes, so it does not take the lock of the site.
         if let Operation::Download(request) = operation {
             return Box::pin(self.download(caller, tenant, &site, request)).await;
         }
 
-        let mut busy = Arc::default();
+        let mut site_lock = Arc::default();
         tenant.update(&site, |listed| {
             if let Some(process) = process {
                 listed.note_process(process);
             }
-            busy = listed.busy.clone();
+            site_lock = listed.busy.clone();
         });
-        let guard = busy.lock().await;
+        let guard = site_lock.lock().await;
         Box::pin(tenant.index(&site)).await;
 
-        let priority;
-        let reported;
-        let progress = match operation {
+        match operation {
             Operation::Health(health) => {
                 Box::pin(tenant.set_health(&site, health)).await;
-                return Ok(frame::encode(&ResponseHead::Progress(Progress::default(), 0), []));
+                Ok(frame::encode(&ResponseHead::Progress(Progress::default(), 0), []))
             }
+            // A download has returned above, so only `Attach` gets here.
             Operation::Attach {} | Operation::Download(_) => {
                 // This request lasts as long as the link, so it releases the client and the lock.
                 let Tenant { directory, client, .. } = tenant;
@@ -461,25 +470,43 @@ impl Hub {
                 lock(&self.attached).insert(link.clone(), (directory.clone(), site.clone()));
                 attach(&directory, &site, caller).await;
                 lock(&self.attached).remove(&link);
-                return Ok(Bytes::new());
+                Ok(Bytes::new())
             }
             Operation::Status { installation, report, history, former, new_gaps } => {
-                priority = Priority::of_installation(&installation);
-                reported = report;
-                Box::pin(tenant.status(&site, &installation, report, new_gaps, history, &former))
-                    .await
+                let priority = Priority::of_installation(&installation);
+                let progress = Box::pin(tenant.status(
+                    &site,
+                    &installation,
+                    report,
+                    new_gaps,
+                    history,
+                    &former,
+                ))
+                .await;
+                self.answer_with_progress(&tenant, &site, priority, report, progress)
             }
             Operation::Upload(upload) => {
-                priority = Priority::of_installation(&upload.installation);
-                reported = upload.report;
-                Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
+                let priority = Priority::of_installation(&upload.installation);
+                let report = upload.report;
+                let progress = Box::pin(self.upload(caller, &tenant, &site, upload, records)).await;
+                self.answer_with_progress(&tenant, &site, priority, report, progress)
             }
-        };
+        }
+    }
 
+    /// Notes the outcome of a status or an upload in the directory, and encodes the response.
+    fn answer_with_progress(
+        &self,
+        tenant: &Tenant,
+        site: &str,
+        priority: Priority,
+        report: Report,
+        progress: Result<Progress, CopyError>,
+    ) -> Result<Bytes, CopyError> {
         let error = progress.as_ref().err().map(ToString::to_string);
-        tenant.update(&site, |listed| {
+        tenant.update(site, |listed| {
             listed.summary.seen_ms = Some(now_ms());
-            listed.note_outcome(priority, reported, error);
+            listed.note_outcome(priority, report, error);
         });
         Ok(frame::encode(&ResponseHead::Progress(progress?, self.frame_bytes), []))
     }
@@ -506,7 +533,7 @@ impl Hub {
         upload: Upload,
         records: Records,
     ) -> Result<Progress, CopyError> {
-        let (mut stored, _) = tenant.checkpoint_of(site).await?;
+        let (mut stored, _) = tenant.bookmark_of(site).await?;
         let before = stored.value.clone();
         let received = before.received(&upload.installation);
         if let Some(progress) = received.conflict(&upload) {
@@ -526,10 +553,11 @@ impl Hub {
         let caller_client =
             if must_publish_as(caller, &entries) { Some(self.connect(caller)?) } else { None };
         let publisher = caller_client.as_ref().unwrap_or(&tenant.client);
-        let checkpoint = |left_out| before.after(&upload, total, skipped + left_out);
-        let mut outcome = publish_fitting(publisher, &mut stored, &entries, checkpoint).await;
+        let bookmark = |left_out| before.after(&upload, total, skipped + left_out);
+        let mut outcome = publish_fitting(publisher, &mut stored, &entries, bookmark).await;
 
-        // If other streams capture some records, their parts are written before the checkpoint.
+        // The write fails if other streams capture some records. Then split the batch by partition,
+        // and write the part with the bookmark last, so that it covers only stored records.
         if outcome.as_ref().is_err_and(|error| error.is(&WRONG_STREAM)) {
             let reader = &tenant.client;
             let mut parts = parts::split(reader, offsets.into_iter().zip(entries)).await?;
@@ -541,9 +569,9 @@ impl Hub {
                 skipped += writer.write(partition, part).await?;
             }
 
-            let checkpoint = |left_out| before.after(&upload, total, skipped + left_out);
+            let bookmark = |left_out| before.after(&upload, total, skipped + left_out);
             let client = if last_part.is_empty() { reader } else { publisher };
-            outcome = publish_fitting(client, &mut stored, &last_part, checkpoint).await;
+            outcome = publish_fitting(client, &mut stored, &last_part, bookmark).await;
         }
         skipped += outcome?;
 
@@ -581,8 +609,9 @@ impl Hub {
             if index >= backlog_start {
                 record.headers.push(header(BACKLOG_HEADER, "true"));
             }
-            // A read by time starts at the first record that is late enough. A record from the
-            // future would be that one for all later reads, whichever site they are about.
+            // Replace a timestamp from the future with the hub's time. A read by time starts at the
+            // first record that is late enough, so all such reads would otherwise start at this
+            // one.
             if record.timestamp_ms > now_ms + CLOCK_TOLERANCE_MS {
                 let site_ms = std::mem::replace(&mut record.timestamp_ms, now_ms);
                 record.headers.push(header(TIMESTAMP_HEADER, site_ms.to_string()));
@@ -648,19 +677,8 @@ impl Tenant {
         history: History,
         former: &[String],
     ) -> Result<Progress, CopyError> {
-        let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
-        // The site or the hub can have been restored to a lower count, so the higher one applies.
-        let gaps = slot.value.gaps.saturating_add(new_gaps).max(report.gaps);
-        let stored = SiteCheckpoint { gaps, report, ..slot.value.clone() };
-        if gaps > slot.value.gaps {
-            slot.save(&self.client, stored.clone()).await?;
-            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
-            if WARNINGS.admit(now_ms()).is_some() {
-                tracing::warn!(
-                    "site {site} can have lost records before their upload; see its log"
-                );
-            }
-        }
+        let (mut slot, was_deleted) = self.bookmark_of(site).await?;
+        let stored = self.apply_report(site, &mut slot, report, new_gaps).await?;
 
         let mut is_duplicated = false;
         self.update(site, |listed| {
@@ -679,15 +697,20 @@ impl Tenant {
             );
         }
 
-        if progress.uploads == 0 {
-            // Servers that displace each other's positions would send their buffers again and again.
-            let known = stored.count_like(installation);
+        let knows_position = progress.uploads > 0;
+        if !knows_position {
+            // Do not make the site send its whole buffer again if its position was deleted, or
+            // was displaced by other servers with the same name, which would repeat without end.
+            let known = stored.count_with_same_priority(installation);
+            // The bookmark keeps only the recent installations, so a higher total means that it can
+            // have forgotten this one.
             let is_displaced = is_duplicated && stored.installations > known;
             if is_displaced || (was_deleted && known == 0) {
                 // Without a ledger, the site continues at its own copy of the position.
                 return Ok(progress);
             }
 
+            // A renamed site inherits the position that it has reached under a former name.
             if !former.is_empty()
                 && let Some(Received { progress, sourced, .. }) =
                     self.received_as(former, installation, &history).await?
@@ -698,7 +721,8 @@ impl Tenant {
             }
         }
 
-        // A restored site can copy a record into another buffer than before.
+        // Report the origin offsets of all installations, because a restored site can copy a record
+        // into another buffer than before.
         let mut ledger = received.sourced;
         ledger.origins.0 = stored
             .recent
@@ -706,6 +730,29 @@ impl Tenant {
             .flat_map(|(_, received)| received.sourced.origins.0)
             .collect();
         Ok(Progress { ledger: Some(ledger), ..progress })
+    }
+
+    /// Returns the bookmark with a new report. It is stored only if the site has new gaps.
+    async fn apply_report(
+        &self,
+        site: &str,
+        slot: &mut Stored<SiteBookmark>,
+        report: Report,
+        new_gaps: u64,
+    ) -> Result<SiteBookmark, CopyError> {
+        // The site or the hub can have been restored to a lower count, so the higher one applies.
+        let gaps = slot.value.gaps.saturating_add(new_gaps).max(report.gaps);
+        let stored = SiteBookmark { gaps, report, ..slot.value.clone() };
+        if gaps > slot.value.gaps {
+            slot.save(&self.client, stored.clone()).await?;
+            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+            if WARNINGS.admit(now_ms()).is_some() {
+                tracing::warn!(
+                    "site {site} can have lost records before their upload; see its log"
+                );
+            }
+        }
+        Ok(stored)
     }
 
     /// Returns the state of an installation under the first of some names that has one, with its position
@@ -719,7 +766,7 @@ impl Tenant {
         for name in names {
             let target = target_of(&self.client, name).await?;
             let location = Location::read(&self.client, name).await?;
-            let Some(stored) = location.find::<SiteCheckpoint>(&target).await? else {
+            let Some(stored) = location.find::<SiteBookmark>(&target).await? else {
                 return Ok(None);
             };
 
@@ -735,15 +782,17 @@ impl Tenant {
         Ok(Some(Received::default()))
     }
 
-    /// Returns the checkpoint of a site, and [`Location::was_deleted`]. If no stream captures its
-    /// subjects, one is created.
-    async fn checkpoint_of(&self, site: &str) -> Result<(Stored<SiteCheckpoint>, bool), CopyError> {
+    /// Returns the bookmark of a site, and whether the site or the stream with its bookmark was
+    /// ever deleted. Creates a stream if none captures the site's subjects, and moves the bookmark
+    /// if another stream captures them now.
+    async fn bookmark_of(&self, site: &str) -> Result<(Stored<SiteBookmark>, bool), CopyError> {
         let mut target = target_of(&self.client, site).await?;
         if target.is_default {
             let declare = StreamRequest::Declare(Box::new(sites_stream()?));
             let created = self.client.send(Request::Stream(declare)).await;
             target = target_of(&self.client, site).await?;
-            // Streams for some kinds of records leave the others to the default stream.
+            // Ignore a conflict with existing streams. If they capture only some of the site's
+            // subjects, the default stream stores the others.
             if let Err(error) = created
                 && target.is_default
                 && !matches!(error, RequestError::Overlap(_) | RequestError::Exists)
@@ -755,12 +804,12 @@ impl Tenant {
             }
         }
 
-        // If the stream with the checkpoint was deleted, the counters in memory take its place.
+        // If the stream with the bookmark was deleted, the counters in memory take its place.
         let counters = || {
-            let mut kept = SiteCheckpoint::default();
+            let mut kept = SiteBookmark::default();
             self.update(site, |listed| kept = listed.summary.clone());
-            // The next upload counts its installation again.
-            SiteCheckpoint { installations: kept.installations.saturating_sub(1), ..kept }
+            // Subtract the current installation, because the next upload counts it again.
+            SiteBookmark { installations: kept.installations.saturating_sub(1), ..kept }
         };
         let mut location = Location::read(&self.client, site).await?;
         Ok((location.move_to(&target, counters).await?, location.was_deleted()))
@@ -817,7 +866,7 @@ fn probe_subject(site: &str) -> Result<Subject, CopyError> {
     Subject::from_tokens([PREFIX, site, "_sync"]).map_err(CopyError::other)
 }
 
-/// Returns the partition in which the checkpoint of a site belongs.
+/// Returns the partition in which the bookmark of a site belongs.
 async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, CopyError> {
     let failed = CopyError::of("find the site's stream");
     let target = calls::target_partition(client, probe_subject(site)?).await.map_err(&failed)?;
@@ -825,7 +874,7 @@ async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, 
         return Ok(target);
     }
 
-    // The checkpoints stay in the stream of the sites when its filters are narrowed.
+    // The bookmarks stay in the stream of the sites when its filters are narrowed.
     match calls::inspect_partition(client, StreamRef::Name(PREFIX.into()), 0).await {
         Ok(_) => {
             let name = PREFIX.into();
@@ -859,12 +908,12 @@ async fn store_index(client: &LocalClient, directory: &Directory) -> Result<(), 
     Ok(())
 }
 
-fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {
-    SiteCheckpoint { recent: Vec::new(), dropped: checkpoint.dropped.clone(), ..*checkpoint }
+fn summary_of(bookmark: &SiteBookmark) -> SiteBookmark {
+    SiteBookmark { recent: Vec::new(), dropped: bookmark.dropped.clone(), ..*bookmark }
 }
 
 fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
-    let SiteCheckpoint { installations, uploaded, dropped, report, seen_ms, .. } = &listed.summary;
+    let SiteBookmark { installations, uploaded, dropped, report, seen_ms, .. } = &listed.summary;
     listed.member.complete(admin_api::Site {
         name: name.clone(),
         local: false,

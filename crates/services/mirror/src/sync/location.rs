@@ -1,7 +1,7 @@
-//! Finds the checkpoint of a site, and moves it when another stream captures the site's subjects.
+//! Finds the bookmark of a site, and moves it when another stream captures the site's subjects.
 //!
-//! The checkpoint is in the stream of the site's records, so that one write stores both. The default
-//! stream has its location. That entry outlives the checkpoint, and so distinguishes a hub whose
+//! The bookmark is in the stream of the site's records, so that one write stores both. The default
+//! stream has its location. That entry outlives the bookmark, and so distinguishes a hub whose
 //! operator has deleted a position from one that never had it or was restored.
 
 use broker_api::{PartitionRef, StreamRef, TargetPartition};
@@ -20,7 +20,7 @@ struct Entry {
     was_deleted: bool,
 }
 
-/// The location of the checkpoint of one site.
+/// The location of the bookmark of one site.
 pub(super) struct Location<'a> {
     client: &'a LocalClient,
     site: &'a str,
@@ -33,12 +33,12 @@ impl<'a> Location<'a> {
         Ok(Self { client, site, entry: Stored::read(client, default_partition(), key).await? })
     }
 
-    /// Returns `true` if the site or the stream with its checkpoint was ever deleted.
+    /// Returns `true` if the site or the stream with its bookmark was ever deleted.
     pub(super) fn was_deleted(&self) -> bool {
         self.entry.value.was_deleted
     }
 
-    /// Reads the checkpoint, or returns `None` if its stream was deleted. That of a site without a
+    /// Reads the bookmark, or returns `None` if its stream was deleted. That of a site without a
     /// stored location is read from `target`.
     pub(super) async fn find<T: Serialize + DeserializeOwned + Default>(
         &self,
@@ -51,8 +51,8 @@ impl<'a> Location<'a> {
         }
     }
 
-    /// Returns the checkpoint in `target`, after moving it there if necessary. `replacement` gives the
-    /// value if its stream was deleted. Each step can be repeated after a crash.
+    /// Returns the bookmark in `target`, after moving it there if necessary. `replacement` gives
+    /// the value if its stream was deleted. Each step can be repeated after a crash.
     pub(super) async fn move_to<T: Serialize + DeserializeOwned + Default + Clone>(
         &mut self,
         target: &TargetPartition,
@@ -84,7 +84,7 @@ impl<'a> Location<'a> {
         Ok(stored)
     }
 
-    /// Deletes the checkpoint.
+    /// Deletes the bookmark.
     pub(super) async fn delete(mut self, target: &TargetPartition) -> Result<(), CopyError> {
         let entry = Entry { was_deleted: true, ..self.entry.value };
         self.entry.save(self.client, entry).await?;

@@ -1,8 +1,8 @@
-//! Stores the parts of an upload that belong to other streams than the site's checkpoint.
+//! Stores the parts of an upload that belong to other streams than the site's bookmark.
 //!
-//! A write covers one partition, so these parts are written first, and the checkpoint of the site last.
-//! After a failure in between, the site sends the records again. Each stream therefore remembers the
-//! offsets of its part until the checkpoint of the site includes them.
+//! A write covers one partition, so these parts are written first, and the bookmark of the site
+//! last. After a failure in between, the site sends the records again. Each stream therefore
+//! remembers the offsets of its part until the bookmark of the site includes them.
 
 use std::collections::HashMap;
 
@@ -23,16 +23,16 @@ const SPANS_MAX: usize = 512;
 /// The records of an upload that one stream captures, each with its offset in the buffer.
 pub(super) type Part = Vec<(Option<u64>, Entry)>;
 
-/// The checkpoint of a site in a stream.
+/// The bookmark of a site in a stream.
 #[derive(Debug, Default, serde::Deserialize, serde::Serialize)]
-struct PartCheckpoint {
+struct PartBookmark {
     /// The offsets whose records for this stream are stored, each with its installation.
     spans: Vec<(String, Span)>,
     /// The number of records that did not fit, and the [`Upload::after`] of their batch.
     skipped: (u64, u64),
 }
 
-impl PartCheckpoint {
+impl PartBookmark {
     async fn read(
         client: &LocalClient,
         partition: PartitionRef,
@@ -63,7 +63,7 @@ pub(super) async fn split(
 
 /// Writes the parts of one upload.
 pub(super) struct PartWriter<'a> {
-    /// The client that reads the checkpoints.
+    /// The client that reads the bookmarks.
     pub(super) reader: &'a LocalClient,
     /// The client that publishes the records.
     pub(super) publisher: &'a LocalClient,
@@ -82,13 +82,14 @@ impl PartWriter<'_> {
         mut part: Part,
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
-        let mut stored = PartCheckpoint::read(self.reader, partition, self.site).await?;
-        let PartCheckpoint { mut spans, skipped: (skipped_records, skipped_after) } =
+        let mut stored = PartBookmark::read(self.reader, partition, self.site).await?;
+        let PartBookmark { mut spans, skipped: (skipped_records, skipped_after) } =
             std::mem::take(&mut stored.value);
+        // Forget the spans that the site's bookmark covers, because no site sends them again.
         let is_complete = self.received.completeness();
         spans.retain(|(id, span)| id != installation || !is_complete(span));
 
-        // A failed attempt can have stored some of the records.
+        // Leave out the records that a failed attempt has already stored.
         let own_spans = spans.iter().filter(|(id, _)| id == installation);
         let known: Vec<_> = own_spans.map(|(_, span)| lineage.history.own_part(span)).collect();
         let is_known = |offset| known.iter().any(|range| range.contains(&offset));
@@ -100,7 +101,8 @@ impl PartWriter<'_> {
         spans.extend(new_spans.map(|span| (installation.clone(), span)));
         spans.drain(..spans.len().saturating_sub(SPANS_MAX));
 
-        // The checkpoint of the site has not counted the records that such an attempt has skipped.
+        // Include the records that a failed attempt of this upload has skipped, because the
+        // bookmark of the site has not counted them.
         let skipped_earlier =
             if skipped_after == *after { skipped_records.min(repeated_records) } else { 0 };
         if part.is_empty() {
@@ -108,11 +110,11 @@ impl PartWriter<'_> {
         }
 
         let entries: Vec<Entry> = part.into_iter().map(|(_, entry)| entry).collect();
-        let checkpoint = |skipped| PartCheckpoint {
+        let bookmark = |skipped| PartBookmark {
             spans: spans.clone(),
             skipped: (skipped_earlier + skipped, *after),
         };
-        let skipped = publish_fitting(self.publisher, &mut stored, &entries, checkpoint).await?;
+        let skipped = publish_fitting(self.publisher, &mut stored, &entries, bookmark).await?;
         Ok(skipped_earlier + skipped)
     }
 }

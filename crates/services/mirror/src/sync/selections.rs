@@ -156,20 +156,35 @@ impl Selections {
             }
 
             next = end;
-            if let Some(followed) = lock(&self.partitions).get_mut(&key) {
-                followed.next = end;
-                self.is_changed.store(true, Ordering::Relaxed);
-                for (filter, selection) in &mut followed.filters {
-                    let from = if is_overtaken { start } else { selection.compared.start };
-                    selection.compared = from..end;
-                    for (at, message) in &batch.messages {
-                        if message.subject().is_some_and(|subject| filter.matches(subject)) {
-                            selection.select(at.offset);
-                        }
-                    }
+            self.compare_batch(key, &batch, start..end, is_overtaken);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Adds the matching records of a batch, which covers `offsets`, to each selection of a
+    /// partition. If `is_overtaken`, records before it were missed, so the compared range restarts.
+    #[inline]
+    fn compare_batch(
+        &self,
+        key: PartitionKey,
+        batch: &broker_api::TailBatch,
+        offsets: Range<u64>,
+        is_overtaken: bool,
+    ) {
+        let Range { start, end } = offsets;
+        let mut partitions = lock(&self.partitions);
+        let Some(followed) = partitions.get_mut(&key) else { return };
+        followed.next = end;
+        self.is_changed.store(true, Ordering::Relaxed);
+
+        for (filter, selection) in &mut followed.filters {
+            let from = if is_overtaken { start } else { selection.compared.start };
+            selection.compared = from..end;
+            for (at, message) in &batch.messages {
+                if message.subject().is_some_and(|subject| filter.matches(subject)) {
+                    selection.select(at.offset);
                 }
             }
-            tokio::task::yield_now().await;
         }
     }
 }

@@ -200,12 +200,14 @@ impl Site {
             !is_covered(old) && uploads().any(|new| old.overlaps(new) && !old.covers(new))
         };
 
-        // A new filter that must wait for such an upload can cover others, so they all continue.
+        // Keep only the running filters that no new one covers. After a partial overlap, keep all:
+        // the overlapping new filter is removed below, and it can be the one that covers others.
         if !up.iter().chain(&urgent).any(overlaps_partly) {
             up.retain(|old| !is_covered(old));
             urgent.retain(|old| !is_covered(old));
         }
 
+        // The kept filters replace all new ones that overlap them.
         let overlaps_kept = |new: &Filter| up.iter().chain(&urgent).any(|old| old.overlaps(new));
         settings.down.retain(|new| !overlaps_kept(new));
         for (filters, kept) in [(&mut settings.up, &up), (&mut settings.urgent, &urgent)] {
@@ -395,7 +397,8 @@ impl SourceWatcher {
                 prepare_buffer(client, &self.settings, self.priority, &self.unfinished).await?;
         }
 
-        // While a stream was deleted or replaced, its messages went to the default stream.
+        // If a source stream was deleted or replaced, count the messages that went to the default
+        // stream meanwhile, because they are not uploaded.
         let ids = source_stream_ids(client, filters).await?;
         let uncaptured = if ids == self.ids {
             0
@@ -439,6 +442,14 @@ impl SourceWatcher {
             Some(format!("upload from stream {}: {text}", String::from_utf8_lossy(&source.stream)))
         });
 
+        self.update_unfinished(&states).await?;
+        Ok((lag, error))
+    }
+
+    /// Notes the sources that can still have records to copy, or drops that the uploader has not
+    /// collected. `states` has the status of each source. One that was never active has no
+    /// `idle_ms`, and its lag is unknown.
+    async fn update_unfinished(&mut self, states: &[Value]) -> Result<(), CopyError> {
         let target = PartitionRef { stream: self.priority.buffer(), partition: 0 };
         let mut unfinished = Vec::new();
         for (index, source) in self.sources.iter().enumerate() {
@@ -452,7 +463,7 @@ impl SourceWatcher {
             }
         }
         self.unfinished = unfinished;
-        Ok((lag, error))
+        Ok(())
     }
 }
 
@@ -539,6 +550,7 @@ async fn previous_sources(
 /// Returns the filters that the buffer captures itself, and its sources for the other subjects that
 /// go up and for those of `unfinished`. One source has all filters of a partition, so that their records
 /// keep their order and a removed one counts once.
+/// `unfinished` has the earlier sources that may still have a backlog or uncollected drops.
 async fn find_uploads(
     client: &LocalClient,
     filters: &[Filter],
@@ -617,7 +629,8 @@ async fn prepare_buffers(
     let mut priorities = vec![Priority::Normal];
     let old = find_partition(client, Priority::Urgent.buffer(), 0).await?;
     if old.is_some() || !settings.urgent.is_empty() {
-        // Both buffers capture a subject while it changes its priority, so that no message misses them.
+        // First give the urgent buffer both its old and its new filters, so that a subject is
+        // always captured while it changes its priority. The loop below sets the final filters.
         let mut both = settings.clone();
         let mut leaving = old.map(|old| old.declaration.filters).unwrap_or_default();
         leaving.retain(|filter| !settings.urgent.contains(filter));
@@ -655,7 +668,7 @@ async fn prepare_streams(
         }
     }
 
-    let first_limits = |stream: &mut StreamDeclaration, is_new: bool| {
+    let set_initial_limits = |stream: &mut StreamDeclaration, is_new: bool| {
         if is_new {
             stream.retention.max_bytes = Some(DOWNLOAD_STREAM_BYTES);
         }
@@ -664,7 +677,7 @@ async fn prepare_streams(
         find_partition(client, StreamRef::Name(DOWNLOAD_STREAM.into()), 0).await?.is_some();
     let buffers = Box::pin(prepare_buffers(client, settings)).await?;
     if has_download_stream || !down.is_empty() {
-        put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), first_limits).await?;
+        put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), set_initial_limits).await?;
     }
     Ok(buffers)
 }
@@ -696,12 +709,12 @@ async fn put_stream(
         .then(|| Box::new(StreamSources { sources, ..StreamSources::default() }));
 
     // A site must be able to start with a full disk, so an unchanged stream is not written.
-    let is_usable = !is_new
+    let is_unchanged_except_dedup = !is_new
         && filters == old.filters
         && new.retention == old.retention
         && new.options.flush_interval_ms == old.options.flush_interval_ms
         && has_same_sources(&new, &old);
-    if is_usable && new.options.dedup_window_ms == old.options.dedup_window_ms {
+    if is_unchanged_except_dedup && new.options.dedup_window_ms == old.options.dedup_window_ms {
         return Ok(());
     }
 
@@ -717,12 +730,12 @@ async fn put_stream(
         }))
     };
 
-    // The change takes effect at once, and a rejection is answered before a later read. Its commit is
-    // not awaited, because the workers of a single node are not running yet.
+    // Do not await the reply, because the workers of a single node are not running yet to commit
+    // the change. Await a read instead: a rejection arrives before it, so no reply means success.
     let reply = client.send(Request::Stream(request));
     find_partition(client, StreamRef::Name(name.into()), 0).await?;
     match reply.now_or_never() {
-        Some(Err(error)) if is_usable => {
+        Some(Err(error)) if is_unchanged_except_dedup => {
             tracing::warn!("the stream {name} ignores message ids until the next start: {error}");
             Ok(())
         }

@@ -110,7 +110,8 @@ impl Uplink {
             }
         };
         let response = tokio::select! {
-            // The response on a new link could come from a hub that was restored.
+            // Check for a changed link first, because a response on it could come from a restored
+            // hub.
             biased;
             () = self.changed() => return Err(CopyError::Unreachable),
             response = response => response,

@@ -127,6 +127,8 @@ impl Totals {
     }
 
     /// Continues with the progress of the hub.
+    /// With `uploads == 0`, the hub knows no position. The ledger has the drops that the hub has
+    /// counted, and only the response to a status can have one.
     fn follow(&mut self, progress: &Progress) {
         if progress.uploads > 0 {
             self.position = progress.position.clone();
@@ -136,6 +138,8 @@ impl Totals {
         let Some(ledger) = &progress.ledger else { return };
         // The ledger changes which drops count as reported, but not their total.
         let total = self.dropped.records.saturating_add(self.unreported());
+        // A renamed site inherits the position of its former name. That becomes the baseline, at
+        // which the upload starts whenever the hub knows no position.
         if let Some(inherited) = &progress.inherited {
             let live = inherited.live.max(self.baseline.start);
             self.baseline.position = Position { live, ..inherited.clone() };
@@ -271,9 +275,10 @@ struct Batch {
     from_backlog: usize,
     bytes: usize,
     headers: usize,
-    /// The limit of the sum of [`size_bound`], and that sum.
-    room: usize,
-    bound: usize,
+    /// The bytes that a frame has for the records.
+    encoded_bytes_max: usize,
+    /// The sum of [`size_bound`] over the records.
+    encoded_bytes: usize,
     position: Position,
     dropped: Drops,
     /// See [`History::skipped`].
@@ -304,8 +309,8 @@ impl Batch {
 
             found.record.headers.retain(|header| header.name != SOURCE_HEADER);
             let bytes = found.record.size() + found.subject.as_bytes().len() + RECORD_OVERHEAD;
-            let bound = size_bound(&found.subject, &found.record);
-            if bound > self.room || found.record.headers.len() > HEADERS_MAX {
+            let encoded_bytes = size_bound(&found.subject, &found.record);
+            if encoded_bytes > self.encoded_bytes_max || found.record.headers.len() > HEADERS_MAX {
                 // No frame can hold this record.
                 self.add_dropped(next..found.offset + 1);
                 next = found.offset + 1;
@@ -314,7 +319,8 @@ impl Batch {
 
             let headers = self.headers + found.record.headers.len();
             let is_full = self.bytes + bytes > bytes_max
-                || self.bound + bound + self.origins.0.len() * ENTRY_BYTES > self.room
+                || self.encoded_bytes + encoded_bytes + self.origins.0.len() * ENTRY_BYTES
+                    > self.encoded_bytes_max
                 || self.origins.0.len() == RANGES_MAX
                 || self.records.len() == RECORDS_MAX
                 || self.offsets.len() == RUNS_MAX
@@ -327,7 +333,7 @@ impl Batch {
             next = found.offset + 1;
             self.bytes += bytes;
             self.headers = headers;
-            self.bound += bound;
+            self.encoded_bytes += encoded_bytes;
             if let Some(origin) = origin {
                 self.origins.add(origin);
             }
@@ -359,7 +365,7 @@ struct Session {
     skipped: Vec<Range<u64>>,
     sizer: BatchSizer,
     /// The bytes for records in the largest frame that both servers accept.
-    room: usize,
+    encoded_bytes_max: usize,
     /// The time at which the live records last fitted in one batch.
     caught_up: Option<Instant>,
     /// The time of the last batch, if that has left nothing pending.
@@ -373,7 +379,7 @@ impl Session {
     fn empty_batch(&self, position: &Position) -> Batch {
         Batch {
             position: position.clone(),
-            room: self.room,
+            encoded_bytes_max: self.encoded_bytes_max,
             sourced: self.sourced.clone(),
             skipped: self.skipped.clone(),
             ..Batch::default()
@@ -396,7 +402,7 @@ pub(super) struct Uploader {
     settings: UploadSettings,
     status: Arc<Mutex<UploadStatus>>,
     totals: Totals,
-    /// The checkpoint of `totals`, and the time of its last write.
+    /// The bookmark of `totals`, and the time of its last write.
     saved: Option<(Stored<Totals>, Instant)>,
     /// The generation of the link on which the site has attached.
     attached: Option<u64>,
@@ -555,7 +561,7 @@ impl Uploader {
         let filters = buffer.declaration.options.copied_filters;
         let received = progress.ledger.unwrap_or_default().origins;
         let history = History::from(buffer.contents);
-        let room = frame::room(frame_bytes.min(self.uplink.frame_bytes))
+        let encoded_bytes_max = frame::room(frame_bytes.min(self.uplink.frame_bytes))
             .saturating_sub(history.epochs.len() * EPOCH_BYTES);
         let sizer =
             BatchSizer { bytes: BATCH_BYTES_FIRST, round_trip: started.elapsed(), bandwidth: None };
@@ -567,13 +573,14 @@ impl Uploader {
             has_sent_history: false,
             sourced: Arc::new(Sourced { filters, received }),
             skipped: history.skipped.clone(),
-            room,
+            encoded_bytes_max,
             caught_up: None,
             drained_at: None,
             reported,
         };
 
-        // A hub that knows no position has not compared that of the site with the history.
+        // Move the position back if the buffer was restored. The hub does that only for a position
+        // that it knows.
         let Position { live, mut backlog } = std::mem::take(&mut self.totals.position);
         let mut checked = CopyPosition::at(live);
         checked.rewind(&history, "the upload");
@@ -581,7 +588,7 @@ impl Uploader {
         backlog.retain(|range| !range.is_empty());
         self.totals.position = Position { live: checked.next, backlog };
 
-        // The first report was based on the site's copy of the position, which can be behind.
+        // Report again if less is pending, because the first report used the site's own position.
         let current = self.report(&self.totals.position).await?;
         if current.pending < report.pending {
             self.send_status(&session.installation, current).await?;
@@ -600,7 +607,8 @@ impl Uploader {
             }
         }
 
-        // A repair can leave a gap of unknown size in the buffer itself.
+        // Count one gap, keyed by its mark, if a repair has damaged the buffer itself. The mark is
+        // 0 otherwise.
         let gap_mark = buffer.contents.gap_mark;
         let gap_count = gap_mark.min(1);
         self.totals.gaps.merge(&DropCounts(vec![(gap_mark, gap_count)]));
@@ -685,13 +693,15 @@ impl Uploader {
             if new_filters.is_empty() {
                 break (batch, buffer);
             }
-            // The batch can have records of a new source, whose origins it has ignored.
+            // Build the batch again with the new filters, because it has ignored the origins of any
+            // records from a new source.
             Arc::make_mut(&mut session.sourced).filters.extend(new_filters);
         };
 
         self.collect_drops(&buffer).await?;
         let drops = self.totals.next_report();
-        // A hub whose position was deleted gets a new one at once, so that its backups have one.
+        // Send even an empty batch to a hub whose position was deleted, so that its backups have
+        // one.
         let hub_has_position = session.uploads > 0 || batch.position.live == 0;
         if batch.position == self.totals.position && drops.is_empty() && hub_has_position {
             return Ok(None);
@@ -704,7 +714,8 @@ impl Uploader {
         let lowest = if session.has_sent_history { from.lowest() } else { 0 };
         let history = History::from(buffer.contents).excerpt(lowest..position.live);
         let report = self.report(&position).await?;
-        // The hub counts new gaps only from a status.
+        // Send a status first if there are new gaps, because the hub does not count those of an
+        // upload.
         if report.gaps > self.totals.reported_gaps {
             Box::pin(self.send_status(&session.installation, report)).await?;
         }
@@ -730,7 +741,8 @@ impl Uploader {
         let bytes_max = session.sizer.bytes;
         let mut batch = session.empty_batch(before);
 
-        // While no further range can be deferred, the backlog must shrink even under overload.
+        // If the backlog cannot take another range, reserve half of the batch for it, so that it
+        // shrinks even under overload.
         let live_max = if before.can_defer() { bytes_max } else { bytes_max / 2 };
         let found = self.read(RecordBound::Offset(before.live), live_max).await?;
         let end = found.end;
@@ -825,7 +837,7 @@ impl Uploader {
         let lowest = self.totals.position.lowest();
         let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
         let history = History::from(buffer.contents);
-        // A buffer that rejects new records when it is full must not be full of uploaded ones.
+        // Purge the uploaded records early if the buffer would reject new ones when it is full.
         let needs_room = retention.discard_new && is_half_full && history.first < lowest;
 
         {
@@ -838,6 +850,23 @@ impl Uploader {
             status.totals = self.totals.clone();
         }
 
+        self.save_totals_if_due(state, needs_room).await;
+
+        if needs_room {
+            let selector = PurgeSelector::Below(Some(lowest.min(history.end)));
+            let purge = PurgeStream { stream: self.buffer_ref(), partition: 0, selector };
+            if let Err(error) =
+                self.uplink.client.send(Request::Write(WriteRequest::Purge(purge))).await
+            {
+                tracing::debug!("failed to remove uploaded records from the sync buffer: {error}");
+            }
+        }
+        Ok(report)
+    }
+
+    /// Stores changed totals after an interval. They are stored at once if the upload has stopped,
+    /// a purge follows (`needs_room`), or the reported drops have changed.
+    async fn save_totals_if_due(&mut self, state: UploadState, needs_room: bool) {
         if let Some((stored, saved_at)) = &self.saved
             && stored.value != self.totals
         {
@@ -850,17 +879,6 @@ impl Uploader {
                 self.save_totals().await;
             }
         }
-
-        if needs_room {
-            let selector = PurgeSelector::Below(Some(lowest.min(history.end)));
-            let purge = PurgeStream { stream: self.buffer_ref(), partition: 0, selector };
-            if let Err(error) =
-                self.uplink.client.send(Request::Write(WriteRequest::Purge(purge))).await
-            {
-                tracing::debug!("failed to remove uploaded records from the sync buffer: {error}");
-            }
-        }
-        Ok(report)
     }
 
     /// Waits until there may be something to do. `closed_for` is the time until the next upload is allowed.

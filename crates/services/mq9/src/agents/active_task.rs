@@ -245,7 +245,8 @@ impl TaskTable {
         let earlier = lock(&task.delivery).earlier_deliveries;
         message.deliveries = message.deliveries.map(|count| count.saturating_add(earlier));
 
-        // Concurrent fetches of one connection can each have been allowed a suspect.
+        // Give the task back if this connection already has a suspect. That happens when each of
+        // its concurrent fetches was allowed one.
         let suspects = lock(&self.suspects);
         let is_suspect = reader.lease.is_some() && suspects.contains_key(id);
         let is_second_suspect =
@@ -264,7 +265,7 @@ impl TaskTable {
             }
             holder.on_fetched(reader, now_ms())
         });
-        // There is no decision for an obsolete message.
+        // `None` means that the message is obsolete, so it is withheld.
         may_deliver.unwrap_or(false)
     }
 

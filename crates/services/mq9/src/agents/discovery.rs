@@ -40,6 +40,14 @@ pub(super) struct Discovery {
     last_error: std::sync::Mutex<Option<EmbedError>>,
 }
 
+/// The matches of a search, and the mode that has found them.
+struct Ranking {
+    ranked: Vec<Match>,
+    mode: SearchMode,
+    /// The reason why a search by meaning has used the full text instead.
+    fallback: Option<String>,
+}
+
 impl Discovery {
     pub(super) fn new(env: Arc<Environment>, registry: Arc<Registry>) -> Self {
         Self {
@@ -65,34 +73,21 @@ impl Discovery {
         }
 
         let given = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
-        let (mut mode, text) = match (given(&query.semantic), given(&query.text)) {
+        let (mode, text) = match (given(&query.semantic), given(&query.text)) {
             (Some(text), _) => (SearchMode::Semantic, text),
             (None, Some(text)) => (SearchMode::Text, text),
             (None, None) => (SearchMode::List, String::new()),
         };
         check_length("the query", &text, QUERY_BYTES_MAX)?;
 
-        // A caller who can see no agent causes no search.
-        let is_worthwhile =
-            mode != SearchMode::List && !self.registry.visible_agents(caller, &query).is_empty();
-        let mut ranked = Vec::new();
-        let mut fallback = None;
-        // Without a model, the attempt costs nothing, and gives the reason for the fallback.
-        if mode == SearchMode::Semantic && (is_worthwhile || self.env.options.embedder.is_none()) {
-            match self.by_meaning(text.clone()).await {
-                Ok(matches) => ranked = matches,
-                Err(EmbedError(reason)) => {
-                    self.env.options.metrics.search_fallbacks.add(1);
-                    mode = SearchMode::Text;
-                    fallback = Some(reason);
-                }
-            }
-        }
-        if mode == SearchMode::Text && is_worthwhile {
-            ranked = self.by_text(text).await?;
-        }
+        let has_candidates = || !self.registry.visible_agents(caller, &query).is_empty();
+        let Ranking { mut ranked, mode, fallback } = match mode {
+            SearchMode::List => Ranking { ranked: Vec::new(), mode, fallback: None },
+            SearchMode::Text => self.rank_by_text(text, has_candidates()).await?,
+            SearchMode::Semantic => self.rank_by_meaning(text, has_candidates()).await?,
+        };
 
-        // The registry can have changed during the search.
+        // List the visible agents after the search, because the registry can change during it.
         let visible = self.registry.visible_agents(caller, &query);
         let found: Vec<(&str, Option<f32>)> = if mode == SearchMode::List {
             visible.iter().map(|name| (name.as_str(), None)).collect()
@@ -110,6 +105,34 @@ impl Discovery {
         Ok(AgentMatches { agents: agents.collect(), total: found.len() as u64, mode, fallback })
     }
 
+    /// Ranks the agents by full text. The search is skipped if the caller can see no candidate.
+    async fn rank_by_text(&self, text: String, has_candidates: bool) -> Result<Ranking> {
+        let ranked = if has_candidates { self.by_text(text).await? } else { Vec::new() };
+        Ok(Ranking { ranked, mode: SearchMode::Text, fallback: None })
+    }
+
+    /// Ranks the agents by meaning, or by full text if the model is missing or fails.
+    async fn rank_by_meaning(
+        self: &Arc<Self>,
+        text: String,
+        has_candidates: bool,
+    ) -> Result<Ranking> {
+        let mode = SearchMode::Semantic;
+        // Do not run the model without candidates. A missing model is still reported below.
+        if !has_candidates && self.env.options.embedder.is_some() {
+            return Ok(Ranking { ranked: Vec::new(), mode, fallback: None });
+        }
+
+        match self.by_meaning(text.clone()).await {
+            Ok(ranked) => Ok(Ranking { ranked, mode, fallback: None }),
+            Err(EmbedError(reason)) => {
+                self.env.options.metrics.search_fallbacks.add(1);
+                let by_text = self.rank_by_text(text, has_candidates).await?;
+                Ok(Ranking { fallback: Some(reason), ..by_text })
+            }
+        }
+    }
+
     async fn by_text(&self, query: String) -> Result<Vec<Match>> {
         let mut index = self.text.clone().lock_owned().await;
         let documents = self.registry.documents();
@@ -124,6 +147,7 @@ impl Discovery {
 
         let search = async {
             // The index must have all current agents before it is searched.
+            // `index_batch` returns `true` once no changed agent is left.
             while !self.index_batch(embedder).await? {}
             let permit = self.queries.clone().acquire_owned().await;
             let embedder = embedder.clone();

@@ -7,6 +7,9 @@
 //! worker receive a finished task. After a crash or a failed write, an assigned task
 //! therefore checks that it has a message, and sends it again otherwise. It also does so after its
 //! mailbox was created again.
+//!
+//! A ticket is a task's share of an agent's capacity, or its place in the queue for one. A suspect
+//! is a task that has lost so many workers that it may be the cause of their crashes.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -60,13 +63,13 @@ pub(super) struct Execution {
     /// The place in the queue for another agent, while the task is stranded.
     standby: Option<Ticket>,
     /// The place in the conversation. A task that waits for an answer has none.
-    place: Option<ConversationTicket>,
+    conversation_ticket: Option<ConversationTicket>,
     steps: SavedSteps,
     /// `true` until the message is in the mailbox.
-    is_pending: bool,
+    needs_delivery: bool,
     /// `true` if the message can be missing.
     is_unverified: bool,
-    /// The Unix time in milliseconds of the next [`Self::check`].
+    /// The Unix time in milliseconds of the next [`Self::check_message_and_agent`].
     check_ms: i64,
 }
 
@@ -95,6 +98,7 @@ impl Execution {
             charge: Mutex::new(charge),
         });
 
+        // Keep the partial results only in `active`, because they are never stored.
         stored.progress.partials = Partials::default();
         lock(&table.active).insert(stored.id().to_owned(), active.clone());
         Self {
@@ -103,9 +107,9 @@ impl Execution {
             caller,
             active,
             requests,
-            is_pending: false,
+            needs_delivery: false,
             ticket: None,
-            place: None,
+            conversation_ticket: None,
             steps: SavedSteps::default(),
             standby: None,
             is_unverified: false,
@@ -152,7 +156,7 @@ impl Execution {
             execution.enter_conversation();
             execution.isolate_if_suspect();
             execution.verify_later();
-            // The extensions of the timeout were not stored.
+            // Extend the timeout anew, because the extensions before the restart were not stored.
             execution.active.extend();
         } else if execution.state() != TaskState::InputRequired {
             execution.enter_conversation();
@@ -163,26 +167,26 @@ impl Execution {
 
     fn enter_conversation(&mut self) {
         let enter = |key| self.table.conversations.enter(key, self.stored.sequence);
-        self.place = self.stored.conversation().map(enter);
+        self.conversation_ticket = self.stored.conversation().map(enter);
     }
 
     /// Asks for an agent, preferably the previous one, unless the task waits in its conversation.
     /// Returns the agent if one is free.
     fn enqueue(&mut self) -> Option<Assignee> {
-        if self.place.as_ref().is_some_and(ConversationTicket::is_waiting) {
+        if self.conversation_ticket.as_ref().is_some_and(ConversationTicket::is_waiting) {
             return None;
         }
         let previous = self.stored.progress.assignee.as_ref();
         let ticket = self.table.registry.enqueue(&self.caller, &self.stored.target, previous);
-        self.is_pending = true;
+        self.needs_delivery = true;
         self.ticket.insert(ticket).assignee().cloned()
     }
 
     /// Frees the agent's capacity and the conversation.
     fn dequeue(&mut self) {
         self.ticket = None;
-        self.place = None;
-        self.is_pending = false;
+        self.conversation_ticket = None;
+        self.needs_delivery = false;
     }
 
     /// Returns the agent that has the task now.
@@ -218,14 +222,17 @@ impl Execution {
         let timer =
             until(self.active.deadline_ms().min(self.check_ms).min(release_ms).min(send_ms));
         let disconnected = OptionFuture::from(worker.as_ref().map(Caller::disconnected));
-        let admitted = OptionFuture::from(self.place.as_mut().map(ConversationTicket::admitted));
+        let admitted =
+            OptionFuture::from(self.conversation_ticket.as_mut().map(ConversationTicket::admitted));
 
         tokio::select! {
             biased;
             Some(request) = self.requests.recv() => Event::Request(request),
             () = tokio::time::sleep(timer) => Event::Timer,
             Some(()) = admitted => Event::Admitted,
-            to = assigned(&mut self.ticket), if self.is_pending && !is_delayed => Event::Assigned(to),
+            to = assigned(&mut self.ticket), if self.needs_delivery && !is_delayed => {
+                Event::Assigned(to)
+            }
             to = assigned(&mut self.standby) => Event::StandbyAssigned(to),
             Some(()) = disconnected => Event::HolderChanged,
             () = self.active.holder_changed.notified() => Event::HolderChanged,
@@ -243,7 +250,7 @@ impl Execution {
                 let reason = self.timeout_reason();
                 self.stop(TaskState::TimedOut, reason).await
             }
-            Event::Timer if self.check_ms <= now_ms() => self.check().await,
+            Event::Timer if self.check_ms <= now_ms() => self.check_message_and_agent().await,
             Event::Timer | Event::HolderChanged => self.check_holder().await,
 
             Event::Admitted => {
@@ -265,7 +272,7 @@ impl Execution {
     fn timeout_reason(&self) -> String {
         if self.state() == TaskState::InputRequired {
             "the caller did not answer the question in time".to_owned()
-        } else if self.place.as_ref().is_some_and(ConversationTicket::is_waiting) {
+        } else if self.conversation_ticket.as_ref().is_some_and(ConversationTicket::is_waiting) {
             "the earlier tasks with this context_id did not end in time".to_owned()
         } else {
             format!("{} did not answer in time", self.stored.target)
@@ -361,7 +368,7 @@ impl Execution {
         let env = self.table.env.clone();
         let assignee = assignee.ok_or_else(gone)?;
 
-        // The permissions can have changed while the task was queued.
+        // Check the permissions again, because they can have changed while the task was queued.
         if !env.context.refresh(&self.caller).is_some_and(|caller| assignee.accepts(&caller)) {
             return Err(env.deny(&self.caller, format!("publish agent {}", assignee.resource)));
         }
@@ -376,7 +383,7 @@ impl Execution {
             env.mailboxes.send(env.mailboxes.system(), &assignee.mailbox, message).await?;
         }
 
-        self.is_pending = false;
+        self.needs_delivery = false;
         self.is_unverified = false;
         self.schedule_check();
         Ok(())
@@ -391,7 +398,8 @@ impl Execution {
             until(self.stored.deadline_ms) + Duration::from_millis(1)
         };
 
-        // A task that has lost its worker does not wait for the whole backlog again.
+        // Raise the priority of a task that was taken from a worker, so that it does not wait for
+        // the whole backlog again. Only a release sets `not_before_ms`.
         let was_released = self.stored.not_before_ms > 0;
         let priority = if is_suspect {
             Priority::Critical
@@ -470,35 +478,39 @@ impl Execution {
 
     /// Takes the task from its worker, and sends it again with a new reply token.
     async fn release(&mut self, reason: Release) -> Result<()> {
-        let is_lost = reason == Release::Lost;
-        let mut lost = self.stored.progress.task.lost_deliveries;
-        if is_lost {
-            lost = lost.saturating_add(1);
+        let lost_before = self.stored.progress.task.lost_deliveries;
+        if reason != Release::Lost {
+            return self.requeue(reason, lost_before).await;
         }
 
+        let lost = lost_before.saturating_add(1);
         let is_at_limit = |agent: &Assignee| lost >= self.table.registry.max_deliveries(agent);
-        if is_lost && self.assignee().is_some_and(is_at_limit) {
+        if self.assignee().is_some_and(is_at_limit) {
             self.give_up(lost).await?;
         } else {
-            let delay_ms = if let Release::Retry(delay) = reason { millis(delay) } else { 0 };
-            let requeue = |stored: &mut StoredTask| {
-                stored.supersede_message();
-                if reason != Release::Returned {
-                    stored.earlier_deliveries += 1;
-                }
-                stored.not_before_ms = now_ms().saturating_add(delay_ms);
-                let task = &mut stored.progress.task;
-                task.state = TaskState::Queued;
-                task.lost_deliveries = lost;
-            };
-            self.withdraw(requeue).await?;
-            self.is_pending = true;
+            self.requeue(reason, lost).await?;
         }
 
-        if is_lost {
-            tracing::info!(task = self.stored.id(), lost, "the task has lost its worker");
-            self.table.env.options.metrics.deliveries_lost.add(1);
-        }
+        tracing::info!(task = self.stored.id(), lost, "the task has lost its worker");
+        self.table.env.options.metrics.deliveries_lost.add(1);
+        Ok(())
+    }
+
+    /// Withdraws the message, and stores the task as queued with `lost` lost deliveries.
+    async fn requeue(&mut self, reason: Release, lost: u32) -> Result<()> {
+        let delay_ms = if let Release::Retry(delay) = reason { millis(delay) } else { 0 };
+        let requeue = |stored: &mut StoredTask| {
+            stored.supersede_message();
+            if reason != Release::Returned {
+                stored.earlier_deliveries += 1;
+            }
+            stored.not_before_ms = now_ms().saturating_add(delay_ms);
+            let task = &mut stored.progress.task;
+            task.state = TaskState::Queued;
+            task.lost_deliveries = lost;
+        };
+        self.withdraw(requeue).await?;
+        self.needs_delivery = true;
         Ok(())
     }
 
@@ -550,14 +562,15 @@ impl Execution {
     }
 
     /// Notices a missing message, and looks for another agent if the task is stranded.
-    async fn check(&mut self) -> Result<()> {
+    async fn check_message_and_agent(&mut self) -> Result<()> {
         if self.is_unverified {
             let tag = self.stored.token.tag();
             match self.message().await {
                 Ok(Some(message)) if message.tags.contains(&tag) => {}
                 // The message is missing or obsolete, so it is sent again.
-                Ok(_) => self.is_pending = true,
-                // A worker can still answer, and a task for a capability can move.
+                Ok(_) => self.needs_delivery = true,
+                // Keep the task although its mailbox is gone, because a worker can still answer,
+                // and a task for a capability can move.
                 Err(error) if error.kind == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -590,7 +603,7 @@ impl Execution {
         };
         self.withdraw(reassign).await?;
         self.ticket = standby;
-        self.is_pending = true;
+        self.needs_delivery = true;
         self.table.env.options.metrics.tasks_moved.add(1);
         Ok(())
     }

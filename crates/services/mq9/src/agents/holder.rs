@@ -56,6 +56,7 @@ impl Holder {
 
     /// Records a fetch. Returns `false` if the reader must not get the message, because another
     /// worker knows its reply token.
+    /// If that worker seems lost, it also sets `self.release`, so that the task is taken from it.
     pub(super) fn on_fetched(&mut self, reader: Reader<'_>, now: i64) -> bool {
         let Reader { caller, group, lease, .. } = reader;
         let worker_group = self.worker.as_ref().and_then(|worker| worker.group.as_deref());
@@ -73,8 +74,8 @@ impl Holder {
             return true;
         }
 
-        // The group delivers the message again, so its worker is usually lost. However,
-        // a failover can end the lease of a worker that still sends its heartbeats.
+        // The group delivers the message again, so treat its worker as lost. A worker with a claim
+        // must also have been silent, because a failover can end the lease of a live worker.
         let silence_ms = lease.map_or(RECONNECT_MS, |lease| millis(lease) / 2);
         if !self.is_claimed {
             self.release = Some((now, Release::Lost));

@@ -30,7 +30,7 @@ const RETRY_DOUBLINGS_MAX: u32 = 20;
 /// The delay after which a step continues if the store or the memory was unavailable.
 const UNAVAILABLE_DELAY_MS: i64 = 500;
 /// The longest time between two checks of a run that waits at a limit of unfinished tasks.
-const ROOM_DELAY_MS: i64 = 1_000;
+const TASK_LIMIT_DELAY_MS: i64 = 1_000;
 
 /// An answer to the question of a step, with the channel that confirms its durability.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ impl Execution {
         loop {
             let was_ending = self.is_ending();
             let Some(wake_ms) = self.advance(was_ending).await else { break };
-            if self.is_late() {
+            if self.is_past_deadline() {
                 self.end(TaskState::TimedOut, "the run did not finish in time".to_owned());
             }
 
@@ -126,7 +126,7 @@ impl Execution {
         self.stored.ending.is_some()
     }
 
-    fn is_late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         now_ms() >= self.stored.deadline_ms
     }
 
@@ -169,7 +169,8 @@ impl Execution {
             };
             let wake = match advanced {
                 Ok(wake) => wake,
-                // The task may exist, so a further attempt with another id could repeat the step.
+                // Repeat the same attempt later. Its task may exist, so a new attempt with another
+                // id could execute the step twice.
                 Err(error) if error.kind == ErrorKind::Unavailable => {
                     tracing::debug!(run = self.stored.id(), "cannot continue a step yet: {error}");
                     Some(now_ms() + UNAVAILABLE_DELAY_MS)
@@ -199,47 +200,65 @@ impl Execution {
         let mut task = match found {
             Some(task) => task,
             None if self.is_ending() => return Ok(self.abandon(index)),
-            None if self.is_late() => return Ok(Some(deadline_ms)),
+            None if self.is_past_deadline() => return Ok(Some(deadline_ms)),
             None if now_ms() < retries.retry_at_ms => {
                 return Ok(Some(retries.retry_at_ms.min(deadline_ms)));
             }
             None => {
-                if self.skip(index).await? {
+                if self.skip_if_excluded(index).await? {
                     return Ok(None);
                 }
                 match self.start_attempt(index, attempt, target).await? {
                     Some(task) => task,
-                    None => return Ok(Some((now_ms() + ROOM_DELAY_MS).min(deadline_ms))),
+                    None => return Ok(Some((now_ms() + TASK_LIMIT_DELAY_MS).min(deadline_ms))),
                 }
             }
         };
 
         if cancels && !task.snapshot().state.is_finished() {
-            // A conflict means that the task has just ended by itself.
-            if let Err(error) = self.tasks.cancel(&id).await
-                && error.kind != ErrorKind::Conflict
-            {
-                return Err(Error::new(ErrorKind::Unavailable, error.message));
-            }
+            self.cancel_task(&id).await?;
             task.finish().await;
         }
 
+        Ok(self.apply_task_state(index, attempt, id, task, cancels))
+    }
+
+    /// Cancels a task, unless it has already ended.
+    async fn cancel_task(&self, id: &str) -> Result<()> {
+        // A conflict means that the task has just ended by itself.
+        if let Err(error) = self.tasks.cancel(id).await
+            && error.kind != ErrorKind::Conflict
+        {
+            return Err(Error::new(ErrorKind::Unavailable, error.message));
+        }
+        Ok(())
+    }
+
+    /// Copies the state of an attempt's task to its step, and handles the end of that task.
+    fn apply_task_state(
+        &mut self,
+        index: usize,
+        attempt: u32,
+        id: String,
+        task: TaskHandle,
+        cancels: bool,
+    ) -> Wake {
         let snapshot = task.snapshot();
         let step = self.begin(index, attempt, snapshot.created_ms.cast_signed());
         step.state = snapshot.state.into();
         step.task_id = Some(id);
         step.agent = snapshot.agent;
-        Ok(match snapshot.state {
+        match snapshot.state {
             TaskState::Queued | TaskState::Working | TaskState::InputRequired => {
                 self.current[index] = Some(task);
-                Some(deadline_ms)
+                Some(self.stored.deadline_ms)
             }
             TaskState::Completed => self.close(index, StepState::Completed),
             TaskState::Canceled if cancels => self.abandon(index),
             TaskState::Failed | TaskState::Canceled | TaskState::TimedOut => {
                 self.fail(index, snapshot.state, snapshot.error.unwrap_or_default())
             }
-        })
+        }
     }
 
     /// Submits the task of an attempt. At a limit of unfinished tasks, it returns `None` and leaves
@@ -250,7 +269,7 @@ impl Execution {
         attempt: u32,
         target: &Target,
     ) -> Result<Option<TaskHandle>> {
-        if self.check_limit() {
+        if self.has_reached_limit() {
             return Ok(None);
         }
 
@@ -259,9 +278,9 @@ impl Execution {
         step.task_id = None;
         let submitted = self.submit(index, target.clone(), self.task_id(index, attempt)).await;
 
-        // Other tasks can have started while the input was built.
+        // Undo the start if other tasks have reached the limit while the input was built.
         if submitted.as_ref().is_err_and(|error| error.kind == ErrorKind::Limit)
-            && self.check_limit()
+            && self.has_reached_limit()
         {
             *self.step(index) = before;
             return Ok(None);
@@ -270,7 +289,7 @@ impl Execution {
     }
 
     /// Returns `true` if this pass cannot submit any more tasks.
-    fn check_limit(&mut self) -> bool {
+    fn has_reached_limit(&mut self) -> bool {
         self.is_at_limit = self.is_at_limit
             || self.caller.as_ref().is_ok_and(|caller| self.tasks.check_room(caller).is_err());
         self.is_at_limit
@@ -287,7 +306,7 @@ impl Execution {
         if self.is_ending() {
             return Ok(self.abandon(index));
         }
-        if self.skip(index).await? {
+        if self.skip_if_excluded(index).await? {
             return Ok(None);
         }
 
@@ -306,7 +325,7 @@ impl Execution {
     }
 
     /// Skips a step that has not started, if its conditions or its predecessors require that.
-    async fn skip(&mut self, index: usize) -> Result<bool> {
+    async fn skip_if_excluded(&mut self, index: usize) -> Result<bool> {
         let is_decided = self.is_selected[index] || self.step(index).attempts > 0;
         let is_skipped = !is_decided && self.values().is_skipped(index).await?;
         self.is_selected[index] = !is_skipped;
@@ -338,7 +357,10 @@ impl Execution {
         if self.step(index).attempts == 0 {
             return None;
         }
-        self.close(index, if self.is_late() { StepState::TimedOut } else { StepState::Canceled })
+        self.close(
+            index,
+            if self.is_past_deadline() { StepState::TimedOut } else { StepState::Canceled },
+        )
     }
 
     /// Records an unsuccessful attempt, and schedules the next one or ends the run. The next attempt
@@ -347,7 +369,7 @@ impl Execution {
         let reason = format!("step {}: {error}", self.step(index).name);
         self.step(index).last_error = Some(error);
 
-        let is_over = state == TaskState::Canceled || self.is_ending() || self.is_late();
+        let is_over = state == TaskState::Canceled || self.is_ending() || self.is_past_deadline();
         let step = &self.stored.definition.steps[index];
         let retries = self.stored.retries[index];
         if is_over || retries.failures >= step.retries {
@@ -444,7 +466,7 @@ impl Execution {
         let failure = |reason: String| Ending { state: TaskState::Failed, reason };
         let ending = match self.stored.ending.take() {
             // Once all steps have passed, a cancellation or a timeout no longer applies.
-            _ if has_passed => self.check_output().await.map(failure),
+            _ if has_passed => self.output_error().await.map(failure),
             Some(ending) => Some(ending),
             // An invalid definition has an empty plan, so no step has advanced.
             None => Some(failure("the stored workflow is invalid".to_owned())),
@@ -471,7 +493,7 @@ impl Execution {
     }
 
     /// Returns the reason if `output_from` selects more than an output can hold, or a part of a chunk.
-    async fn check_output(&self) -> Option<String> {
+    async fn output_error(&self) -> Option<String> {
         let error = self.values().build(self.control.data.plan.output.as_ref()?).await.err()?;
         (error.kind == ErrorKind::Invalid).then(|| format!("output_from: {error}"))
     }

@@ -80,7 +80,7 @@ impl Runs {
         definition: Workflow,
         new: NewWorkflowRun,
     ) -> Result<WorkflowRun> {
-        Box::pin(self.start_once(caller, describe(caller, definition, new)?, None)).await
+        Box::pin(self.start_once(caller, new_stored_run(caller, definition, new)?, None)).await
     }
 
     /// Starts a run with the definition, the input and the completed steps of an unsuccessful one.
@@ -109,7 +109,7 @@ impl Runs {
             traceparent: run.traceparent.clone(),
         };
 
-        let mut stored = describe(caller, old.definition, new)?;
+        let mut stored = new_stored_run(caller, old.definition, new)?;
         stored.view.retry_of = Some(id.to_owned());
         for (step, before) in stored.view.steps.iter_mut().zip(&run.steps) {
             if before.state == StepState::Completed {
@@ -191,8 +191,9 @@ impl Runs {
                 self.env.spawn(self.clone().execute(execution, charge));
                 Ok(view)
             }
-            // The write can still take effect. A repeated request must then find this run, because
-            // a restart would continue it next to a second one.
+            // Keep the run and repeat the write, because the failed one can still take effect. A
+            // repeated request would otherwise start a second run, and a restart would continue
+            // both.
             Err(error) if error.kind == ErrorKind::Unavailable && key_id(&view).is_some() => {
                 let runs = self.clone();
                 self.env.spawn(async move {
@@ -389,7 +390,8 @@ impl Runs {
             && step.attempts > 0
         {
             step_data.input = match values.build(&planned.input).await {
-                // The step has failed for this reason.
+                // Show no input if it cannot be built. The step already reports that as its
+                // failure.
                 Err(error) if error.kind == ErrorKind::Invalid => None,
                 built => Some(built?),
             };
@@ -450,7 +452,7 @@ impl Runs {
 }
 
 /// Validates a request and converts it to the stored form.
-fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Result<StoredRun> {
+fn new_stored_run(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Result<StoredRun> {
     check_input(&new.input)?;
     if let Some(key) = &new.idempotency_key {
         check_key(key)?;

@@ -130,6 +130,7 @@ impl Store {
 
     /// Passes each stored key and value to `visit`, in the order of the writes. A key can occur again
     /// with a newer value.
+    /// Also rebuilds the index of offsets, and notes the chunks to which each value refers.
     pub(super) async fn load(&self, mut visit: impl FnMut(&str, &[u8])) -> Result<()> {
         if !self.stream.exists(&self.client).await? {
             return Ok(());
@@ -199,7 +200,8 @@ impl Store {
         }
 
         let mut index = self.index();
-        // A key can have been written again meanwhile.
+        // Remove only the keys that still have a deleted offset, because one can have been
+        // rewritten.
         let is_deleted = |found: &Location| offsets.binary_search(&found.offset).is_ok();
         for key in keys {
             if index.current.get(key).is_some_and(is_deleted) {

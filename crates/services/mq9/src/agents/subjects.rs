@@ -142,6 +142,8 @@ pub(crate) async fn call(
     let charge = Mutex::new(agents.env.reserve(parsed.saturating_mul(HANDLER_COPIES))?);
     let call = Call { agents, caller, operation, record, charge };
 
+    // A client gets a receipt for each chunk of a large value that it stores. By presenting the
+    // receipts, it can refer to those chunks in this request.
     let receipts = call.header(CHUNKS_HEADER).unwrap_or_default();
     check_length(CHUNKS_HEADER, &receipts, CHUNKS_HEADER_BYTES_MAX)?;
     let chunks = ChunkReceipt::chunks_of(&receipts)
@@ -455,7 +457,8 @@ impl Call<'_> {
                     return Ok(object(run));
                 }
 
-                // The run has its own charge for the input, and the wait can be long.
+                // Release the request's memory before the long wait. The run has its own charge for
+                // the input.
                 lock(&self.charge).set(0);
                 let run = without_input(agents.run(caller, &run.run_id, Duration::MAX).await?);
                 Ok(with_error(object(&run), run.state, run.error))

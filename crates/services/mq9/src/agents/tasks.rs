@@ -166,6 +166,7 @@ impl Tasks {
             stored.reserve_sequence();
             let Ok(caller) = self.env.restore_caller(&stored.caller) else {
                 tracing::warn!(task = stored.id(), "dropping a task whose caller is unreadable");
+                // The time 0 makes the stored task expire at once.
                 self.env.retain_result(&key(stored.id()), &stored.progress.invoker, 0);
                 continue;
             };
@@ -238,7 +239,8 @@ impl Tasks {
         let mut bytes = 0;
         for (number, position) in positions.iter().enumerate() {
             let handle = self.find(&position.id).await?;
-            // The task can have expired or moved since the search.
+            // Check the task again, because it can have expired or moved to another agent since the
+            // search.
             let handle = handle
                 .filter(|task| task.inspect(Progress::parties).permit(caller, Action::Consume));
             let task = handle.map(|handle| match query.details {
@@ -336,7 +338,8 @@ impl Tasks {
             return Ok(None);
         }
 
-        // The task must stop counting against its user's limit as soon as it ends.
+        // Drop this reference before the wait, because it would keep a finished task counting
+        // against its user's limit.
         drop(active);
         execute(&self.table, id, Command::Reply(token.to_owned(), reply)).await.map(|()| None)
     }

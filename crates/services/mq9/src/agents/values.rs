@@ -38,7 +38,7 @@ pub const LARGE_BYTES_MAX: u64 = 140_000_000;
 const UNUSED_MIN: Duration = Duration::from_secs(5);
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
 /// The number of searches for unused chunks during that time.
-const SEARCHES: u32 = 20;
+const SEARCHES_PER_TIMEOUT: u32 = 20;
 /// The number of chunks that are deleted at a time.
 const REMOVAL_BATCH: usize = 64;
 /// The percentage of a tenant's memory that the index of one user's chunks can use.
@@ -149,6 +149,7 @@ impl Values {
         data: Bytes,
     ) -> Result<ChunkReceipt> {
         let Environment { store, usage, key_locks, .. } = &*self.env;
+        // The caller needs a grant for agents, or must already own an object such as a task.
         let has_grant = caller.permissions.has_allow_beyond_describe(ResourceKind::Agent);
         if !has_grant && !usage.contains(caller.user()) {
             return Err(self.env.deny(caller, "store a large value for an agent".to_owned()));
@@ -167,7 +168,8 @@ impl Values {
             let mut index = store.chunks();
             let added_bytes = if index.chunks.contains_key(&id) { 0 } else { bytes };
             self.check_room(&index, &owner, added_bytes)?;
-            // The entry precedes the write, so a chunk with an unknown outcome is deleted too.
+            // Add the entry before the write, so that the garbage collection also finds a chunk
+            // whose write has an unknown outcome.
             let chunk = index.add(id, &owner, task, bytes);
             if chunk.is_stored {
                 return Ok(receipt);
@@ -305,6 +307,8 @@ impl Values {
     }
 
     /// Checks that the caller may pass on the references in a request, and delays their deletion.
+    /// `shared` has the chunks whose receipts it has sent, and `answered` is the task to which it
+    /// replies.
     pub(super) fn admit(
         &self,
         caller: &Caller,
@@ -340,8 +344,9 @@ impl Values {
             if store.chunks().chunks.is_empty() {
                 self.added.notified().await;
             }
-            // Meanwhile, a retry whose write is in flight becomes the holder of released chunks.
-            tokio::time::sleep(timeout / SEARCHES).await;
+            // The pause also lets a retried run finish its write, and so refer to the chunks that
+            // the previous round has released, before they are deleted.
+            tokio::time::sleep(timeout / SEARCHES_PER_TIMEOUT).await;
 
             let before_ms = now_ms() - millis(timeout);
             let mut unused = Vec::new();
@@ -358,6 +363,7 @@ impl Values {
                 }
             }
 
+            // Forget the references from deleted values. A later round deletes their chunks.
             store.chunks().release(|key| store.contains(key));
         }
     }

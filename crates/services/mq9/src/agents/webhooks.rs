@@ -247,24 +247,21 @@ impl Webhooks {
             return Err(Error::limit("webhooks per task", message));
         }
 
-        // The memory of a new watcher is reserved first, so that a rejection stores nothing.
         let watcher = lock(&self.watched).get(&id).cloned();
-        let mut charge = None;
-        if watcher.is_none() {
-            charge =
-                Some(self.env.usage.reserve(&new.user, ObjectKind::Webhooks, WATCHER_BYTES)?);
-            stored.user = new.user.clone();
-            stored.finished_ms = None;
+        if let Some(watcher) = watcher {
+            stored.entries.push(new);
+            self.save(&key, &mut stored).await?;
+            watcher.notify_one();
+            return Ok(());
         }
+
+        // The memory of a new watcher is reserved first, so that a rejection stores nothing.
+        let charge = self.env.usage.reserve(&new.user, ObjectKind::Webhooks, WATCHER_BYTES)?;
+        stored.user = new.user.clone();
+        stored.finished_ms = None;
         stored.entries.push(new);
         self.save(&key, &mut stored).await?;
-
-        if let Some(watcher) = &watcher {
-            watcher.notify_one();
-        }
-        if let Some(charge) = charge {
-            self.start(&id, &stored.user, charge);
-        }
+        self.start(&id, &stored.user, charge);
         Ok(())
     }
 
@@ -418,11 +415,13 @@ impl Webhooks {
         // The permit also limits the memory of the tasks that are loaded.
         let _permit = self.sending.acquire().await;
         let task = self.tasks.find(id).await?.map(|handle| handle.details());
+        // The occasion is the question or the end to report. An expired task counts as ended.
         let occasion = task.as_ref().map_or(Some(Occasion::End), Occasion::of);
 
         let entries = match self.load(&key).await {
             Ok(stored) => stored.entries,
-            // Webhooks whose encryption key is lost end with the result of their task.
+            // Delete unreadable webhooks once their task has expired. Their encryption key can be
+            // lost.
             Err(_) if task.is_none() => {
                 self.env.store.delete(&[key]).await?;
                 lock(&self.watched).remove(id);
@@ -441,9 +440,22 @@ impl Webhooks {
             }
         }
 
-        // The webhooks can have changed during the attempts.
-        let _guard = self.env.key_locks.lock(&key).await;
-        let mut stored = self.load(&key).await?;
+        self.store_attempts(id, &key, task.as_ref(), occasion, attempted).await
+    }
+
+    /// Stores the attempted entries, and decides how the watcher continues. `task` is `None` if it
+    /// has expired. `occasion` is its question or its end, if there is one to report.
+    async fn store_attempts(
+        &self,
+        id: &str,
+        key: &str,
+        task: Option<&AgentTask>,
+        occasion: Option<Occasion>,
+        attempted: Vec<Entry>,
+    ) -> Result<Next> {
+        // Load the webhooks again, because they can have changed during the attempts.
+        let _guard = self.env.key_locks.lock(key).await;
+        let mut stored = self.load(key).await?;
         let has_attempted = !attempted.is_empty();
         for new in attempted {
             let is_same = |old: &&mut Entry| old.user == new.user && old.webhook == new.webhook;
@@ -453,8 +465,8 @@ impl Webhooks {
         }
 
         let is_pending = stored.entries.iter().any(|entry| entry.attempts_for(occasion) > 0);
-        stored.finished_ms = match &task {
-            // The result of the task has expired.
+        stored.finished_ms = match task {
+            // The time 0 makes the webhooks expire at once.
             None => Some(0),
             Some(task) if task.state.is_finished() && !is_pending => {
                 Some(task.updated_ms.cast_signed())
@@ -462,13 +474,13 @@ impl Webhooks {
             Some(_) => None,
         };
         if has_attempted || stored.finished_ms.is_some() {
-            self.save(&key, &mut stored).await?;
+            self.save(key, &mut stored).await?;
         }
 
         let Some(finished_ms) = stored.finished_ms else {
             return Ok(if is_pending { Next::Retry } else { Next::Wait(occasion) });
         };
-        self.env.retain_result(&key, &stored.user, finished_ms);
+        self.env.retain_result(key, &stored.user, finished_ms);
         lock(&self.watched).remove(id);
         Ok(Next::Stop)
     }

@@ -2,6 +2,9 @@
 //!
 //! A deny grant always rejects an operation. Otherwise it needs an allow grant, unless the caller
 //! owns the mailbox or sends to a public or generated address.
+//!
+//! The observer is the agent service, which follows the reads of the mailboxes that hold its tasks
+//! and can withhold messages.
 
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -294,6 +297,7 @@ impl Mailboxes {
         let write = match creation {
             Creation::Writing(write) => write,
             Creation::Existing(existing) => {
+                // Wait for its writes in flight, which can include its creation.
                 self.store.settle(&existing).await?;
                 return Ok(Created { address, is_new: false });
             }
@@ -357,7 +361,7 @@ impl Mailboxes {
         target: &MailboxRef,
         new: NewMailbox,
     ) -> Result<Definition> {
-        // An expired mailbox can still have the address.
+        // Remove any expired mailbox that still has the address.
         let expired = index.remove(&target.address);
         count_expired_mailbox(&self.store.metrics, expired, &target.address);
 
@@ -401,14 +405,15 @@ impl Mailboxes {
         self.list_matching(caller, query, |_| true, |_| false).await
     }
 
-    /// Like [`Self::list`], for the addresses that meet a condition. `is_spent` gets the size of
-    /// each step, and can end the page on an address that the caller may not see.
+    /// Returns a page of the mailboxes whose addresses pass `matches`, like [`Self::list`].
+    /// `exhausts_budget` gets the size of each step of the scan. If it returns `true`, the page
+    /// ends early, and its cursor can be an address that the caller may not see.
     pub async fn list_matching(
         &self,
         caller: &Caller,
         query: MailboxQuery,
         matches: impl Fn(&str) -> bool + Send + Sync,
-        mut is_spent: impl FnMut(usize) -> bool + Send,
+        mut exhausts_budget: impl FnMut(usize) -> bool + Send,
     ) -> MailboxPage {
         let limit = limit_of(query.limit);
         let scope = if query.public_only { ScanScope::Public } else { ScanScope::All };
@@ -443,7 +448,7 @@ impl Mailboxes {
             let Some(last_visited) = last_visited else {
                 return MailboxPage { mailboxes, next: None };
             };
-            if mailboxes.len() <= limit && is_spent(SCAN_STEP) {
+            if mailboxes.len() <= limit && exhausts_budget(SCAN_STEP) {
                 return MailboxPage { mailboxes, next: Some(last_visited) };
             }
             from = Bound::Excluded(last_visited);
@@ -533,13 +538,14 @@ impl Mailboxes {
             None => None,
         };
 
-        let reading = self.begin_reading(caller, address);
+        let agent_guard = self.begin_reading(caller, address);
         let reader = Reader { caller, address, group: fetch.group.as_deref(), lease: fetch.lease };
-        // The observer limits the messages only for the workers of an agent.
-        let is_worker = reading.is_some() && reader.group.is_some();
+        // Only the owner of an agent with this mailbox gets a guard. In a group, that caller is a
+        // worker, whose messages the observer can limit.
+        let is_worker = agent_guard.is_some() && reader.group.is_some();
 
         loop {
-            // This precedes the read, so that the wait misses no change.
+            // Subscribe to changes before the read, so that the wait misses none.
             let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
             let allowance = if is_worker {
                 self.store.observe(|observer| observer.allowance(reader)).unwrap_or_default()
@@ -565,12 +571,13 @@ impl Mailboxes {
                 }
                 (None, _, _) => self.read_from(&target, &start, limit).await?,
             };
-            let messages = match selected.and_then(|messages| self.hand_over(reader, messages)) {
-                Some(messages) => messages,
-                // All selected messages were skipped, and others can follow them.
-                None if Instant::now() < deadline + SKIP_TIME => continue,
-                None => Vec::new(),
-            };
+            let messages =
+                match selected.and_then(|messages| self.remove_withheld(reader, messages)) {
+                    Some(messages) => messages,
+                    // All selected messages were skipped, and others can follow them.
+                    None if Instant::now() < deadline + SKIP_TIME => continue,
+                    None => Vec::new(),
+                };
             if !messages.is_empty() {
                 count(&self.store.metrics.fetched, messages.len());
                 return Ok(messages);
@@ -581,7 +588,7 @@ impl Mailboxes {
                 return Ok(Vec::new());
             }
 
-            // The caller's permissions can have changed during the wait.
+            // Authorize again, because the permissions can have changed during the wait.
             let current = self.store.context.refresh(caller);
             let current = current.ok_or_else(|| Error::no_tenant(&caller.tenant))?;
             self.authorize(&current, Action::Consume, address)?;
@@ -590,7 +597,11 @@ impl Mailboxes {
 
     /// Returns the messages that the observer does not withhold, or `None` if it has withheld all
     /// leased messages, so that more can be available.
-    fn hand_over(&self, reader: Reader<'_>, mut messages: Vec<Message>) -> Option<Vec<Message>> {
+    fn remove_withheld(
+        &self,
+        reader: Reader<'_>,
+        mut messages: Vec<Message>,
+    ) -> Option<Vec<Message>> {
         let has_leased = reader.lease.is_some() && !messages.is_empty();
         self.store.observe(|observer| {
             messages.retain_mut(|message| observer.on_fetched(reader, message))
@@ -605,6 +616,7 @@ impl Mailboxes {
     }
 
     /// Creates a group at `start`, or moves it there, and returns its lease id.
+    /// A group without leases has no such id. Fails if an existing group is of the other kind.
     async fn join(
         &self,
         target: &MailboxRef,
@@ -700,7 +712,9 @@ impl Mailboxes {
         outcome: Outcome,
     ) -> Result<()> {
         let target = self.access(caller, Action::Consume, address).await?;
-        let reading = self.begin_reading(caller, address);
+        // Only the owner of an agent with this mailbox gets a guard. Until it is dropped, the agent
+        // service knows that the agent is reading.
+        let agent_guard = self.begin_reading(caller, address);
         let (entry, next_id, lease_id) = self.store.update(&target, |mailbox, _| {
             let lease_id = mailbox.group_mut(group).and_then(|group| group.state.lease_id);
             (mailbox.entry(id), mailbox.next_id, lease_id)
@@ -718,9 +732,12 @@ impl Mailboxes {
             Some(_) | None => return Err(message_not_found()),
         };
 
+        // A group with leases settles this one message. It can carry the task of an agent, so the
+        // agent service learns the outcome first.
         if let Some(lease_id) = lease_id {
-            let is_worker = reading.is_some();
-            if is_worker && let Some(message) = self.store.read(&target, &[entry]).await?.pop() {
+            let is_agent_owner = agent_guard.is_some();
+            if is_agent_owner && let Some(message) = self.store.read(&target, &[entry]).await?.pop()
+            {
                 let reader = Reader { caller, address, group: Some(group), lease: None };
                 self.store.observe(|observer| observer.on_settled(reader, &message, outcome));
             }
@@ -728,6 +745,7 @@ impl Mailboxes {
             return self.leases.settle(group, entry, outcome).await;
         }
 
+        // A group without leases moves its cursor instead, which also covers earlier messages.
         self.store.open_group(&target, group, |mailbox| Ok(cursor_group(mailbox, group)))?;
         sharing::acknowledge(&self.store, caller, &target, group, entry)?;
         self.store.save_group(&target, group).await
@@ -859,7 +877,8 @@ impl Mailboxes {
             Some(group) => self.take(&target, group, &poll.cursors).await?,
             None => self.read_from(&target, &poll.cursors, limit_of(None)).await?,
         };
-        // With `None`, the selected messages were gone, and the next step can find others at once.
+        // Wait only if nothing was selected. `None` means that the selected messages were gone, so
+        // the next step can find others at once.
         if selected.as_ref().is_some_and(Vec::is_empty) {
             self.wait(caller, changed, Instant::now() + poll.wait, None).await;
         }
@@ -872,7 +891,7 @@ impl Mailboxes {
         }
         count(&self.store.metrics.fetched, messages.len());
         let reader = Reader { caller, address, group: None, lease: None };
-        Ok(self.hand_over(reader, messages).unwrap_or_default())
+        Ok(self.remove_withheld(reader, messages).unwrap_or_default())
     }
 
     /// Takes the next message of a group at or after `floor`, and durably moves the group past it.

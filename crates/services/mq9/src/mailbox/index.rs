@@ -227,7 +227,7 @@ impl Index {
         target: &MailboxRef,
         entry: Entry,
         limits: &Limits,
-        owner_max: u64,
+        owner_memory_max: u64,
     ) -> Result<()> {
         let mailbox = self.get(&target.address).ok_or_else(|| not_found(&target.address))?;
         let (added_messages, added_bytes) = match mailbox.replaced_by(&entry) {
@@ -239,24 +239,24 @@ impl Index {
 
         // Any client can fill an open mailbox, so a quarter stays free for the owner's other ones.
         let share = |limit: u64| if mailbox.is_open() { limit - limit / 4 } else { limit };
-        let owner_bytes = share(limits.bytes_per_user);
-        let owner_max = share(owner_max);
+        let owner_bytes_max = share(limits.bytes_per_user);
+        let owner_memory_max = share(owner_memory_max);
 
-        let limit = if usage.messages + added_messages > limits.messages_per_mailbox {
+        let exceeded = if usage.messages + added_messages > limits.messages_per_mailbox {
             "messages per mailbox"
         } else if usage.bytes + added_bytes > limits.bytes_per_mailbox {
             "bytes per mailbox"
-        } else if self.usage_of(&owner).bytes + added_bytes > owner_bytes {
+        } else if self.usage_of(&owner).bytes + added_bytes > owner_bytes_max {
             "mailbox bytes per user"
         } else {
-            return self.admit_memory(&owner, owner_max);
+            return self.admit_memory(&owner, owner_memory_max);
         };
 
         let message = format!(
             "mailbox {} is full; acknowledge or delete its messages, or raise {}",
             target.address,
-            model::reached_limits::setting(limit).unwrap_or_default()
+            model::reached_limits::setting(exceeded).unwrap_or_default()
         );
-        Err(Error::limit(limit, message))
+        Err(Error::limit(exceeded, message))
     }
 }

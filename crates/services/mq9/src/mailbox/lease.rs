@@ -152,7 +152,7 @@ impl Leases {
     pub(super) async fn lease(
         &self,
         group: LeaseGroup<'_>,
-        time: Duration,
+        lease_time: Duration,
         limit: usize,
         allowance: Allowance,
     ) -> Result<Option<Vec<Message>>> {
@@ -190,7 +190,7 @@ impl Leases {
                 continue;
             }
 
-            let has_messages = self.prepare(group, priority, time).await?;
+            let has_messages = self.prepare_consumer(group, priority, lease_time).await?;
             if !has_messages {
                 continue;
             }
@@ -198,7 +198,7 @@ impl Leases {
             let has_others = !messages.is_empty();
             for pulled in self.pull(group, priority, wanted, delivery_limit, has_others).await? {
                 has_pulled = true;
-                if let Some(message) = self.accept(group, priority, pulled).await? {
+                if let Some(message) = self.deliver_or_settle(group, priority, pulled).await? {
                     bytes += message_bytes(&message) as usize;
                     messages.push(message);
                 }
@@ -206,14 +206,14 @@ impl Leases {
         }
 
         if has_pulled {
-            self.wake_after(group, time)?;
+            self.wake_after(group, lease_time)?;
         }
         Ok(if has_pulled && messages.is_empty() { None } else { Some(messages) })
     }
 
     /// Creates or updates the shared consumer of a priority. Returns `false` if the group has no
     /// message of that priority.
-    async fn prepare(
+    async fn prepare_consumer(
         &self,
         group: LeaseGroup<'_>,
         priority: Priority,
@@ -245,7 +245,8 @@ impl Leases {
         let put = ConsumerOperation::Put(Box::new(config), PutMode::CreateOrUpdate);
         let configured_time = match operate(store, (group.id, priority), put).await {
             Ok(_) => Some(time),
-            // Another member has just created the consumer, at another offset.
+            // Another member has just created the consumer, at another offset. Use it, and record
+            // no lease time, so that the next fetch configures it again.
             Err(RequestError::Consumer(ConsumerError::Immutable(_))) => None,
             Err(error) => return store.checked(Err(error.into())),
         };
@@ -305,13 +306,14 @@ impl Leases {
     }
 
     /// Returns a delivered message, or settles it if it is gone or beyond the delivery limit.
-    async fn accept(
+    async fn deliver_or_settle(
         &self,
         group: LeaseGroup<'_>,
         priority: Priority,
         pulled: Pulled,
     ) -> Result<Option<Message>> {
-        // Slots are reused, so the record can belong to an earlier mailbox.
+        // Ignore a record of an earlier mailbox. Its subject can match, because the slot number in
+        // the subject is reused.
         let message = pulled
             .record
             .filter(|record| record.mailbox == group.target.id)
@@ -374,7 +376,7 @@ impl Leases {
             return Ok(());
         };
 
-        // Another user may have taken the address since.
+        // Accept only a mailbox of the same owner, because another user can have taken the address.
         let target = store.with_index(|index| {
             let found =
                 index.live(&address, now_ms()).filter(|mailbox| mailbox.definition.owner == owner);
@@ -429,6 +431,7 @@ impl Leases {
     }
 
     /// Settles a leased message durably.
+    /// Only `Processed` and `Reject` end its deliveries, so only they can advance the cursor.
     pub(super) async fn settle(
         &self,
         group: LeaseGroup<'_>,
@@ -450,25 +453,29 @@ impl Leases {
                     .update_group(group.target, group.name, |group| group.lease_times[lane])?;
                 return self.wake_after(group, time.unwrap_or_default());
             }
-            Outcome::Reject => {
-                // This fails if the message was never leased, and renews its lease for the copy.
-                self.acknowledge(group, entry, AckOutcome::InProgress).await?;
-                // A repeated rejection must not create a second dead letter.
-                let message = if self.is_unsettled(group, entry).await? {
-                    self.store.read(group.target, &[entry]).await?.pop()
-                } else {
-                    None
-                };
-                if let Some(message) = &message {
-                    self.dead_letter(group.target, message.clone()).await?;
-                }
-
-                self.acknowledge(group, entry, AckOutcome::Processed).await?;
-                self.report_abandoned(group, message.as_ref());
-            }
+            Outcome::Reject => self.reject(group, entry).await?,
         }
 
         self.advance_cursor(group, entry.priority).await
+    }
+
+    /// Copies a leased message to the dead-letter mailbox, and then acknowledges it.
+    async fn reject(&self, group: LeaseGroup<'_>, entry: Entry) -> Result<()> {
+        // This fails if the message was never leased, and renews its lease for the copy.
+        self.acknowledge(group, entry, AckOutcome::InProgress).await?;
+        // A repeated rejection must not create a second dead letter.
+        let message = if self.is_unsettled(group, entry).await? {
+            self.store.read(group.target, &[entry]).await?.pop()
+        } else {
+            None
+        };
+        if let Some(message) = &message {
+            self.dead_letter(group.target, message.clone()).await?;
+        }
+
+        self.acknowledge(group, entry, AckOutcome::Processed).await?;
+        self.report_abandoned(group, message.as_ref());
+        Ok(())
     }
 
     /// Returns `false` if a leased message was already acknowledged or rejected.

@@ -31,8 +31,8 @@ const SLEEP_MAX_MS: i64 = 3_600_000;
 /// Runs until the store closes.
 pub(super) async fn run(store: Arc<Store>) {
     loop {
-        let due = store.with_index(|index| take_due(index, &store.metrics));
-        release_delayed(&store, due).await;
+        let delayed_messages = store.with_index(|index| take_due(index, &store.metrics));
+        release_delayed(&store, delayed_messages).await;
 
         if store.with_index(|index| !index.garbage.is_empty() && index.collect_ms <= now_ms()) {
             let collected = collect(&store).await.inspect_err(|error| warn(&store, error));
@@ -40,11 +40,11 @@ pub(super) async fn run(store: Arc<Store>) {
             store.with_index(|index| index.collect_ms = now_ms() + pause_ms);
         }
 
-        let due_ms = store.with_index(|index| {
+        let wake_ms = store.with_index(|index| {
             index.sleeps_until_ms = index.due_ms();
             index.sleeps_until_ms
         });
-        let sleep_ms = due_ms.saturating_sub(now_ms()).clamp(0, SLEEP_MAX_MS).unsigned_abs();
+        let sleep_ms = wake_ms.saturating_sub(now_ms()).clamp(0, SLEEP_MAX_MS).unsigned_abs();
         tokio::select! {
             biased;
             () = store.closed() => return,

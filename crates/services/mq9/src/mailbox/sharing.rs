@@ -45,7 +45,8 @@ pub(super) async fn hold_next(
         store.context.spawn(watch(store.clone(), caller.clone(), target, group, member));
     }
 
-    // Otherwise, an acknowledgement after a restart would cover the messages of other workers.
+    // Store that the group now tracks gaps before returning the messages. Otherwise, an
+    // acknowledgement after a restart would cover the messages of other workers.
     if is_unsaved {
         store.save_group(target, group).await?;
     }
@@ -78,7 +79,7 @@ fn select(
     let mut holds = std::mem::take(&mut mailbox.group_mut(name)?.holds);
     holds.retain(|id| mailbox.entry(id).is_some());
 
-    // From the second member on, acknowledgements can arrive out of order.
+    // Start to track gaps at the second member, because acknowledgements can then be out of order.
     let group = mailbox.group_mut(name)?;
     let is_unsaved = group.state.gaps.is_none() && holds.has_others(member);
     if is_unsaved {
@@ -145,7 +146,8 @@ pub(super) fn acknowledge(
             return Some(());
         };
 
-        // The messages that the frontier passes become gaps, except for the covered ones.
+        // Move the frontier, which is the id after the highest acknowledged one. The messages that
+        // it passes become gaps, unless this acknowledgement covers them.
         let mut state = group.state.clone();
         let from_id = gaps.frontiers[lane].max(state.cursors[lane]);
         let passed = mailbox.lane(entry.priority, from_id).map(|passed| passed.id);

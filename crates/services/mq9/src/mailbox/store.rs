@@ -217,7 +217,9 @@ impl Store {
         index.admit_message(target, entry, &self.limits, self.owner_memory_max())
     }
 
-    /// Stores a message and returns its id. A message with a `delay_offset` was admitted before.
+    /// Stores a message and returns its id. For a message whose delay has ended, `delay_offset` is
+    /// the offset of its delayed copy. Such a message was checked against the limits when it was
+    /// sent.
     pub(super) async fn append(
         self: &Arc<Self>,
         target: &MailboxRef,
@@ -304,7 +306,8 @@ impl Store {
         target: &MailboxRef,
         message: Message,
     ) -> Result<()> {
-        // It needs room of its own, because the message with its key stays until then.
+        // Check the limits without the key, because the message that this one replaces keeps its
+        // room until the delay ends.
         let keyless = Message { key: None, ..message.clone() };
         let due_ms = message.created_ms;
         let bytes = message_bytes(&message);

@@ -24,7 +24,7 @@ pub const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// The steps of [`copy`] that depend on the origin and the destination.
 ///
-/// An error in any step ends the loop. The task is then created again from its checkpoint.
+/// An error in any step ends the loop. The task is then created again from its bookmark.
 #[allow(clippy::missing_errors_doc, reason = "all steps fail alike, as described above")]
 pub trait CopyTask: Send {
     /// The records of one round, with everything that the later steps need to know about them.

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::Broker;
+use broker::TenantBroker;
 use broker_api::{AccessRequest, Request, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
@@ -84,7 +84,7 @@ pub fn authorize_input(
 pub struct Creator {
     identity: Arc<Identity>,
     /// A tenant that is deleted and created again has another broker.
-    tenant: Weak<Broker>,
+    tenant: Weak<TenantBroker>,
     destinations: Vec<Destination>,
 }
 
@@ -92,7 +92,7 @@ impl Creator {
     /// Decodes the result of [`broker::CallerInfo::encode_with_scope`] for a task of a tenant. Returns
     /// `None` if it is malformed.
     pub fn restore(
-        tenant: &Arc<Broker>,
+        tenant: &Arc<TenantBroker>,
         stored: Bytes,
         destinations: Vec<Destination>,
     ) -> Option<Self> {

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-/// The reason why a task has stopped. The task then starts again from its checkpoint. The text is
+/// The reason why a task has stopped. The task then starts again from its bookmark. The text is
 /// logged and shown to operators, so it must not contain payloads or secrets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

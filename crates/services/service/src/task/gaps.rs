@@ -120,7 +120,7 @@ impl Gaps {
             }
 
             next = end;
-            // A timer would extend a shorter pause.
+            // Skip a pause below one millisecond, because the timer would round it up.
             if pause >= Duration::from_millis(1) {
                 tokio::time::sleep(pause).await;
             }

@@ -13,7 +13,7 @@ use crate::{LocalClient, calls};
 /// Maximum number of streams that one pipeline or connector reads. Each buffers about 256 KiB.
 const INPUT_STREAMS_MAX: usize = 64;
 
-/// The position of a task that has no checkpoint.
+/// The position of a task that has no bookmark.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Start {
     /// The oldest stored record.

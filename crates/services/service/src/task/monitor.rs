@@ -19,7 +19,7 @@ use crate::task::health::Health;
 use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;
 use crate::task::{
-    CheckpointSlot, Creator, Input, ReplayInbox, Start, TaskAlarm, TaskError, authorize_input,
+    BookmarkSlot, Creator, Input, ReplayInbox, Start, TaskAlarm, TaskError, authorize_input,
     default_partition, log_lost_position, log_origin_gap,
 };
 
@@ -103,7 +103,7 @@ pub struct TaskMonitor {
     /// `None` for a task of the configuration file, which has all permissions in its tenant.
     creator: Option<Creator>,
     replays: ReplayInbox,
-    /// The start of the keys of the checkpoints.
+    /// The start of the keys of the bookmarks.
     key_prefix: String,
     /// Notifies the attempt that the stored pause flag has changed.
     pause_changed: watch::Sender<()>,
@@ -113,7 +113,7 @@ pub struct TaskMonitor {
 
 impl TaskMonitor {
     /// Creates a monitor. `noun` is `pipeline` or `connector`, and `status` describes the task.
-    /// `state_name` identifies its checkpoints.
+    /// `state_name` identifies its bookmarks.
     pub fn new(
         context: &ServiceContext,
         noun: &str,
@@ -189,7 +189,7 @@ impl TaskMonitor {
         self.lock().input.clone()
     }
 
-    /// Returns the key of one of the task's checkpoints.
+    /// Returns the key of one of the task's bookmarks.
     pub(super) fn key(&self, name: &str) -> Bytes {
         format!("{}/{name}", self.key_prefix).into()
     }
@@ -263,14 +263,14 @@ impl TaskMonitor {
         );
     }
 
-    /// See [`ServiceContext::checkpoints_lost_at_ms`].
-    pub fn can_have_lost_checkpoint(&self) -> bool {
-        self.context.checkpoints_lost_at_ms().is_some()
+    /// See [`ServiceContext::bookmarks_lost_at_ms`].
+    pub fn can_have_lost_bookmark(&self) -> bool {
+        self.context.bookmarks_lost_at_ms().is_some()
     }
 
     /// Counts and logs a gap of unknown size for a task that cannot tell whether it has run before,
     /// unless it has counted one since the start.
-    pub fn count_lost_checkpoint(&self) {
+    pub fn count_lost_bookmark(&self) {
         if self.lock().status.gaps > 0 {
             return;
         }
@@ -343,7 +343,7 @@ impl TaskMonitor {
         tasks.iter().for_each(AbortHandle::abort);
     }
 
-    /// Connects a privileged client, for checkpoints and for the settings of streams. Records must be
+    /// Connects a privileged client, for bookmarks and for the settings of streams. Records must be
     /// read and written with the client of the attempt.
     ///
     /// # Errors
@@ -411,8 +411,8 @@ impl TaskMonitor {
     async fn read_pause_flag(
         &self,
         client: &LocalClient,
-    ) -> Result<(CheckpointSlot, bool), TaskError> {
-        let read = CheckpointSlot::read(client, default_partition(), self.key("pause"));
+    ) -> Result<(BookmarkSlot, bool), TaskError> {
+        let read = BookmarkSlot::read(client, default_partition(), self.key("pause"));
         let (slot, value) =
             read.await.map_err(|error| TaskError::failed("read the checkpoint", error))?;
         Ok((slot, value.as_deref() == Some(PAUSED)))
@@ -499,7 +499,8 @@ impl TaskMonitor {
             let Err(error) = self.run_attempt(&before.tenant, &attempt).await else { continue };
 
             if self.context.broker(&before.tenant).is_none() {
-                // The data of a deleted tenant is removed only when it has no client left.
+                // Drop the cursor with its client, because the data of a deleted tenant is removed
+                // only when it has no client left.
                 self.lock().cursor = None;
             }
             if let Some(creator) = &self.creator
@@ -573,7 +574,7 @@ impl TaskMonitor {
         };
         task.abort();
 
-        // The attempt can have reported its own state after the change.
+        // Set the state again after a resume, because the paused attempt can have overwritten it.
         if result.is_ok() && is_paused {
             self.set_state(StreamTaskState::Starting);
         }

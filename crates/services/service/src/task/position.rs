@@ -206,7 +206,7 @@ impl CopyPosition {
     }
 
     /// Records that all offsets below `next` are passed. The history must include their epochs.
-    /// `partitions` is the number of positions that share a checkpoint.
+    /// `partitions` is the number of positions that share a bookmark.
     pub fn advance(&mut self, history: &History, next: u64, partitions: usize) {
         let is_before_epochs = history.epochs.first().is_none_or(|(_, first)| next <= *first);
         match self.epochs.last_mut() {

@@ -76,7 +76,7 @@ pub struct StreamReader {
     /// The number of streams that have been opened.
     opened: u32,
     /// The streams that store the subjects now, while the records before that change are being read.
-    changed: Option<Vec<StreamStatus>>,
+    next_streams: Option<Vec<StreamStatus>>,
     /// `true` if the records of several partitions are returned in the order of their timestamps.
     by_time: bool,
     /// `true` if a buffer has run empty, so that the oldest record is unknown.
@@ -110,7 +110,7 @@ impl StreamReader {
             streams: Vec::new(),
             unused_default: None,
             opened: 0,
-            changed: None,
+            next_streams: None,
             by_time,
             needs_refill: false,
             check_at: Instant::now() + CHECK_INTERVAL,
@@ -119,7 +119,8 @@ impl StreamReader {
         };
         let cx = reader.cx.clone();
 
-        // A changed input that starts at the first record also wants the older records.
+        // `unused_default` is the position from which the default stream will be read if it takes
+        // the subjects over. Keep it, unless a changed input also wants the older records.
         if let Some(stored) = &stored {
             let is_same_input = cx.input.stream.is_none() && stored.has_filter_of(&cx.input);
             if is_same_input || cx.input.start == Start::New {
@@ -135,17 +136,14 @@ impl StreamReader {
         if let Some(stored) = &stored {
             reader.resume(stored, &wanted).await?;
         } else {
-            for stream in &wanted {
-                reader.add(stream, Origin::At(cx.input.start)).await?;
-            }
-            let has_removals = reader.streams.iter().any(|stream| stream.has_removals);
-            reader.can_have_skipped = cx.monitor.can_have_lost_checkpoint()
-                && (cx.input.start == Start::New || has_removals);
+            reader.start(&wanted).await?;
         }
 
         let reads_default = reader.streams.iter().any(|stream| stream.name == DEFAULT_STREAM);
         let wants_default = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
-        // An input that names another stream leaves matching records unread, which `first` can want later.
+        // Remember the end of an unused default stream. Do not do so if the input names another
+        // stream and starts at `first`, because it can later want the records that it has left
+        // unread.
         let can_keep = cx.input.start == Start::New || cx.input.stream.is_none();
         if can_keep && !reads_default && !wants_default && reader.unused_default.is_none() {
             reader.unused_default = default_end.ok();
@@ -154,6 +152,18 @@ impl StreamReader {
         reader.report_streams();
         reader.report_position();
         Ok(reader)
+    }
+
+    /// Opens the streams of a task that has no stored position, at the start that its input names.
+    async fn start(&mut self, wanted: &[StreamStatus]) -> Result<(), TaskError> {
+        for stream in wanted {
+            self.add(stream, Origin::At(self.cx.input.start)).await?;
+        }
+
+        let has_removals = self.streams.iter().any(|stream| stream.has_removals);
+        self.can_have_skipped = self.cx.monitor.can_have_lost_bookmark()
+            && (self.cx.input.start == Start::New || has_removals);
+        Ok(())
     }
 
     /// Opens the streams of a stored position. Those that the input no longer selects are read to their
@@ -178,15 +188,22 @@ impl StreamReader {
         if !self.streams.is_empty() {
             return self.plan_change(wanted.to_vec()).await;
         }
+        self.open_replacements(wanted, has_same_filter).await
+    }
 
-        // No stream of the stored position is left, so the wanted ones are opened at once.
+    /// Opens the wanted streams at once, because no stream of the stored position is left.
+    async fn open_replacements(
+        &mut self,
+        wanted: &[StreamStatus],
+        has_same_filter: bool,
+    ) -> Result<(), TaskError> {
         for stream in wanted {
             if let Some(position) = self.take_unused(stream) {
                 self.add(stream, Origin::Unused(&position)).await?;
                 continue;
             }
 
-            let task = cx.monitor.label();
+            let task = self.cx.monitor.label();
             let name = String::from_utf8_lossy(&stream.name);
             tracing::warn!(
                 "{task} has a position in another stream; reading {name} from its start"
@@ -227,7 +244,7 @@ impl StreamReader {
         self.cx.monitor.count_origin_gaps(gaps.sum());
         self.cx.monitor.count_deleted_streams(std::mem::take(&mut self.deleted_streams));
         if std::mem::take(&mut self.can_have_skipped) {
-            self.cx.monitor.count_lost_checkpoint();
+            self.cx.monitor.count_lost_bookmark();
         }
         self.cx.monitor.report_started();
     }
@@ -303,7 +320,7 @@ impl StreamReader {
     ///
     /// Fails if a stream was deleted or cannot be read.
     pub async fn fill(&mut self, deadline: Option<Instant>) -> Result<bool, TaskError> {
-        if self.changed.is_some() || Instant::now() >= self.check_at {
+        if self.next_streams.is_some() || Instant::now() >= self.check_at {
             Box::pin(self.follow_streams()).await?;
         }
 
@@ -333,7 +350,7 @@ impl StreamReader {
             }
         }
         // The streams that have yet to be opened can have a backlog.
-        Ok(self.changed.is_none())
+        Ok(self.next_streams.is_none())
     }
 
     fn partition_count(&self) -> usize {
@@ -381,8 +398,9 @@ impl StreamReader {
             for (index, reply) in replies {
                 self.streams[index].store(reply).await?;
             }
-            // With several filters, a reply can have only records of other subjects.
-            if !self.is_empty() || self.changed.is_some() || Instant::now() >= until {
+            // Wait again if nothing was buffered. With several filters, a reply can have only other
+            // subjects.
+            if !self.is_empty() || self.next_streams.is_some() || Instant::now() >= until {
                 return Ok(!self.is_empty());
             }
         }
@@ -396,7 +414,7 @@ impl StreamReader {
         for stream in &mut self.streams {
             stream.mark_end().await?;
         }
-        self.changed = Some(wanted);
+        self.next_streams = Some(wanted);
         Ok(())
     }
 
@@ -411,19 +429,20 @@ impl StreamReader {
         if Instant::now() >= self.check_at {
             self.check_at = Instant::now() + CHECK_INTERVAL;
             self.streams.iter().try_for_each(StreamInput::authorize)?;
-            if self.changed.is_none() {
+            if self.next_streams.is_none() {
                 let unused = self.unused_default.as_deref();
                 let wanted = find_wanted_streams(&cx.client, &cx.input, unused).await?;
                 self.plan_change(wanted).await?;
             }
         }
 
+        // Change the streams only after each is read up to the end that `plan_change` has marked.
         for stream in &mut self.streams {
             if !stream.has_passed_mark().await? {
                 return Ok(());
             }
         }
-        let Some(wanted) = self.changed.take() else { return Ok(()) };
+        let Some(wanted) = self.next_streams.take() else { return Ok(()) };
 
         for stream in &wanted {
             if !self.reads(stream) {

@@ -206,14 +206,14 @@ impl<T: Deliverable> Refusals<T> {
         new: Vec<T>,
     ) -> Result<Delivery<T>, TaskError> {
         let mut done = Delivery { sent: 0, rejected: Vec::new() };
-        let is_due = self.retry_at.is_some_and(|at| at <= Instant::now());
-        if !self.held.is_empty() && (is_due || !new.is_empty()) {
+        let is_retry_due = self.retry_at.is_some_and(|at| at <= Instant::now());
+        if !self.held.is_empty() && (is_retry_due || !new.is_empty()) {
             // The oldest record always goes first, so that a repair keeps the order.
             let rest = self.held.split_off(1);
             let oldest = take(&mut self.held);
-            self.settle(target, oldest, &mut done).await?;
-            if is_due || self.held.is_empty() {
-                self.settle(target, rest, &mut done).await?;
+            self.send_or_hold(target, oldest, &mut done).await?;
+            if is_retry_due || self.held.is_empty() {
+                self.send_or_hold(target, rest, &mut done).await?;
             } else {
                 self.held.extend(rest);
             }
@@ -222,22 +222,22 @@ impl<T: Deliverable> Refusals<T> {
         if self.skipped.is_some() {
             self.look_ahead(target, new, &mut done).await?;
         } else {
-            self.settle(target, new, &mut done).await?;
+            self.send_or_hold(target, new, &mut done).await?;
             self.skip_excess();
         }
 
-        self.schedule_retry(done.sent, is_due);
+        self.schedule_retry(done.sent, is_retry_due);
         Ok(done)
     }
 
-    /// Sets the time of the next retry after a delivery of `sent` records. `is_due` is `true` if
+    /// Schedules the next retry after a delivery of `sent` records. `is_retry_due` is `true` if
     /// that delivery was itself a retry.
-    fn schedule_retry(&mut self, sent: usize, is_due: bool) {
+    fn schedule_retry(&mut self, sent: usize, is_retry_due: bool) {
         if sent > 0 || self.held.is_empty() {
             self.backoff.reset();
             self.retry_at = None;
         }
-        if !self.held.is_empty() && (is_due || self.retry_at.is_none()) {
+        if !self.held.is_empty() && (is_retry_due || self.retry_at.is_none()) {
             let delay = self.backoff.next_delay();
             // A time that is still set belongs to a retry that has delivered nothing.
             self.failed_retry = if self.retry_at.is_some() { Some(delay) } else { None };
@@ -245,9 +245,11 @@ impl<T: Deliverable> Refusals<T> {
         }
     }
 
-    /// Sends the records that follow the held ones. If one overtakes a refused record, a destination
-    /// that can undo this gets all of them again, because it can have been repaired between the two.
-    /// Returns `true` in that case, in which the refusals before an accepted record are confirmed.
+    /// Sends the records that follow the held ones, and returns each with its rejection, or with
+    /// `None` if it was accepted. If an accepted record has overtaken a refused one, the
+    /// destination can have been repaired between the two. The write is then undone if possible,
+    /// and all records are sent again. The flag is `true` after such a repetition, which confirms
+    /// the refusals before an accepted record.
     async fn send_in_order(
         &mut self,
         target: &mut impl Target<T>,
@@ -280,29 +282,19 @@ impl<T: Deliverable> Refusals<T> {
     }
 
     /// Sends the records that follow the held ones, and holds those after the last accepted one.
-    async fn settle(
+    /// An answer of `None` means that the record was accepted.
+    async fn send_or_hold(
         &mut self,
         target: &mut impl Target<T>,
         records: Vec<T>,
         done: &mut Delivery<T>,
     ) -> Result<(), TaskError> {
         let (answers, is_confirmed) = self.send_in_order(target, records).await?;
+        let decided_count = self.take_decided(&answers);
 
-        // The first `decided` records are not held, because the destination has accepted them or a
-        // later one, now or in the previous attempt.
-        let decided = match answers.iter().rposition(|(_, answer)| answer.is_none()) {
-            Some(last_accepted) => {
-                self.overtaken = 0;
-                last_accepted + 1
-            }
-            None => {
-                let overtaken = self.overtaken.min(answers.len());
-                self.overtaken -= overtaken;
-                overtaken
-            }
-        };
-
-        let mut unconfirmed = if decided > 0 { take(&mut self.held) } else { Vec::new() };
+        // A refusal before an accepted record suggests that the record is at fault. It is confirmed
+        // once the record has been refused again after that acceptance.
+        let mut unconfirmed = if decided_count > 0 { take(&mut self.held) } else { Vec::new() };
         let mut accepted = None;
         let mut rejected = Vec::new();
         for (index, (record, answer)) in answers.into_iter().enumerate() {
@@ -311,10 +303,10 @@ impl<T: Deliverable> Refusals<T> {
                     done.sent += 1;
                     accepted = Some(record);
                 }
-                Some(refusal) if index < decided && is_confirmed => {
+                Some(refusal) if index < decided_count && is_confirmed => {
                     rejected.push((record, refusal.describe()));
                 }
-                Some(_) if index < decided => unconfirmed.push(record),
+                Some(_) if index < decided_count => unconfirmed.push(record),
                 Some(Rejection::Invalid(reason)) => rejected.push((record, reason)),
                 Some(refusal) if !record.can_wait() => rejected.push((record, refusal.describe())),
                 Some(refusal) => {
@@ -326,12 +318,31 @@ impl<T: Deliverable> Refusals<T> {
             }
         }
 
+        // Try the overtaken records again before they become dead letters. If many fail, repeat an
+        // accepted record, so that an outage ends the attempt instead.
         let failures = confirm(target, unconfirmed, done).await?;
         if failures > TRUSTED_FAILURES_MAX {
             send_again(target, accepted).await?;
         }
         done.rejected.extend(rejected);
         Ok(())
+    }
+
+    /// Returns how many leading records are not held, because the destination has accepted them or
+    /// a later one, now or in the previous attempt. Deducts them from `overtaken`.
+    #[inline]
+    fn take_decided(&mut self, answers: &Answers<T>) -> usize {
+        match answers.iter().rposition(|(_, answer)| answer.is_none()) {
+            Some(last_accepted) => {
+                self.overtaken = 0;
+                last_accepted + 1
+            }
+            None => {
+                let overtaken = self.overtaken.min(answers.len());
+                self.overtaken -= overtaken;
+                overtaken
+            }
+        }
     }
 
     /// Skips the held records beyond the limits. The first record is always held.
@@ -348,6 +359,8 @@ impl<T: Deliverable> Refusals<T> {
     }
 
     /// Tries records that follow skipped ones, and that the task will read again.
+    /// Sets `self.rewind` once the destination accepts records, so that the task returns to the
+    /// skipped ones.
     async fn look_ahead(
         &mut self,
         target: &mut impl Target<T>,
@@ -366,7 +379,8 @@ impl<T: Deliverable> Refusals<T> {
 
         for (record, answer) in send(target, records).await? {
             if answer.is_none() {
-                // The acceptance can have been a single success during an outage.
+                // After failures, require a second acceptance, because one can occur during an
+                // outage.
                 if matches!(self.cause, Rejection::Failed(_)) {
                     send_again(target, Some(record)).await?;
                 }

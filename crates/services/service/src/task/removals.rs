@@ -126,7 +126,8 @@ pub struct RemovalRules<'a> {
 
 impl RemovalRules<'_> {
     /// Returns the offsets of `unread` that a partition has removed since the copier first saw it.
-    /// It uses up the initial holes among them.
+    /// Of the earlier deletions, only the number is known (`initial_holes`). That many removed
+    /// offsets below `initial_end` are therefore left out, and the number is reduced by them.
     fn take_removed(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Vec<Range<u64>> {
         let first = origin.contents.first;
         let lowest = if self.initial_holes.is_some() { first } else { first.max(self.initial_end) };
@@ -155,6 +156,8 @@ impl RemovalRules<'_> {
         let removed = self.take_removed(origin, unread);
         let removed = ranges::subtract(&removed, &self.gaps.unselected);
         let removed = ranges::subtract(&removed, self.excluded);
+        // `unseen` counts the removed records whose subjects were never noted, so the filters may
+        // or may not have selected them.
         let (removed, unseen) = match self.seen.map(SeenOffsets::lock) {
             None => (removed, 0),
             Some(seen) => {

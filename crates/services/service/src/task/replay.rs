@@ -1,7 +1,7 @@
 //! Gives the dead letters of a task to that task again, without publishing them.
 //!
-//! A checkpoint has the offsets up to which the dead letters are replayed. It is stored after the task
-//! has committed them, so a crash can repeat one batch.
+//! A bookmark has the offsets up to which the dead letters are replayed. It is stored after the
+//! task has committed them, so a crash can repeat one batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +16,7 @@ use model::system_subjects::is_server_event;
 use tokio::sync::{Notify, oneshot};
 
 use crate::task::{
-    BATCH_BYTES_MAX, CheckpointSlot, Rejected, TaskError, TaskMonitor, default_partition,
+    BATCH_BYTES_MAX, BookmarkSlot, Rejected, TaskError, TaskMonitor, default_partition,
     encode_position, find_streams,
 };
 use crate::{LocalClient, calls};
@@ -93,7 +93,7 @@ pub fn start_replay(monitor: &Arc<TaskMonitor>, filter: Filter, streams: Vec<Str
     });
 }
 
-/// Deletes the checkpoint of the replays of a stopped task.
+/// Deletes the bookmark of the replays of a stopped task.
 ///
 /// # Errors
 ///
@@ -101,7 +101,7 @@ pub fn start_replay(monitor: &Arc<TaskMonitor>, filter: Filter, streams: Vec<Str
 pub async fn forget_replays(monitor: &TaskMonitor) -> Result<(), TaskError> {
     let client = monitor.connect_system()?;
     let key = monitor.key("replay");
-    let removed = CheckpointSlot::remove(&client, &default_partition(), &key).await;
+    let removed = BookmarkSlot::remove(&client, &default_partition(), &key).await;
     removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
 }
 
@@ -116,7 +116,7 @@ async fn replay(
     streams: &[StreamStatus],
 ) -> Result<(), TaskError> {
     let client = monitor.connect_system()?;
-    let stored = CheckpointSlot::read(&client, default_partition(), monitor.key("replay")).await;
+    let stored = BookmarkSlot::read(&client, default_partition(), monitor.key("replay")).await;
     let (mut slot, stored) = stored.map_err(failed)?;
     let mut offsets: BTreeMap<String, u64> =
         stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
@@ -195,8 +195,8 @@ async fn read(
 }
 
 /// Replaces a dead letter with its original record, if that still exists. A client can forge a dead
-/// letter, so only the original can prove a sender or an event of the server. Returns `false` for an
-/// event without that proof.
+/// letter, so only the original can prove a sender or an event of the server. Returns whether the
+/// letter may be replayed, which is the case unless it claims to be an event and has no original.
 async fn restore(
     client: &LocalClient,
     origins: &[StreamStatus],

@@ -130,8 +130,9 @@ impl StreamInput {
             reader.has_removals |= history.first > history.start();
 
             let creation = CopyPosition::at(history.start());
-            let mut passed = match origin {
-                // An added partition has only records that the task has wanted.
+            let mut position = match origin {
+                // A partition without a stored position was added later, so all its records are
+                // read.
                 Origin::Stored(stored) | Origin::Unused(stored) => {
                     stored.of_partition(partition).unwrap_or(creation)
                 }
@@ -140,17 +141,18 @@ impl StreamInput {
                 Origin::At(Start::New) => CopyPosition::at(history.end),
             };
 
-            let gaps = passed.rewind(&history, reader.cx.monitor.label());
+            // Move back if the partition no longer has the history that the task has read.
+            let gaps = position.rewind(&history, reader.cx.monitor.label());
             let next = match origin {
                 Origin::Stored(_) | Origin::Creation => {
                     reader.new_gaps += gaps;
-                    passed.next
+                    position.next
                 }
                 // The gaps before the first read are not losses.
-                Origin::Unused(_) | Origin::At(_) => passed.next.max(history.first),
+                Origin::Unused(_) | Origin::At(_) => position.next.max(history.first),
             };
-            passed.advance(&history, next, stream.partitions as usize);
-            reader.partitions.push(Partition::new(passed));
+            position.advance(&history, next, stream.partitions as usize);
+            reader.partitions.push(Partition::new(position));
         }
         Ok(reader)
     }
@@ -282,12 +284,16 @@ impl StreamInput {
         &mut self,
         reply: Result<TailBatch, RequestError>,
     ) -> Result<(), TaskError> {
-        // After a new deny, the broker withholds records, which the position must not pass.
+        // Authorize again, because after a new deny the broker withholds records, which the
+        // position must not pass.
         self.authorize()?;
         let batch = reply.map_err(|error| self.failed(error))?;
 
-        // A client can copy records of any subject into its own stream, and so imitate events.
+        // Accept server events only from the default stream or a named one, because a client can
+        // imitate them in its own stream.
         let trusts_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
+        // The upload buffer of a site has copies of records from its other streams. An input that
+        // names no stream already gets the originals.
         let skips_copies =
             self.cx.input.stream.is_none() && broker_api::is_site_buffer(self.name.as_ref());
         // The request has one covering filter, which can match further subjects.
@@ -309,8 +315,17 @@ impl StreamInput {
             state.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
         }
 
-        self.first = batch.next_offsets.first().map_or(0, |first| first.partition as usize);
-        for PartitionOffset { partition, offset } in batch.next_offsets {
+        self.advance_partitions(batch.next_offsets).await
+    }
+
+    /// Moves each partition to the offset at which a reply has ended.
+    #[inline]
+    async fn advance_partitions(
+        &mut self,
+        next_offsets: Vec<PartitionOffset>,
+    ) -> Result<(), TaskError> {
+        self.first = next_offsets.first().map_or(0, |first| first.partition as usize);
+        for PartitionOffset { partition, offset } in next_offsets {
             let partition = partition as usize;
             // The reply also reports the partitions that were added to the stream.
             while self.partitions.len() <= partition {

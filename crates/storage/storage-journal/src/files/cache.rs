@@ -95,7 +95,8 @@ impl DataFileCache {
                 lock(&self.open).insert(id, data_file.clone(), handles);
                 Ok(data_file)
             }
-            // The unchecked file is not cached, so a reader without a sink still gets the error.
+            // Open the file without its header and footer, because its extents can still be
+            // readable. Do not cache it, so that a reader without a sink still gets the error.
             (Err(error), Some(damage)) if error.is_damage() => {
                 let unchecked = DataFile::open_unchecked(&self.vfs, id, kind);
                 if unchecked.is_ok() {
@@ -107,7 +108,7 @@ impl DataFileCache {
         };
 
         match opened {
-            // A merge may have removed the file since the lookup.
+            // Ignore the error if a merge has removed the file since the lookup.
             Err(_) if !self.knows(id) => Ok(None),
             opened => opened.map(Some),
         }
@@ -120,7 +121,7 @@ impl DataFileCache {
         damage: &dyn DamageSink,
     ) -> Result<Vec<data_file::ExtentMeta>, FetchError> {
         let read = || self.open(id, None)?.map(|data_file| data_file.directory()).transpose();
-        // A failure counts as damage only if it repeats.
+        // Read again after a failure, because it counts as damage only if it repeats.
         let directory = read().or_else(|_| read()).map_err(|error| {
             if error.is_damage() {
                 damage.skip(NO_RECORDS, &error);
@@ -174,6 +175,8 @@ impl DataFileCache {
     }
 }
 
+type IndexAndFile = (Arc<ExtentIndex>, Arc<DataFile>);
+
 /// Runs queries on the extents of the cached files.
 #[derive(Debug)]
 pub(crate) struct ExtentQueries<'a> {
@@ -186,27 +189,19 @@ pub(crate) struct ExtentQueries<'a> {
 }
 
 impl ExtentQueries<'_> {
-    /// Runs `query` with a reader for the extent. The result is empty if the extent is skipped.
+    /// Runs `query` with a reader for the extent. With a damage sink, an extent whose file or index
+    /// is damaged is reported and skipped, and the result is `T::default()`.
     fn with<T: Default>(
         &self,
         extent: &Extent,
         query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
     ) -> Result<T, FetchError> {
-        let open = || -> Result<_, DataFileError> {
-            let data_file = match &self.object {
-                Some(object) => Some(object.clone()),
-                None => self.cache.open(FileId(extent.file), self.damage)?,
-            };
-            let Some(data_file) = data_file else { return Ok(None) };
-            Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
-        };
-
-        let mut opened = open();
+        let mut opened = self.open_extent(extent);
         if let Some(damage) = self.damage
             && opened.as_ref().is_err_and(DataFileError::is_damage)
         {
-            // A failure counts as damage only if it repeats.
-            opened = open();
+            // Try again, because a failure counts as damage only if it repeats.
+            opened = self.open_extent(extent);
             if let Err(error) = &opened
                 && error.is_damage()
             {
@@ -216,16 +211,30 @@ impl ExtentQueries<'_> {
             }
         }
         let opened = opened.map_err(|error| unreadable(&error))?;
-        // A merge has removed the file, so the caller must look up the extent again.
-        let Some((index, data_file)) = opened else { return Err(FetchError::Moved) };
+        let Some((index, data_file)) = opened else {
+            // A merge has removed the file, so the caller must look up the extent again.
+            return Err(FetchError::Moved);
+        };
 
         let mut reader = data_file.reader(&index);
         reader.damage = self.damage;
         let result = query(&reader).map_err(|error| unreadable(&error))?;
         if let Some(damage) = self.damage {
+            // The reader may have skipped damaged blocks. The sink decides whether the result is
+            // usable.
             damage.check_fatal()?;
         }
         Ok(result)
+    }
+
+    /// Returns the index and the file of an extent, or `None` if the file has been removed.
+    fn open_extent(&self, extent: &Extent) -> Result<Option<IndexAndFile>, DataFileError> {
+        let data_file = match &self.object {
+            Some(object) => Some(object.clone()),
+            None => self.cache.open(FileId(extent.file), self.damage)?,
+        };
+        let Some(data_file) = data_file else { return Ok(None) };
+        Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
     }
 
     /// Returns the last visible offset of each subject in an extent.
@@ -439,6 +448,7 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
             && let Some(oldest) = self.order.pop_front()
         {
             match self.map.get_mut(&oldest) {
+                // An entry that was used since its last turn gets a second chance.
                 Some(entry) if entry.used => {
                     entry.used = false;
                     self.order.push_back(oldest);

@@ -42,7 +42,7 @@ mod write;
 
 pub(crate) use copy::{copy_damage, copy_name, ensure_copy, is_copy, restore_from_copy};
 pub use layout::{KEY_BYTES_MAX, ReadError, TableCorruption, VALUE_BYTES_MAX, name};
-pub use merge::{Merged, merge, merged};
+pub use merge::{Merged, Tombstones, merge, merged};
 pub use read::{Entries, Table, verify};
 pub(crate) use salvage::salvage;
 pub use write::{TableStats, write};

@@ -60,7 +60,7 @@ pub(crate) fn put_batch(
     out.put_u32_le(0);
     payload(out);
 
-    // The two zeros in the header stand for the codec and the length, which are known only now.
+    // Fill in the codec and the payload length, for which zeros were written above.
     let length = out.len() - start - DATA_HEADER_BYTES;
     let length = u32::try_from(length).expect("a frame is at most 264 MiB");
     let attributes = out.get(start + DATA_HEADER_BYTES + BATCH_ATTRIBUTES_AT);
@@ -166,6 +166,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
     let last = last.filter(|last| *last >= base).ok_or(EntryError("count"))?;
 
     let mut fields = FieldReader { rest: frame.body.clone(), field: "subjects" };
+    // Skip the header and the record batch, which the remaining fields follow.
     fields.take(DATA_HEADER_BYTES + payload.len())?;
     let subjects = subjects(&mut fields, count)?;
 
@@ -196,6 +197,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
         base,
         last,
         max_timestamp_ms,
+        // A copied batch stores its own append time. Any other has that of its group.
         appended_ms: if is_copy { fields.i64()? } else { appended_ms },
         is_copy,
         subjects,
@@ -237,8 +239,8 @@ mod tag {
     pub(super) const SETTLE: u8 = 4;
     pub(super) const ROW: u8 = 5;
     pub(super) const POLICY: u8 = 7;
-    pub(super) const RELEASE: u8 = 8;
-    pub(super) const WAIVE: u8 = 9;
+    pub(super) const UPDATE_REFS: u8 = 8;
+    pub(super) const UNPIN: u8 = 9;
     pub(super) const SIZES: u8 = 10;
     pub(super) const SUBJECTS: u8 = 11;
     pub(super) const REMOVE_PRODUCERS: u8 = 12;
@@ -326,7 +328,7 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             put_ranges(out, ranges);
         }
         Mutation::Unpin { log, ranges } => {
-            out.put_u8(tag::WAIVE);
+            out.put_u8(tag::UNPIN);
             out.put_u64_le(log.0);
             put_ranges(out, ranges);
         }
@@ -343,7 +345,7 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
         }
 
         Mutation::UpdateRefs { queue, states } => {
-            out.put_u8(tag::RELEASE);
+            out.put_u8(tag::UPDATE_REFS);
             out.put_u64_le(queue.0);
             put_length(out, states.len());
             for state in states {
@@ -405,6 +407,7 @@ pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
         next: fields.u64()?,
         lease: fields.u64()?,
     };
+    // Skip the reserved field.
     fields.u32()?;
     Ok(row)
 }
@@ -551,7 +554,7 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             Mutation::SetRetention { log: LogId(fields.u64()?), policy: policy(fields)? }
         }
         tag::DELETE => Mutation::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
-        tag::WAIVE => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::UNPIN => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
         tag::EXCLUDE => Mutation::Exclude { log: LogId(fields.u64()?), ranges: ranges(fields)? },
         tag::WRITERS => Mutation::SetWriters {
             log: LogId(fields.u64()?),
@@ -574,7 +577,7 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
         tag::SETTLE => {
             Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
         }
-        tag::RELEASE => Mutation::UpdateRefs {
+        tag::UPDATE_REFS => Mutation::UpdateRefs {
             queue: LogId(fields.u64()?),
             states: fields.list(REF_STATE_BYTES, |fields| {
                 let queue_offset = fields.u64()?;
@@ -584,7 +587,8 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
         },
 
         tag::CURSOR => {
-            // The state keeps the name until the next checkpoint, and must not keep the group too.
+            // Copy the name, because the state keeps it, and a slice would keep the whole group in
+            // memory.
             let name = Bytes::copy_from_slice(&fields.bytes()?);
             let log = LogId(fields.u64()?);
             let state = if fields.u8()? == 0 { None } else { Some(cursor(fields)?) };

@@ -31,7 +31,8 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
         return Some(bytes.clone());
     }
 
-    // The bit is in the first invalid frame, or in the padding after it or after the last frame.
+    // Find the first invalid frame, `start..end`. The bit is in it or in its padding. If all frames
+    // are valid, the range is empty and the bit is in the group's padding.
     let seed = frame::seed(uuid);
     let mut start = HEADER_BYTES;
     while let Ok(frame) = frame::decode(bytes, start, seed) {
@@ -41,7 +42,8 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     let length = if has_invalid_frame { u32_at(bytes, start)? as usize } else { 0 };
     let end = start.saturating_add(length);
 
-    // A frame starts with its length and its checksum, which locates a bit in the rest.
+    // A frame starts with its length and its checksum. The first candidate is the bit in the rest
+    // of the frame that would explain the checksum's mismatch.
     let crc_at = start + size_of::<u32>();
     let checked_at = crc_at + size_of::<u32>();
     let checked_bit = bytes.get(checked_at..end).and_then(|checked| {
@@ -54,6 +56,7 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     let padding_bit =
         first_nonzero.map(|(position, byte)| position * 8 + byte.trailing_zeros() as usize);
 
+    // The checksum cannot locate a bit in those two fields, so try all of their bits too.
     let length_and_crc_bits = start * 8..checked_at * 8;
     let candidates = checked_bit.into_iter().chain(padding_bit).chain(length_and_crc_bits);
     candidates.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)

@@ -120,7 +120,7 @@ pub(crate) fn push_control(group: &mut GroupBuilder, control: &Control) {
 }
 
 /// Appends the frames of an entry whose content is valid. Returns the position of its DATA and META
-/// frames.
+/// frames. `is_effective` is `false` for a group that every replica skips.
 pub(crate) fn push_entry(
     group: &mut GroupBuilder,
     entry: &Entry,
@@ -163,7 +163,8 @@ pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
     let mut records = Vec::new();
     let mut rest = frames;
     while let Some(frame) = rest.split_off_first() {
-        // An entry takes its DATA and META frames, so none is left between records.
+        // Every record starts with a RAFT frame. `entry` takes the DATA and META frames from
+        // `rest`.
         if frame.kind != FrameKind::Raft {
             return Err(EntryError("frame type"));
         }
@@ -185,7 +186,8 @@ pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
     Ok(records)
 }
 
-/// Decodes an entry, and takes its frames from `following`. Also returns whether it is effective.
+/// Decodes an entry, and takes its frames from `following`. The flag is `false` for a group that
+/// every replica skips.
 fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bool), EntryError> {
     let id = id(&mut fields)?;
     let mut is_effective = true;

@@ -159,7 +159,8 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
         RowValue::History(offsets) => put_numbers(&mut out, offsets),
         RowValue::Refs(refs) => put_refs(&mut out, &refs.iter_from(0).collect::<Vec<_>>()),
         RowValue::Records(ranges) => {
-            // The block in the key has the upper bits of these offsets.
+            // Store only the low 16 bits of each range's first and last offset. The key has the
+            // others.
             put_length(&mut out, ranges.len());
             for range in ranges {
                 out.put_u16_le(range.start as u16);
@@ -198,7 +199,7 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
     let mut rest = key.clone();
     let tag = rest.try_get_u8().map_err(|_| bad)?;
 
-    // All other keys continue with a log.
+    // Handle a table row first, because only its key has no log id after the tag.
     if tag == tag::ROW {
         let length = usize::from(rest.try_get_u8().map_err(|_| bad)?);
         let table = rest.get(..length).ok_or(bad)?;

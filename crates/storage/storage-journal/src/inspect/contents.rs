@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage::state::State;
 use storage::{
-    Bounds, CursorState, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
-    StoredBatch, WriteMode,
+    Bounds, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    StoredCursor, WriteMode,
 };
 
 use super::wal_scan::{self, ManifestBounds, WalScan};
@@ -198,7 +198,7 @@ impl Contents {
     }
 
     /// Returns up to `limit` cursors, starting at the name `from`.
-    pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+    pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<StoredCursor> {
         self.read_state.state().cursors(from, limit)
     }
 

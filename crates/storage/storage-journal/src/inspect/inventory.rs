@@ -126,7 +126,7 @@ impl DataDir {
                 records: 0,
                 dead: 0,
             };
-            contents.count(*id, &mut data_file);
+            contents.fill_counts(*id, &mut data_file);
             inventory.data_files.push(data_file);
         }
         Ok(inventory)
@@ -184,7 +184,7 @@ impl ManifestSummary {
 
 impl Contents {
     /// Counts the logs, records and dead records of a data file.
-    fn count(&self, id: FileId, summary: &mut DataFileSummary) {
+    fn fill_counts(&self, id: FileId, summary: &mut DataFileSummary) {
         // An unreadable file keeps its counts of 0. `verify` reports it.
         let Some(directory) = self.data_file(id).and_then(|data_file| data_file.directory().ok())
         else {

@@ -46,7 +46,8 @@ impl DataDir {
 
         let read = manifest::read(self.vfs.as_ref());
         let mut bounds = ManifestBounds::of(&read);
-        if matches!(read, Ok(None)) && names.iter().any(|name| maintenance::needs_manifest(name)) {
+        let has_no_manifest = matches!(read, Ok(None));
+        if has_no_manifest && names.iter().any(|name| maintenance::needs_manifest(name)) {
             bounds.unreadable = true;
             let reason = "the manifest is missing";
             report.corruptions.push(Corruption::of_file("CURRENT", reason, FileRole::Manifest));
@@ -65,7 +66,9 @@ impl DataDir {
             self.verify_tables(content, &mut report);
             self.verify_data_files(content, &mut report);
         }
-        if report.corruptions.iter().all(|corruption| corruption.part != FileRole::Wal) {
+        let is_wal_intact =
+            report.corruptions.iter().all(|corruption| corruption.part != FileRole::Wal);
+        if is_wal_intact {
             self.verify_consistency(&mut report);
         }
 
@@ -192,7 +195,8 @@ impl DataDir {
 
         match self.contents() {
             Ok(contents) => {
-                // Unlike the first scan, this one also finds groups that cannot be replayed.
+                // Loading has replayed the WAL, while `verify` has only read it. Add the
+                // corruptions that only the replay has found.
                 let mut unreported = contents.corruptions().to_vec();
                 unreported.retain(|corruption| !report.corruptions.contains(corruption));
                 report.corruptions.extend(unreported);

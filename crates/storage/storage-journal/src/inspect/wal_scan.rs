@@ -97,14 +97,15 @@ pub(super) fn scan(
 ) -> WalScan {
     let durable_lsn = bounds.lsn.max(durable_mark::lsn(names));
     let mut scan = WalScan { durable_lsn, ..WalScan::default() };
-    let chain = find(vfs, names, bounds, &mut scan);
+    let chain = open_chain(vfs, names, bounds, &mut scan);
     for segment in &chain {
         scan.open.insert(segment.clone());
         scan.durable_lsn = scan.durable_lsn.max(segment.header.durable_lsn);
         scan.clock_ms = scan.clock_ms.max(segment.header.clock_ms);
     }
 
-    // The visitor gets groups only while this holds. One bad copy of a header loses nothing.
+    // Pass groups to `visit` only while `intact` holds. One bad copy of a header does not count,
+    // because the other copy replaces it.
     let mut intact =
         scan.corruptions.iter().all(|corruption| corruption.part == FileRole::HeaderCopy);
     for (index, segment) in chain.iter().enumerate() {
@@ -113,6 +114,8 @@ pub(super) fn scan(
         report_gaps(segment, next.is_none(), gaps, &mut scan);
     }
 
+    // An empty WAL is corrupt if the manifest names an oldest segment (0 means none), or if any
+    // group is known to have been durable.
     if chain.is_empty() && bounds.oldest > 0 {
         let reason = "the segment is referenced by the manifest but missing";
         scan.corruptions.push(missing(bounds.oldest, reason));
@@ -149,7 +152,7 @@ fn open_all<'a>(
 }
 
 /// Returns the readable segments in order, and reports broken links between them.
-fn find(
+fn open_chain(
     vfs: &dyn Vfs,
     names: &[String],
     bounds: ManifestBounds,
@@ -161,7 +164,8 @@ fn find(
     if bounds.unreadable
         && let Some((first, _)) = opened.first()
     {
-        // The manifest may have released more segments than the headers record.
+        // Start at the oldest segment that exists, because the unreadable manifest may have
+        // released more segments than the headers record.
         oldest = oldest.max(first.header.sequence);
     }
 
@@ -169,24 +173,36 @@ fn find(
     for (segment, name) in opened {
         let header = segment.header;
         if header.sequence < oldest {
-            // A replica keeps flushed segments for the other replicas.
+            // Skip a released segment. It is a leftover only on a single node, because a replica
+            // keeps flushed segments for the other replicas.
             if !newest.is_some_and(|newest| newest.is_replicated) {
                 scan.leftovers.push(name.clone());
             }
             continue;
         }
 
-        let expected = chain.last().map_or(oldest, |previous| previous.header.sequence + 1);
-        let link = chain.last().map(|previous| previous.header.uuid);
-        if header.sequence != expected {
-            scan.corruptions.push(missing(expected, "the segment is missing"));
-        } else if link.is_some_and(|uuid| uuid != header.previous_uuid) {
-            let reason = "the header does not link to the previous segment";
-            scan.corruptions.push(Corruption::of_file(name, reason, FileRole::Wal));
-        }
+        check_link(chain.last().map(Arc::as_ref), &header, name, oldest, scan);
         chain.push(segment);
     }
     chain
+}
+
+/// Reports a segment that does not follow `previous`. The first one must have the number `oldest`.
+fn check_link(
+    previous: Option<&Segment>,
+    header: &SegmentHeader,
+    name: &str,
+    oldest: u64,
+    scan: &mut WalScan,
+) {
+    let expected = previous.map_or(oldest, |previous| previous.header.sequence + 1);
+    let link = previous.map(|previous| previous.header.uuid);
+    if header.sequence != expected {
+        scan.corruptions.push(missing(expected, "the segment is missing"));
+    } else if link.is_some_and(|uuid| uuid != header.previous_uuid) {
+        let reason = "the header does not link to the previous segment";
+        scan.corruptions.push(Corruption::of_file(name, reason, FileRole::Wal));
+    }
 }
 
 fn missing(sequence: u64, reason: &str) -> Corruption {
@@ -231,9 +247,9 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
     }
 }
 
-/// Scans the groups of one segment and returns the gaps.
-/// `next` is the header of its successor. Groups go to `visit` while `intact` holds, which ends at
-/// the first corruption.
+/// Scans the groups of one segment and returns its gaps, which are the places where an expected
+/// group is missing or invalid. `next` is the header of the following segment. Groups go to `visit`
+/// while `intact` holds, and the first corruption clears it.
 fn scan_segment(
     segment: &Segment,
     next: Option<&SegmentHeader>,
@@ -241,6 +257,7 @@ fn scan_segment(
     intact: &mut bool,
     visit: Visit<'_>,
 ) -> Vec<Gap> {
+    // The successor records where this segment ends. The newest segment has no recorded end.
     let end = next.map_or(u64::MAX, |next| next.previous_end.max(FIRST_GROUP));
     let mut gaps = Vec::new();
     let mut position = FIRST_GROUP;
@@ -252,7 +269,8 @@ fn scan_segment(
         match group_at(segment, position, lsn) {
             Ok((header, frames)) => {
                 scan.durable_lsn = scan.durable_lsn.max(header.durable_lsn);
-                // Recovery discards everything after the first gap.
+                // Use only the groups before the first gap, because recovery discards the later
+                // ones.
                 if gaps.is_empty() {
                     scan.last_lsn = lsn;
                     scan.clock_ms = scan.clock_ms.max(header.clock_ms);
@@ -282,8 +300,11 @@ fn scan_segment(
         let reason = "the segment does not end where its successor begins".to_owned();
         gaps.push(Gap { position, lsn, reason });
     }
-    // Only the newest segment can have a torn tail. In any other segment a gap is corruption.
-    *intact = *intact && (next.is_none() || gaps.is_empty());
+    // A gap in the newest segment can be a torn tail. In any other segment it is corruption.
+    let is_newest = next.is_none();
+    if !is_newest && !gaps.is_empty() {
+        *intact = false;
+    }
 
     scan.segments.push(SegmentSummary {
         file: segment::name(segment.header.sequence),

@@ -66,6 +66,7 @@ pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, en
         lsn += 1;
     }
 
+    // `ranges` has only live batches, so equal counts mean that the segment has no dead one.
     batches == ranges.iter().map(|range| range.batches).sum::<u64>()
 }
 
@@ -102,10 +103,10 @@ fn index_batches(
     segment_id: u32,
     ranges: &[FlushRange],
 ) -> io::Result<DataFileWriter> {
-    let mut missing: u64 = ranges.iter().map(|range| range.batches).sum();
+    let mut unindexed_batches: u64 = ranges.iter().map(|range| range.batches).sum();
     for range in ranges {
         for batch in flush::batches(read_state, range, segment_id) {
-            missing -= 1;
+            unindexed_batches -= 1;
             let (position, length) = match batch.location {
                 BatchLocation::Disk { segment, position, length } if segment == segment_id => {
                     (u64::from(position), length as usize)
@@ -129,6 +130,7 @@ fn index_batches(
         }
     }
 
-    // The index does not list a batch that was deleted meanwhile, so no erasure would find it.
-    if missing == 0 { Ok(writer) } else { Err(io::Error::other("a batch was deleted")) }
+    // Fail if a batch was deleted since `ranges` was planned. Its bytes would stay in the file
+    // without an index entry, so no erasure would find them.
+    if unindexed_batches == 0 { Ok(writer) } else { Err(io::Error::other("a batch was deleted")) }
 }

@@ -61,7 +61,7 @@ impl Maintenance {
         }
 
         let Some(damaged) = self.damaged_file() else { return Ok(false) };
-        self.optional = true;
+        self.must_keep_reserve = true;
         let merged = self.merge(&[damaged], &HashSet::new(), sync);
         let has_failed = !matches!(merged, Ok(()) | Err(MaintenanceError::MissingRecords));
         self.no_rewrite_before = has_failed.then(|| Instant::now() + REWRITE_RETRY);
@@ -134,7 +134,7 @@ impl Maintenance {
         let Some(repairs) = read_state.repairs() else { return false };
 
         let mut must_wake = false;
-        // The places whose fetched records are still needed.
+        // The data files, and possibly the WAL, whose repair needs records from other replicas.
         let mut targets = Vec::new();
         for Damage { file, reason, .. } in repairs.files.entries() {
             // A repair replaces the file, so it is complete when the file is no longer in use.
@@ -142,7 +142,8 @@ impl Maintenance {
                 targets.push(PatchTarget::DataFile(id));
                 self.unlisted.contains_key(&id) || self.is_listed(id)
             } else if let Some(sequence) = segment::parse_name(&file) {
-                // Its entries cannot be sent, so a replica that lacks them gets a snapshot.
+                // Mark the segment for removal even if other replicas need it. Its entries cannot
+                // be sent, so a replica that lacks them gets a snapshot.
                 read_state.overdue_below.fetch_max(sequence + 1, Ordering::Relaxed);
                 must_wake |= self.flush_early(sequence);
                 let is_flushed = sequence < read_state.needed_from.load(Ordering::Acquire);
@@ -154,6 +155,8 @@ impl Maintenance {
                 self.checkpoint.set_damaged(&file, &reason);
                 true
             } else {
+                // Any other name belongs to the manifest or to a state table that has been
+                // replaced.
                 self.is_manifest_damaged
             };
 
@@ -164,6 +167,7 @@ impl Maintenance {
             }
         }
 
+        // Drop the fetched records and the requests that no repair needs anymore.
         repairs.retain(|target| targets.contains(&target), |range| read_state.is_needed(range));
         must_wake
     }

@@ -95,14 +95,17 @@ impl Deadlines {
             collected_ms: wal_since_ms,
         };
 
+        // LSNs start at 1, so this asks whether a checkpoint includes any group.
+        let has_checkpoint = state.is_checkpointed(1);
         match state.get(TABLE, KEY) {
             Some(mut row) => {
                 while let (Ok(limit), Ok(since_ms)) = (row.try_get_u64_le(), row.try_get_i64_le()) {
                     deadlines.add_erasure(limit, since_ms);
                 }
             }
-            // The checkpoint of a repair can lack the row, and then any file can have dead records.
-            None if state.is_checkpointed(1) => deadlines.add_erasure(NO_OWN_LIMIT, wal_since_ms),
+            // A repair can write a checkpoint without the row. Schedule an erasure in that case,
+            // because any file can have dead records.
+            None if has_checkpoint => deadlines.add_erasure(NO_OWN_LIMIT, wal_since_ms),
             None => {}
         }
         deadlines
@@ -126,13 +129,14 @@ impl Deadlines {
     /// Sets deadlines for the work that the state reports.
     pub(super) fn collect(&mut self, state: &mut State<BatchLocation>, now_ms: i64) {
         let work = state.take_timed_work();
+        // The work arose after the previous call, so count its time limits from then.
         let since_ms = std::mem::replace(&mut self.collected_ms, now_ms);
 
         for limit_ms in work.erasures.millis() {
             self.add_erasure(limit_ms.unwrap_or(NO_OWN_LIMIT), since_ms);
         }
         if work.is_erasure_requested {
-            // A pass starts after half of its limit, so this one is due at once.
+            // Backdate the erasure by half of its limit, so that its pass starts at once.
             self.add_erasure(
                 NO_OWN_LIMIT,
                 now_ms.saturating_sub_unsigned(self.erase_within_ms / 2),
@@ -145,6 +149,7 @@ impl Deadlines {
         // Without an object tier, nothing is uploaded.
         let Some(tier) = self.tier else { return };
         for age_ms in work.uploads.millis() {
+            // Upload within the shortest of the log's age limit and the two limits of the tier.
             let ages_ms = [age_ms, tier.local_max_age_ms].into_iter().flatten();
             let shortest_ms = ages_ms.fold(tier.upload_within_ms, u64::min);
             let limit_ms = shortest_ms.max(TimeLimit::MIN_MS);
@@ -171,7 +176,7 @@ impl Deadlines {
     }
 
     /// Starts the passes that are due, and returns all tasks that have one, the most urgent first.
-    pub(super) fn due(&mut self, now_ms: i64) -> Vec<Task> {
+    pub(super) fn start_due_passes(&mut self, now_ms: i64) -> Vec<Task> {
         self.waiting.retain(|task, since_ms| {
             // A time in the future comes from the clock of another replica.
             let starts =

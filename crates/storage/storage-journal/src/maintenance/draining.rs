@@ -34,12 +34,14 @@ impl DrainingFiles {
         interval: Duration,
         now: Instant,
     ) -> bool {
-        let (counted_at, before) = *self.0.entry(id).or_insert((now, live));
+        let (counted_at, live_before) = *self.0.entry(id).or_insert((now, live));
+        // Wait until a whole interval has been measured.
         if now < counted_at + interval {
             return true;
         }
 
-        let consumed = before.saturating_sub(live);
+        // Keep waiting if the file will be empty within `INTERVALS_MAX` intervals at this rate.
+        let consumed = live_before.saturating_sub(live);
         let is_draining = !interval.is_zero() && consumed * INTERVALS_MAX > live;
         if is_draining {
             self.0.insert(id, (now, live));

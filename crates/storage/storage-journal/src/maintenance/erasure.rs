@@ -17,7 +17,7 @@ pub(super) struct DeadRecordFinder {
     /// The erasure limit up to which the logs of each file have no dead record in it.
     clean_up_to_ms: HashMap<FileId, u64>,
     /// The number of dead offsets in each extent that is known to store none of them.
-    erased: HashMap<FileId, HashMap<LogId, u64>>,
+    dead_when_clean: HashMap<FileId, HashMap<LogId, u64>>,
 }
 
 impl DeadRecordFinder {
@@ -28,7 +28,7 @@ impl DeadRecordFinder {
 
     pub(super) fn forget(&mut self, file: FileId) {
         self.touch(file);
-        self.erased.remove(&file);
+        self.dead_when_clean.remove(&file);
     }
 
     pub(super) fn is_clean(&self, file: FileId, limit_ms: u64) -> bool {
@@ -79,19 +79,21 @@ impl DeadRecordFinder {
         let dead = state.dead_in(log, meta.base, meta.last);
         drop(state);
 
-        let already_erased = self.erased.get(&file).and_then(|logs| logs.get(&log));
-        if dead == 0 || already_erased == Some(&dead) {
+        // Skip the read if no offset has died since an earlier search found the extent clean.
+        let dead_when_clean = self.dead_when_clean.get(&file).and_then(|logs| logs.get(&log));
+        if dead == 0 || dead_when_clean == Some(&dead) {
             return Ok(false);
         }
 
-        // The directory does not say which offsets an earlier copy has left out.
+        // Read the batches, because an earlier copy may already have left out the dead records, and
+        // the directory of the file does not show that.
         let reader = read_state.reader(log);
         for batches in merge::batches(&reader, &extent, extent.base) {
             if batches?.iter().any(|batch| stores_dead_record(read_state, log, batch)) {
                 return Ok(true);
             }
         }
-        self.erased.entry(file).or_default().insert(log, dead);
+        self.dead_when_clean.entry(file).or_default().insert(log, dead);
         Ok(false)
     }
 }

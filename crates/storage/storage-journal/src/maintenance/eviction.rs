@@ -64,8 +64,9 @@ pub(super) struct Evictor {
 }
 
 impl Evictor {
-    /// Evicts what is beyond its local retention, and then the oldest extents until `excess` bytes
-    /// are gone. Returns `true` if it has evicted anything.
+    /// Evicts the uploaded extents that are beyond their local retention, and then the oldest ones
+    /// until `excess` bytes are gone. Also publishes the backlog of the uploader. If `is_paced`, it
+    /// does nothing during the pause after a slow run. Returns `true` if it has evicted anything.
     pub(super) fn run(
         &mut self,
         tier: &ObjectTier,
@@ -80,42 +81,63 @@ impl Evictor {
         }
         self.resize_rewritten(read_state);
 
-        let mut findings = Findings::default();
-        // The clock of a follower can differ from that of the shard, which only shifts evictions.
-        let clock_ms = read_state.clocks().engine_ms;
-        for log in self.local_logs(read_state, manifest) {
-            examine(&read_state.state(), tier, clock_ms, log, &mut findings);
-        }
         let Findings { mut expired, mut retained, backlog, backlog_bytes, backlog_age_ms } =
-            findings;
+            self.examine_logs(tier, read_state, manifest);
 
         let delay_ms = backlog_age_ms.saturating_sub(tier.options.upload_within_ms);
         read_state.counters.upload_delay_ms.store(delay_ms, Ordering::Relaxed);
         let unflushed_bytes = read_state.state().unflushed_bytes();
         tier.set_backlog(backlog, backlog_bytes + unflushed_bytes);
 
+        // Forget the lost objects that are no longer in use.
         let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
         tier.lost().prune(|id| ObjectRow::in_use(id, row(id)).is_some());
-        // A disk that is too full cannot wait for confirmations.
-        let check = if excess == 0 { ObjectCheck::Confirmed } else { ObjectCheck::NotLost };
+
+        // Evict an extent only after the store has confirmed its objects. If the disk needs space
+        // now, it is enough that they are not known to be lost.
+        let needs_space = excess > 0;
+        let check = if needs_space { ObjectCheck::NotLost } else { ObjectCheck::Confirmed };
         expired.retain(|(log, extent)| is_safe_to_evict(tier, read_state, log, extent, check));
-        if excess > 0 {
+        if needs_space {
             retained.retain(|(log, extent)| is_safe_to_evict(tier, read_state, log, extent, check));
         }
 
         let remaining_excess = excess.saturating_sub(total_bytes(&expired));
         let mut evicted = expired;
         evicted.extend(oldest_files(retained, remaining_excess));
-        evicted.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
-        for (log, extent) in &evicted {
-            read_state.state_mut().evict(*log, extent);
-        }
-        tier.evicted_bytes.fetch_add(total_bytes(&evicted), Ordering::Relaxed);
+        Self::evict_extents(tier, read_state, &mut evicted);
 
+        // Pause after a slow run, unless the expired extents have not freed enough space.
         let took = began.elapsed();
         let pauses = took > SHORT_PASS && remaining_excess == 0;
         self.not_before = pauses.then(|| began + took * PAUSE_FACTOR);
         !evicted.is_empty()
+    }
+
+    /// Collects the candidates for eviction and the upload backlog of all logs with local data.
+    fn examine_logs(
+        &mut self,
+        tier: &ObjectTier,
+        read_state: &ReadState,
+        manifest: &ManifestState,
+    ) -> Findings {
+        let mut findings = Findings::default();
+        // Use the local clock. On a follower it can differ from that of the shard, but that only
+        // makes evictions earlier or later.
+        let clock_ms = read_state.clocks().engine_ms;
+        for log in self.local_logs(read_state, manifest) {
+            examine(&read_state.state(), tier, clock_ms, log, &mut findings);
+        }
+        findings
+    }
+
+    /// Evicts extents in the order of their logs and offsets, and counts their bytes.
+    fn evict_extents(tier: &ObjectTier, read_state: &ReadState, extents: &mut [(LogId, Extent)]) {
+        extents.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+        for (log, extent) in &*extents {
+            read_state.state_mut().evict(*log, extent);
+        }
+        tier.evicted_bytes.fetch_add(total_bytes(extents), Ordering::Relaxed);
     }
 
     /// Returns the logs that can have an extent in a data file.
@@ -196,7 +218,8 @@ fn is_safe_to_evict(
     })
 }
 
-/// Sorts the local extents of a log into the findings.
+/// Sorts the local extents of a log into the backlog (not fully uploaded), the expired ones (beyond
+/// the local retention) and the retained ones.
 fn examine(
     state: &State<BatchLocation>,
     tier: &ObjectTier,
@@ -207,6 +230,7 @@ fn examine(
     let policy = state.retention(log).unwrap_or_default();
     let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
     let max_bytes = policy.local_max_bytes.or(tier.options.local_max_bytes);
+    // The extents come oldest first. This is the size of the log after the current extent.
     let mut newer_bytes = state.log_bytes(log);
 
     for extent in state.extents(log) {

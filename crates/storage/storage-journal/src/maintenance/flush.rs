@@ -132,6 +132,7 @@ pub(super) fn assign_files<T>(
             continue;
         }
 
+        // The nth extent of a log goes into the nth pack, so no pack has the same log twice.
         let next_pack = next_pack_of_log.entry(log).or_default();
         match packs.get_mut(*next_pack) {
             Some(pack) => pack.push(extent),
@@ -203,7 +204,7 @@ fn copy_batch(
 
     match fetch(reader, batch)? {
         Some(bytes) => push(&bytes),
-        // A replica can have fetched a damaged batch from another one.
+        // The batch is damaged. Write its replacement, if one was fetched from another replica.
         None => reader.patch_skipped(&mut |fetched| push(&fetched.bytes)),
     }
 }

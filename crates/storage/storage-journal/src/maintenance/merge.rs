@@ -58,7 +58,7 @@ pub(crate) struct DedicatedFile {
 }
 
 /// Returns similarly sized packs that should be merged, if there are enough.
-pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
+pub(crate) fn similar_packs(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
     let mut packs: Vec<_> = data_files
         .iter()
         .filter(|data_file| {
@@ -81,7 +81,7 @@ pub(crate) fn is_small_dedicated(data_file: &FileInfo) -> bool {
 
 /// Returns adjacent, similarly sized dedicated files of one log that should be merged. This keeps
 /// the file count logarithmic in the size of the log.
-pub(crate) fn dedicated_tier(mut files: Vec<DedicatedFile>) -> Option<Vec<FileInfo>> {
+pub(crate) fn similar_dedicated_files(mut files: Vec<DedicatedFile>) -> Option<Vec<FileInfo>> {
     files.sort_unstable_by_key(|file| (file.log, file.base, file.info.id));
     let alike = files.windows(TIER).find(|window| {
         let sizes = window.iter().map(|file| file.info.bytes);
@@ -301,12 +301,12 @@ pub(crate) fn write(
     on_progress: &mut dyn FnMut(usize),
 ) -> io::Result<Option<WrittenFile>> {
     let mut writer = flush::create(vfs, id, kind)?;
-    let mut pushed = false;
+    let mut has_live_batches = false;
     let result = sources.iter().try_for_each(|source| {
         let reader = read_state.copy_reader(source.log, damaged.target);
         let mut push = |batch: &FlushedBatch, bytes: &Bytes| {
             on_progress(bytes.len());
-            pushed = true;
+            has_live_batches = true;
             writer.push(Entry {
                 log: source.log,
                 base: batch.base,
@@ -326,7 +326,7 @@ pub(crate) fn write(
         copied
     });
 
-    if result.is_ok() && !pushed {
+    if result.is_ok() && !has_live_batches {
         drop(writer);
         flush::remove(vfs.as_ref(), id, kind);
         return Ok(None);
@@ -342,7 +342,8 @@ fn copy(
     extent: &Extent,
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    // The range shrinks with each batch, so none is passed on twice.
+    // Pass on only the batches that begin in `rest`. Advance it past each batch, so that none is
+    // passed on twice.
     let mut rest = source.bases.clone();
     let mut push = |batch: &FlushedBatch| {
         if !rest.contains(&batch.base) {
@@ -364,6 +365,8 @@ fn copy(
             break;
         }
     }
+
+    // Also replace the damaged batches that follow the last readable one.
     reader.patch_skipped(&mut push)
 }
 
@@ -379,6 +382,7 @@ pub(crate) fn batches(
         }
         Some(match reader.extents().read_batches(extent, from, READ_BYTES) {
             Ok(batches) => {
+                // An empty portion ends the iteration.
                 from = batches.last()?.last + 1;
                 Ok(batches)
             }
@@ -447,11 +451,14 @@ mod tests {
     fn dedicated_tier_selects_eight_adjacent_files_of_similar_size() {
         let mut files: Vec<_> = (0..7).map(|n| dedicated(1, n, 100 + n)).collect();
         files.extend((0..7).map(|n| dedicated(2, n, 100)));
-        assert!(dedicated_tier(files.clone()).is_none(), "each log has only seven files");
+        assert!(similar_dedicated_files(files.clone()).is_none(), "each log has only seven files");
         files.push(dedicated(1, 7, 100 * RATIO));
-        assert!(dedicated_tier(files.clone()).is_none(), "one file belongs to the next tier");
+        assert!(
+            similar_dedicated_files(files.clone()).is_none(),
+            "one file belongs to the next tier"
+        );
         files.insert(0, dedicated(2, 7, 110));
-        let found = dedicated_tier(files).expect("eight files have similar sizes");
+        let found = similar_dedicated_files(files).expect("eight files have similar sizes");
         let bases = found.iter().map(|data_file| data_file.kind);
         assert_eq!(
             bases.collect::<Vec<_>>(),
@@ -471,11 +478,11 @@ mod tests {
     #[test]
     fn pack_tier_selects_eight_packs_of_similar_size() {
         let mut packs: Vec<_> = (0..7).map(|n| pack(n, 1_000 + u64::from(n))).collect();
-        assert!(pack_tier(&packs).is_none());
+        assert!(similar_packs(&packs).is_none());
         packs.push(pack(8, 100_000));
-        assert!(pack_tier(&packs).is_none(), "one of them is much larger");
+        assert!(similar_packs(&packs).is_none(), "one of them is much larger");
         packs.push(pack(9, 4_000));
-        let found = pack_tier(&packs).expect("eight packs have similar sizes");
+        let found = similar_packs(&packs).expect("eight packs have similar sizes");
         assert_eq!(found.len(), TIER);
         assert!(found.iter().all(|data_file| data_file.bytes < 100_000));
     }

@@ -18,6 +18,16 @@ const TIERED_FILE_SHARE: u64 = 512;
 /// A data file is rewritten when the percentage of live records falls below this value.
 const NEEDED_PERCENT_MIN: u64 = 50;
 
+/// The outcome of one attempt to merge data files.
+#[derive(Debug, PartialEq, Eq)]
+enum MergeAttempt {
+    /// The files were merged, or marked as unmergeable.
+    Finished,
+    /// The copy was discarded, because it found further damaged records that the object tier has.
+    /// The next attempt splits the new extents around them.
+    Repeat,
+}
+
 impl Maintenance {
     /// Returns the data files that are both in the manifest and in the index.
     fn live_files(&self) -> Vec<FileInfo> {
@@ -33,9 +43,9 @@ impl Maintenance {
         let is_full = self.status.health_state.health() == Health::Full;
         let interval = if is_full { Duration::ZERO } else { self.options.retry };
 
-        self.touched.extend(self.draining.files());
-        while let Some(id) = self.touched.iter().next().copied() {
-            self.touched.remove(&id);
+        self.sparse_candidates.extend(self.draining.files());
+        while let Some(id) = self.sparse_candidates.iter().next().copied() {
+            self.sparse_candidates.remove(&id);
             let Some(data_file) = data_files.iter().find(|data_file| data_file.id == id) else {
                 // The file is dead, or the manifest does not list it yet.
                 continue;
@@ -43,8 +53,11 @@ impl Maintenance {
 
             match merge::needed_records(&self.read_state, data_file) {
                 Ok((needed, total)) => {
+                    // A merged file still spans the offsets that the merge has left out, so compare
+                    // with the number of records that it has kept.
                     let stored = self.live_records_after_merge.get(&id).copied().unwrap_or(total);
                     let is_sparse = needed * 100 < stored * NEEDED_PERCENT_MIN;
+                    // Wait while consumers are emptying the file, which can save the copy.
                     if is_sparse && !self.draining.postpones(id, needed, interval, Instant::now()) {
                         return Some(*data_file);
                     }
@@ -59,8 +72,8 @@ impl Maintenance {
 
     /// Returns data files of similar size that should be merged.
     pub(super) fn similar_files(&mut self) -> Option<Vec<FileInfo>> {
-        let full = self.pool.reserve.is_released();
-        if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
+        let is_disk_full = self.pool.reserve.is_released();
+        if is_disk_full || self.no_similar_merge_before.is_some_and(|time| Instant::now() < time) {
             return None;
         }
 
@@ -68,21 +81,24 @@ impl Maintenance {
         let damaged = self.read_state.damage_list().data_files();
         data_files
             .retain(|file| !self.unmergeable.contains(&file.id) && !damaged.contains(&file.id));
-        self.optional = true;
+        // This merge can wait, so it must not release the reserve if the disk fills up.
+        self.must_keep_reserve = true;
         if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
             // Eviction removes whole extents, so they must stay small relative to the disk.
             data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
         }
 
-        let similar = merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files))?;
-        // The copy must not take the space that publishers need meanwhile.
+        let similar = merge::similar_packs(&data_files)
+            .or_else(|| self.similar_dedicated_files(&data_files))?;
+        // Merge only if the copy takes at most half of the free space, because publishers need
+        // space meanwhile.
         let bytes: u64 = similar.iter().map(|data_file| data_file.bytes).sum();
         let fits = self.vfs.space().is_none_or(|space| bytes <= space.available / 2);
         fits.then_some(similar)
     }
 
     /// Returns dedicated files of one log that should be merged.
-    fn dedicated_tier(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
+    fn similar_dedicated_files(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
         let mut files = Vec::new();
         for data_file in data_files.iter().filter(|data_file| merge::is_small_dedicated(data_file))
         {
@@ -93,7 +109,7 @@ impl Maintenance {
                 files.push(merge::DedicatedFile { log, base, info: *data_file });
             }
         }
-        merge::dedicated_tier(files)
+        merge::similar_dedicated_files(files)
     }
 
     /// Copies the live records of data files to new ones. The logs in `erased` get files of their own.
@@ -106,19 +122,21 @@ impl Maintenance {
         let Some(first) = data_files.first() else { return Ok(()) };
         let mut damaged = merge::Damaged::new(PatchTarget::DataFile(first.id));
         self.check_fetched(damaged.target)?;
-        while !self.try_merge(data_files, erased, &mut damaged, sync_barrier)? {}
+        while self.try_merge(data_files, erased, &mut damaged, sync_barrier)?
+            == MergeAttempt::Repeat
+        {}
         Ok(())
     }
 
-    /// Attempts a merge once. Returns `false` and changes nothing if it finds further
-    /// damaged records that objects hold. The next attempt splits the new extents around them.
+    /// Copies the live records of `data_files` to new files, and commits those with a checkpoint.
+    /// The damaged records that the copy finds are added to `damaged`.
     fn try_merge(
         &mut self,
         data_files: &[FileInfo],
         erased: &HashSet<LogId>,
         damaged: &mut merge::Damaged,
         sync_barrier: SyncBarrier<'_>,
-    ) -> Result<bool, MaintenanceError> {
+    ) -> Result<MergeAttempt, MaintenanceError> {
         damaged.lost.clear();
         let sources = merge::sources(&self.read_state, data_files);
         let replaced: Vec<_> = sources
@@ -127,18 +145,20 @@ impl Maintenance {
             .collect();
         let parts = merge::assign_files(sources, erased, damaged, self.options.dedicated_min_bytes);
         if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
-            // Visible records between the extents keep them apart, so the merge would gain little.
+            // Give up on these files, because the merge would not halve their number. This happens
+            // if visible records in other files lie between their extents.
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
-            return Ok(true);
+            return Ok(MergeAttempt::Finished);
         }
 
         let known_uploaded = damaged.uploaded.clone();
         let written = self.write_merged(parts, damaged)?;
         if damaged.uploaded != known_uploaded {
             self.discard(&written);
-            return Ok(false);
+            return Ok(MergeAttempt::Repeat);
         }
-        // A replica fails here until it has fetched the damaged records. A single node loses them.
+        // A replica requests the damaged records from the others and fails this attempt. A single
+        // node continues, and removes them from the index below.
         self.request_records(damaged.target, &damaged.lost)
             .inspect_err(|_| self.discard(&written))?;
         if let Err(error) = self.vfs.fsync_dir("") {
@@ -165,7 +185,7 @@ impl Maintenance {
 
         self.save(None, sync_barrier)?;
         Counters::add(&self.read_state.counters.merges, 1);
-        Ok(true)
+        Ok(MergeAttempt::Finished)
     }
 
     /// Writes one data file for each part that has live records.
@@ -211,8 +231,9 @@ impl Maintenance {
         }
 
         for (log, extent) in replaced {
-            // The damaged parts that objects hold stay in the index as evicted extents. One without
-            // live records could free a deleted log before its other extents have been added.
+            // A damaged part that the object tier has stays readable as an evicted extent. Omit
+            // a part without live records, because adding it could free a deleted log before its
+            // other extents have been added.
             let mut evicted: Vec<_> = damaged.evicted(*log, *extent).collect();
             evicted.retain(|part| state.live_in(*log, part.base, part.last) > 0);
             state.remove_extent(*log, extent);

@@ -1,4 +1,6 @@
-//! Runs the passes that [`deadlines`](super::deadlines) starts.
+//! Runs the passes that [`deadlines`](super::deadlines) starts. A pass is the sequence of steps
+//! that completes an upload or an erasure. Both seal the current segment and flush the WAL. An
+//! erasure then rewrites the files with dead records, and waits until the old segments are removed.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -35,9 +37,9 @@ impl Maintenance {
         self.read_state.counters.merge_delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
-    /// Runs one step of the most urgent pass that does not wait. Returns `true` if there is one.
+    /// Runs one step of the most urgent pass that can advance. Returns `false` if none can.
     pub(super) fn run_passes(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
-        for task in self.deadlines.due(self.now_ms()) {
+        for task in self.deadlines.start_due_passes(self.now_ms()) {
             let Some(pass) = self.deadlines.passes.get(&task) else {
                 debug_assert!(false, "a due task has a pass, which only its own step removes");
                 continue;
@@ -48,16 +50,18 @@ impl Maintenance {
 
             let mut stage = pass.stage.clone();
             let result = self.advance(task, &mut stage, sync);
-            // The last step of a pass removes it.
+            // Store the progress, unless this was the last step, which has removed the pass.
             if let Some(pass) = self.deadlines.passes.get_mut(&task) {
                 pass.stage = stage;
                 let pause = self.options.retry * RETRY_INTERVALS;
                 pass.not_before = result.is_err().then(|| Instant::now() + pause);
             }
 
-            // A pass that fails on a full disk must not use the reserve.
-            self.optional = result.is_err();
-            if result? {
+            // On a full disk, `Self::step` normally deletes the reserve file and retries at once.
+            // Prevent that, because a failed pass is retried only after its pause.
+            self.must_keep_reserve = result.is_err();
+            let has_advanced = result?;
+            if has_advanced {
                 return Ok(true);
             }
         }
@@ -78,14 +82,11 @@ impl Maintenance {
             Stage::Start | Stage::Seal if self.read_state.wants_seal.load(Ordering::Acquire) => {
                 return Ok(false);
             }
-            // A full disk needs the free segments for the writes that free space.
+            // Start only on a healthy disk. Sealing takes a free segment, and a full disk needs
+            // those for the writes that free space.
             Stage::Start if self.status.health_state.health() != Health::Good => return Ok(false),
             Stage::Start => {
-                if task.is_erasure {
-                    // The new segment must not use a recycled file, and its number is unknown.
-                    self.pool.erase_below(u64::MAX);
-                }
-                self.read_state.wants_seal.store(true, Ordering::Release);
+                self.request_pass_seal(task);
                 *stage = Stage::Seal;
                 // The barrier wakes the writer.
                 sync();
@@ -98,6 +99,7 @@ impl Maintenance {
                 *stage = Stage::Flush { end };
             }
 
+            // Segments below `end` are still unflushed. Flush them once they are fully applied.
             Stage::Flush { end } if self.read_state.needed_from.load(Ordering::Acquire) < end => {
                 if !self.is_applied_through(end - 1) {
                     return Ok(false);
@@ -109,37 +111,27 @@ impl Maintenance {
                 self.deadlines.passes.remove(&task);
             }
             Stage::Flush { end } => {
-                // A failed step can have left files that the manifest does not list.
-                if !self.unlisted.is_empty() {
-                    self.save(None, sync)?;
-                }
-                let listed =
-                    self.manifest.iter().flat_map(|manifest| manifest.content().data_files.keys());
-                *stage = Stage::Rewrite { end, files: listed.copied().collect() };
+                *stage = Stage::Rewrite { end, files: self.files_to_rewrite(sync)? };
             }
 
             Stage::Rewrite { end, ref mut files } => {
-                // The server's limit also covers the logs that have a longer one.
-                let is_general = task.limit_ms == self.options.erase_within_ms;
-                let limit_ms = if is_general { u64::MAX } else { task.limit_ms };
-                files.retain(|file| !self.finder.is_clean(*file, limit_ms));
-                if let Some(file) = files.pop() {
-                    // A file that fails must not delay the others.
-                    self.erase_in(file, limit_ms, sync).inspect_err(|_| files.insert(0, file))?;
-                } else {
+                let is_done = self.rewrite_next(task, files, sync)?;
+                if is_done {
                     *stage = Stage::Release { end, since_ms: self.now_ms() };
                     // The barrier wakes the writer, which releases the flushed segments.
                     sync();
                 }
             }
 
-            // A backup or a snapshot keeps its files, and its receiver needs the later entries.
+            // Wait while a backup or a snapshot pins files. Restart the grace period below, because
+            // the receiver of a snapshot needs the later entries.
             Stage::Release { ref mut since_ms, .. } if self.pins.has_sets() => {
                 *since_ms = self.now_ms();
                 return Ok(false);
             }
             Stage::Release { end, since_ms } if oldest < end => {
-                // Other replicas get a quarter of the limit to read the old segments.
+                // Old segments remain. Give the other replicas a quarter of the limit to read them,
+                // and then force their removal.
                 if self.now_ms().abs_diff(since_ms) >= task.limit_ms / 4 {
                     self.read_state.overdue_below.fetch_max(end, Ordering::Relaxed);
                 }
@@ -148,6 +140,45 @@ impl Maintenance {
             Stage::Release { .. } => self.finish_erasure(task, sync)?,
         }
         Ok(true)
+    }
+
+    /// Asks the writer to start a new segment, so that the pass can flush all earlier ones.
+    fn request_pass_seal(&self, task: Task) {
+        if task.is_erasure {
+            // Stop all recycling, so that the new segment contains no old data. The next
+            // stage lowers the bound, once the number of that segment is known.
+            self.pool.erase_below(u64::MAX);
+        }
+        self.read_state.wants_seal.store(true, Ordering::Release);
+    }
+
+    /// Returns all data files, as the candidates of an erasure.
+    fn files_to_rewrite(&mut self, sync: SyncBarrier<'_>) -> Result<Vec<FileId>, MaintenanceError> {
+        // First commit the files that a failed step has left out of the manifest, because
+        // the files to rewrite are taken from it.
+        if !self.unlisted.is_empty() {
+            self.save(None, sync)?;
+        }
+        let listed = self.manifest.iter().flat_map(|manifest| manifest.content().data_files.keys());
+        Ok(listed.copied().collect())
+    }
+
+    /// Erases the dead records in the next of `files`. Returns `true` if no file was left.
+    fn rewrite_next(
+        &mut self,
+        task: Task,
+        files: &mut Vec<FileId>,
+        sync: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        // A pass with the server's limit covers all logs, even those with a longer limit.
+        let is_general = task.limit_ms == self.options.erase_within_ms;
+        let limit_ms = if is_general { u64::MAX } else { task.limit_ms };
+        files.retain(|file| !self.finder.is_clean(*file, limit_ms));
+
+        let Some(file) = files.pop() else { return Ok(true) };
+        // After a failure, retry this file last, so that it does not delay the others.
+        self.erase_in(file, limit_ms, sync).inspect_err(|_| files.insert(0, file))?;
+        Ok(false)
     }
 
     /// Rewrites a data file if it has dead records of logs with a limit up to `limit_ms`. A file

@@ -26,8 +26,8 @@ impl Maintenance {
 
     /// Releases the reserve file if the step justifies it. Returns `true` if space was released.
     pub(super) fn try_release_reserve(&mut self, error: &MaintenanceError) -> bool {
-        if self.optional {
-            self.no_tiers_before = Some(Instant::now() + TIERS_RETRY);
+        if self.must_keep_reserve {
+            self.no_similar_merge_before = Some(Instant::now() + TIERS_RETRY);
             return false;
         }
         let released = self.pool.release_reserve();
@@ -54,7 +54,8 @@ impl Maintenance {
             return Ok(());
         }
 
-        // An idle single node avoids these writes. Its reserve file has the space for them.
+        // Create the manifest ahead of need, which `start_boot` does. A single node with a small
+        // reserve skips these writes, because its reserve file has the space to do them later.
         let wants_manifest = self.read_state.is_replica() || !self.pool.has_small_reserve();
         if self.manifest.is_none() && wants_manifest {
             self.start_boot()?;

@@ -82,7 +82,8 @@ impl Maintenance {
             self.begin_scan();
         }
 
-        // Maintenance runs about once per second, and the allowance of a longer time is not saved.
+        // Catch up on at most one second of reads, which is about the interval of maintenance. A
+        // longer break must not cause a burst.
         let earliest = now.checked_sub(Duration::from_secs(1)).unwrap_or(now);
         self.scanner.next_read = self.scanner.next_read.max(earliest);
         while self.scanner.next_read <= now
@@ -96,6 +97,7 @@ impl Maintenance {
             }
         }
 
+        // Schedule the next pass. This takes effect only when the current one has no parts left.
         let pause = (now - self.scanner.started) / PAUSE_DIVISOR;
         self.scanner.next_pass = now + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
@@ -168,7 +170,8 @@ impl Maintenance {
             Counters::add(&counters.scans, 1);
         }
 
-        // The pass is on time at half of its rate, so each part may take twice its nominal time.
+        // Report how late the pass is. It counts as on time at half of its rate, so each part moves
+        // the deadline by twice its nominal time.
         let rate = self.options.scan_bytes_per_second.max(1);
         let allowed_ms = (2 * 1_000 * bytes.max(READ_BYTES_MIN)).div_ceil(rate);
         self.scanner.late_from_ms += allowed_ms.cast_signed();
@@ -216,7 +219,8 @@ impl Maintenance {
     /// Verifies the header of a segment and queues its first group. Returns the bytes read.
     fn scan_segment_header(&mut self, sequence: u64, sync: SyncBarrier<'_>) -> Option<u64> {
         let segment = self.segments.get(sequence)?;
-        // The name of a flushed segment can be removed at any time.
+        // Report a missing file only for an unflushed segment, because a flushed one can be removed
+        // at any time.
         let is_flushed = sequence < self.read_state.needed_from.load(Ordering::Acquire);
 
         let find_problem = || match vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize) {
@@ -255,6 +259,7 @@ impl Maintenance {
             return None;
         }
 
+        // Retry a failed read once, so that a transient error does not count as damage.
         let read = || group_bytes(&segment, position, lsn);
         match read().or_else(|_| read()) {
             Ok(Some(bytes)) => {
@@ -298,6 +303,7 @@ impl Maintenance {
     /// if the scan of the file ends here.
     fn scan_data_file(&mut self, id: FileId, verifier: Option<Box<Verifier>>) -> Option<u64> {
         let kind = self.manifest.as_ref()?.content().data_files.get(&id)?.kind;
+        // Try each operation twice, so that a transient error does not count as damage.
         let open = || Verifier::open(&self.vfs, id, kind).map(Box::new);
         let opened = match verifier {
             Some(verifier) => Ok(verifier),
@@ -313,6 +319,7 @@ impl Maintenance {
                 self.scanner.parts.push(ScanPart::Blocks(id, verifier));
                 return Some(bytes);
             }
+            // The whole file has been verified.
             Ok((None, _)) => {}
             Err(error) if error.is_damage() => {
                 let (file, reason) = error.describe();

@@ -29,9 +29,9 @@ impl TableCopies {
             let name = state_table::copy_name(table.id);
             let is_new = !vfs.exists(&name).unwrap_or(true);
             match state_table::ensure_copy(vfs, table.id) {
-                Ok(damage) => {
+                Ok(repaired_damage) => {
                     self.copied.push(table.id);
-                    if let Some(reason) = damage {
+                    if let Some(reason) = repaired_damage {
                         read_state.report_damage(&name, &reason, None);
                     } else if is_new {
                         Counters::add(&read_state.counters.flushed_bytes, table.bytes);

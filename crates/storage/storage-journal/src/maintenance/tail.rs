@@ -1,8 +1,10 @@
-//! Copies the *tails* of logs, which are their records that no object has, for a catalog (ADR 113).
+//! Copies the *tails* of logs, which are their records that no object has, for a recovery image
+//! (ADR 113).
 //!
-//! A checkpoint has the deletion of a key's old value, so its catalog needs the new value. It cannot
-//! wait for the upload, which leaves that value out if the key has changed again. Likewise, it has
-//! the positions of copiers, which would never write the records before them again.
+//! A checkpoint has the deletion of a key's old value, so its recovery image needs the new value.
+//! It cannot wait for the upload, which leaves that value out if the key has changed again.
+//! Likewise, it has the positions of copiers, which would never write the records before them
+//! again.
 //!
 //! Maintenance runs all steps around one checkpoint, so no file is removed between them.
 
@@ -20,17 +22,17 @@ use crate::files::memory_file::MemoryFile;
 use crate::read_state::{ReadState, object_extents};
 use crate::wal::BatchLocation;
 
-/// The start of a part of a catalog with records. No row has an empty key.
+/// The start of a part of a recovery image with records. No row has an empty key.
 pub(crate) const TAIL_PREFIX: &[u8] = &[0; 4];
 /// The id of the pack. It belongs to the first boot, which is the recovery.
 pub(crate) const FILE: FileId = FileId((1 << 32) | 0xffff_ffff);
-/// Maximum size of the records in a catalog.
+/// Maximum size of the records in a recovery image.
 const TOTAL_BYTES_MAX: u64 = 16 << 20;
 /// If a log has only deleted its oldest records and is this many times larger than its tail, it is
-/// assumed that retention has deleted them, so the catalog does not wait for the upload.
+/// assumed that retention has deleted them, so the recovery image does not wait for the upload.
 const RETAINED_TAILS_MIN: u64 = 100;
 
-/// The reason why a catalog needs a tail, the most important first.
+/// The reason why a recovery image needs a tail, the most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
     /// New records replace others with the same key.
@@ -41,12 +43,12 @@ enum Need {
     Trimmed,
 }
 
-/// The tails for one catalog.
+/// The tails for one recovery image.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     /// The logs with the starts of their tails, sorted.
     logs: Vec<(LogId, Offset)>,
-    /// `true` if a tail does not fit, so that the catalog should wait for its upload.
+    /// `true` if a tail does not fit, so that the recovery image should wait for its upload.
     pub(crate) is_incomplete: bool,
 }
 
@@ -72,25 +74,25 @@ fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
         return Some(Need::Keys);
     }
 
-    let (table, prefix) = storage::checkpoints_of_log(log);
+    let (table, prefix) = storage::bookmarks_of_log(log);
     if state.scan(table, &prefix, 1).iter().any(|(key, _)| key.starts_with(&prefix)) {
         return Some(Need::Checkpoints);
     }
     (row.first > 0).then_some(Need::Trimmed)
 }
 
-/// A tail that a catalog needs.
+/// A tail that a recovery image needs.
 struct Candidate {
     need: Need,
     /// The estimated size.
     bytes: u64,
     log: LogId,
     from: Offset,
-    /// `true` if the catalog should wait for the upload of the tail in case it does not fit.
+    /// `true` if the recovery image should wait for the upload of the tail in case it does not fit.
     is_awaited: bool,
 }
 
-/// Measures the tail of a log, or returns `None` if a catalog does not need it.
+/// Measures the tail of a log, or returns `None` if a recovery image does not need it.
 fn measure(state: &State<BatchLocation>, log: LogId) -> Option<Candidate> {
     let need = need_of(state, log)?;
     let end = state.row(log)?.next;

@@ -77,13 +77,15 @@ impl Maintenance {
         self.resolve_subjects();
         self.collect_changed_files();
 
-        // On a full disk and after a failed checkpoint, nothing precedes the urgent work.
+        // Jobs normally take turns. On an unhealthy disk, or if a failed checkpoint has left files
+        // out of the manifest (`unlisted`), run them strictly by urgency.
         let is_normal =
             self.status.health_state.health() == Health::Good && self.unlisted.is_empty();
         let order = if is_normal { self.turns.next_order() } else { Job::ALL };
         for job in order {
-            // A job sets this flag if its step must not use the reserve.
-            self.optional = false;
+            // By default, a step that fills the disk may get the space of the reserve file. A job
+            // that does not justify this sets the flag, which `try_release_reserve` reads.
+            self.must_keep_reserve = false;
             let has_worked = self.run_job(job, sync);
             let is_idle = matches!(has_worked, Ok(false));
             self.turns.on_turn(job, is_idle);
@@ -99,7 +101,7 @@ impl Maintenance {
         let mut state = self.read_state.state_mut();
         self.dead.extend(state.take_dead_files().into_iter().map(FileId));
         for file in state.take_touched_files().into_iter().map(FileId) {
-            self.touched.insert(file);
+            self.sparse_candidates.insert(file);
             self.finder.touch(file);
         }
     }
@@ -122,6 +124,7 @@ impl Maintenance {
             return self.save(None, sync).map(|()| true);
         }
 
+        // Flush if that is due, unless a replica still waits for replacements of damaged records.
         if let Some(last) = self.last_segment_to_flush()
             && self.check_fetched(PatchTarget::Wal).is_ok()
         {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use storage::state::{RowKey, RowValue, State};
 
 use crate::files::FileId;
-use crate::files::state_table::{self, Table};
+use crate::files::state_table::{self, Table, Tombstones};
 use crate::format::rows;
 use crate::fs::vfs::{self, Vfs};
 use crate::manifest::StateFile;
@@ -62,7 +62,7 @@ impl Checkpoint {
         let tables = tables.collect::<Result<Vec<_>, _>>()?;
 
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
-        for entry in state_table::merged(&newest_first, true) {
+        for entry in state_table::merged(&newest_first, Tombstones::Drop) {
             let (key, value) = entry?;
             if let Some(value) = value {
                 let (key, value) =
@@ -134,11 +134,19 @@ impl Checkpoint {
         if !merges {
             return Ok((Self { tables, damage: Vec::new() }, Vec::new()));
         }
+        Self::merge_tables(vfs, tables, next_id())
+    }
 
-        let base = next_id();
+    /// Merges `tables` into the new table `base`. Returns the checkpoint and the superseded tables.
+    fn merge_tables(
+        vfs: &dyn Vfs,
+        tables: Vec<Arc<Table>>,
+        base: FileId,
+    ) -> io::Result<(Self, Vec<FileId>)> {
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
-        if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {
-            // The unmerged tables are still a valid checkpoint. The next checkpoint retries.
+        if let Err(error) = state_table::merge(vfs, &newest_first, Tombstones::Drop, base) {
+            // Return the unmerged tables, which are still a valid checkpoint. Unless the disk is
+            // full, check whether a damaged table has caused the failure.
             tracing::warn!(%error, "failed to merge state tables; retrying at the next checkpoint");
             let damage = if vfs::is_full(&error) { Vec::new() } else { find_damage(&tables) };
             return Ok((Self { tables, damage }, Vec::new()));

@@ -246,7 +246,8 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
     }
 
     for newer in numbers.into_iter().filter(|number| *number > current.number) {
-        // A crash before `CURRENT` was switched leaves a newer manifest with only its snapshot.
+        // Ignore a newer manifest with only its snapshot, which a crash before the switch of
+        // `CURRENT` leaves. If it has edits, it has been in use, so `CURRENT` is outdated.
         if !ManifestLog::read(vfs, newer)?.holds_only_its_snapshot() {
             return Err(OpenError::CurrentOld { current: current.number, newer });
         }
@@ -304,6 +305,7 @@ impl ManifestLog {
         let seed = header.seed();
         let first_marker = layout::read_commit_marker(&bytes, seed, 0);
         let second_marker = layout::read_commit_marker(&bytes, seed, 1);
+        // Each marker holds the number of an acknowledged edit, or is `None` if it is corrupt.
         let Some(last_acknowledged) = first_marker.max(second_marker) else {
             return Err(corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker));
         };
@@ -333,11 +335,11 @@ impl ManifestLog {
             let at = self.end as u64;
             let kind =
                 if self.next == self.header.first { EditKind::Snapshot } else { EditKind::Edit };
-            let follows = record.number == self.next
+            let continues_chain = record.number == self.next
                 && record.previous == self.previous
                 && record.kind == kind
                 && record.number < u64::MAX;
-            if !follows {
+            if !continues_chain {
                 return Err(corrupt(name, at, ManifestCorruption::Chain));
             }
 
@@ -352,6 +354,7 @@ impl ManifestLog {
             if kind == EditKind::Snapshot {
                 self.log_start = record.end;
             }
+            // A commit marker proves that the edits up to its number are durable.
             if record.number <= self.last_acknowledged {
                 self.proven_end = record.end;
             }

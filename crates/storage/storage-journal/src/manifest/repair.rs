@@ -30,7 +30,8 @@ pub(crate) fn salvage(vfs: &dyn Vfs, names: &[String]) -> Result<Salvaged, OpenE
     let mut damage = vec![(file, problem)];
 
     let mut newest = None;
-    // The names are sorted. Every manifest is read, so that none of a newer version is replaced.
+    // Read every manifest, so that one of a newer version fails the repair instead of being
+    // replaced. The names are sorted, so the last result is that of the newest manifest.
     for number in names.iter().filter_map(|name| layout::number(name)) {
         newest = match ManifestLog::read(vfs, number) {
             Ok(log) => Some(log.content),
@@ -41,6 +42,8 @@ pub(crate) fn salvage(vfs: &dyn Vfs, names: &[String]) -> Result<Salvaged, OpenE
         };
     }
 
+    // Use the newest manifest only in place of a damaged `CURRENT`. If the manifest itself is
+    // damaged, the caller must rebuild the state.
     let content = if is_current_damaged { newest } else { None };
     Ok(Salvaged { content, damage })
 }

@@ -59,7 +59,8 @@ impl Span {
                 group::decode_frames(&rest, &header, uuid).map_err(|error| damaged(&error))?;
             for record in raft::records(&frames).map_err(|error| damaged(&error))? {
                 if let Record::Entry { entry, .. } = record {
-                    // Earlier entries from this index on have been truncated.
+                    // A repeated index means that the log was truncated there. Drop the entries
+                    // that this one replaces.
                     entries
                         .truncate(entries.partition_point(|kept| kept.id.index < entry.id.index));
                     entries.push(entry);

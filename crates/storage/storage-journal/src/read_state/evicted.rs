@@ -238,6 +238,7 @@ impl<'a> EvictedQueries<'a> {
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, FetchError> {
         let queries = self.open(found)?;
+        // Try the cache first. Within this scope, a read fails instead of waiting for a download.
         let scope = NonBlocking::enter();
         let cached = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
         drop(scope);
@@ -245,7 +246,8 @@ impl<'a> EvictedQueries<'a> {
             return cached;
         }
 
-        // A caller that collects downloads does not wait here, and limits their total size.
+        // The caller awaits the downloads itself and then retries. On a cache miss, only start
+        // them, and charge their size to the caller's budget.
         if let Some(downloads) = Downloads::current() {
             let max_bytes = max_bytes.min(downloads.remaining_bytes());
             let read = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
@@ -255,7 +257,8 @@ impl<'a> EvictedQueries<'a> {
             return read;
         }
 
-        // The first round requests the indexes, and the second one the batches that they locate.
+        // Download in two rounds. The first prefetch requests the indexes, and `ranges` waits for
+        // that of this object. The second prefetch can then locate and request the batches.
         self.prefetch(from, max_bytes, Prefetch::Reply);
         queries.ranges(&found.extent, from, max_bytes)?;
         self.prefetch(from, max_bytes, Prefetch::Reply);
@@ -367,7 +370,8 @@ impl<'a> EvictedQueries<'a> {
         before: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
-        // The objects can be listed only in ascending order, and the search begins with the last.
+        // Collect the objects first and search them backward, because they can be listed only in
+        // ascending order.
         let mut parts = Vec::new();
         self.find_map(extent, hidden.first, |found, part| {
             if part.start >= before {
@@ -460,7 +464,9 @@ impl<'a> EvictedQueries<'a> {
                 return Ok(None);
             }
 
-            // Retention continues up to a lost object, and passes it when all its records are old.
+            // Answer with the start of the object if all of its records are new enough. Do the same
+            // for a lost object, whose index is unreadable, so that retention stops before it until
+            // all of its records are old.
             let is_lost = |tier: &ObjectTier| tier.lost().contains(found.extent.file);
             if found.oldest_appended_ms >= clock_ms || self.read_state.tier().is_some_and(is_lost) {
                 return Ok(Some(part.start));

@@ -180,9 +180,10 @@ impl<'a> LogReader<'a> {
             frame = segment.read_frame(position, length);
         }
 
+        let skips_damage = self.log.is_some();
         match frame {
             Ok(frame) => entry::payload(&frame).map_err(|error| read_failure(|| error.to_string())),
-            Err(error) if self.log.is_some() && error.is_damage() => {
+            Err(error) if skips_damage && error.is_damage() => {
                 self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
                 let reason = format!("the batch at byte {position} is corrupt or unreadable");
                 self.quarantine(&segment::name(sequence), &reason, offsets);
@@ -193,8 +194,9 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Reads a frame together with the following ones, as long as they fill half of the span.
-    /// Returns `None` if the frame must be read alone.
+    /// Reads the frame at `first` and the following ones with one disk read, and returns the first
+    /// batch. The bytes read, called a span, are kept for later fetches. A span grows only while
+    /// the wanted frames fill half of it. Returns `None` if the frame must be read alone.
     fn read_span(
         &self,
         first: &BatchLocation,
@@ -220,11 +222,14 @@ impl<'a> LogReader<'a> {
             span_bytes = end;
             frame_bytes += next_length;
         }
-        if span_bytes <= length || self.has_span_failed.get() {
+
+        let has_only_first_frame = span_bytes <= length;
+        if has_only_first_frame || self.has_span_failed.get() {
             return None;
         }
 
-        // The flag stays set if any of the following steps fails.
+        // Set the flag now and clear it on success. If any `?` below returns, this reader then
+        // reads its remaining frames one by one.
         self.has_span_failed.set(true);
         let file = self.read_state.segments.get(segment.into())?;
         let bytes = vfs::read_bytes(file.file(), start.into(), span_bytes as usize).ok()?;

@@ -28,41 +28,66 @@ type Rows = BTreeMap<RowKey, RowValue>;
 pub(super) struct Loaded {
     pub(super) state: State<BatchLocation>,
     /// The name of a table that has lost rows, if there is one.
-    pub(super) incomplete: Option<String>,
+    pub(super) file_with_lost_rows: Option<String>,
 }
 
-/// Loads the checkpoint. If it has lost rows or its LSN is unknown, the state claims no group, so
-/// that the whole WAL is applied again. Mutations are idempotent.
+/// Loads the checkpoint. If it has lost rows or its LSN is unknown, the state gets the LSN 0, so
+/// that the whole WAL is applied again. That is safe because mutations are idempotent.
 pub(super) fn load(
     vfs: &Arc<dyn Vfs>,
     layout: &Layout,
     data_files: &DataFileCache,
     findings: &mut Findings,
 ) -> Result<Loaded, RepairError> {
+    let (mut rows, file_with_lost_rows) = salvage_rows(vfs.as_ref(), layout, findings)?;
+    if file_with_lost_rows.is_some() {
+        // Drop all rows of sizes and histories, because an outdated one can overlap the others.
+        // Then restore what the data files show.
+        rows.retain(|key, _| !matches!(key, RowKey::Sizes(..) | RowKey::History(..)));
+        restore_logs(vfs, layout, &mut rows, findings)?;
+        restore_subjects(data_files, &mut rows);
+    }
+
+    let mut state = State::new();
+    for (key, value) in rows {
+        state.load(key, value);
+    }
+    state.loaded(if file_with_lost_rows.is_some() { 0 } else { layout.content.lsn });
+    Ok(Loaded { state, file_with_lost_rows })
+}
+
+/// Returns the readable rows of all state tables. If rows are lost, also returns the name of a file
+/// whose damage has caused that.
+fn salvage_rows(
+    vfs: &dyn Vfs,
+    layout: &Layout,
+    findings: &mut Findings,
+) -> Result<(Rows, Option<String>), RepairError> {
     let content = &layout.content;
-    let mut incomplete = None;
-    // Data files are committed with a checkpoint, so their state tables are presumed lost.
+    let mut file_with_lost_rows = None;
+    // Report lost rows if there are data files but no state tables, because data files are always
+    // committed together with a checkpoint.
     if content.state.is_empty() && !layout.has_manifest && !content.data_files.is_empty() {
         findings.note("CURRENT", ROWS_LOST);
-        incomplete = Some("CURRENT".to_owned());
+        file_with_lost_rows = Some("CURRENT".to_owned());
     }
 
     // The tables are ordered from old to new, so the newest value of each key remains.
     let mut entries = BTreeMap::new();
     for file in &content.state {
-        if let Some(reason) = state_table::restore_from_copy(vfs.as_ref(), file.id)? {
+        if let Some(reason) = state_table::restore_from_copy(vfs, file.id)? {
             findings.note(&state_table::name(file.id), reason);
-        } else if let Some(error) = state_table::copy_damage(vfs.as_ref(), file.id) {
+        } else if let Some(error) = state_table::copy_damage(vfs, file.id) {
             findings.note(&state_table::copy_name(file.id), error.to_string());
         }
 
         let name = state_table::name(file.id);
-        let salvaged = state_table::salvage(vfs.as_ref(), file.id)?;
+        let salvaged = state_table::salvage(vfs, file.id)?;
         entries.extend(salvaged.entries);
         if !salvaged.is_complete {
             findings.note(&name, ROWS_LOST);
-            incomplete = Some(name);
-        } else if let Some(error) = state_table::verify(vfs.as_ref(), file.id).first() {
+            file_with_lost_rows = Some(name);
+        } else if let Some(error) = state_table::verify(vfs, file.id).first() {
             findings.note(&name, format!("{error}; all of its rows were recovered"));
         }
     }
@@ -75,19 +100,7 @@ pub(super) fn load(
             rows::row(&key, value).map_err(|error| RepairError::OtherVersion(error.to_string()))?;
         rows.insert(key, value);
     }
-    if incomplete.is_some() {
-        // An outdated page can overlap the others.
-        rows.retain(|key, _| !matches!(key, RowKey::Sizes(..) | RowKey::History(..)));
-        restore_logs(vfs, layout, &mut rows, findings)?;
-        restore_subjects(data_files, &mut rows);
-    }
-
-    let mut state = State::new();
-    for (key, value) in rows {
-        state.load(key, value);
-    }
-    state.loaded(if incomplete.is_some() { 0 } else { content.lsn });
-    Ok(Loaded { state, incomplete })
+    Ok((rows, file_with_lost_rows))
 }
 
 /// Changes the row of a log, which is created if it was lost.
@@ -144,7 +157,8 @@ fn restore_logs(
 ) -> Result<(), RepairError> {
     let files = &layout.content.data_files;
     for log in rows.keys().filter_map(log_of).collect::<Vec<_>>() {
-        // An outdated row can refer to files that have since been merged.
+        // Drop the extents whose files are gone. An outdated row can refer to files that have since
+        // been merged.
         with_log(rows, log, |value| {
             value
                 .extents
@@ -193,7 +207,7 @@ fn restore_subjects(data_files: &DataFileCache, rows: &mut Rows) {
     }
 
     for (log, extent) in extents {
-        // An unreadable extent is quarantined when its log is read.
+        // Skip an unreadable extent. It is quarantined later, when its log is read.
         let subjects = data_files.queries(None).subjects(&extent, &DeletedOffsets::default());
         for (subject, newest) in subjects.unwrap_or_default() {
             let restored =

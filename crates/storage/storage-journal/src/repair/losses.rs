@@ -6,12 +6,12 @@
 
 use hashbrown::HashMap;
 use storage::state::State;
-use storage::state::mutation::{LogRow, Mutation};
+use storage::state::mutation::{BatchMeta, LogRow, Mutation};
 use storage::{LogId, Offset, WriteMode};
 
 use super::Findings;
 use crate::format::entry;
-use crate::format::frame::FrameKind;
+use crate::format::frame::{Frame, FrameKind};
 use crate::format::group::ALIGN;
 use crate::wal::BatchLocation;
 use crate::wal::recovery::RecoveredGroup;
@@ -28,8 +28,8 @@ struct Progress {
     end: Offset,
     /// The end of the log in the checkpoint.
     checkpoint_end: Offset,
-    /// The number of losses before that batch.
-    losses: usize,
+    /// The index in `Losses::losses` of the first loss after that batch, if there is one.
+    next_loss: usize,
 }
 
 /// An unreadable part of the WAL.
@@ -52,7 +52,7 @@ impl Losses {
     pub(super) fn new(state: &State<BatchLocation>) -> Self {
         let progress = |log| {
             let offsets = state.unflushed_offsets(log);
-            (log, Progress { end: offsets.start, checkpoint_end: offsets.end, losses: 0 })
+            (log, Progress { end: offsets.start, checkpoint_end: offsets.end, next_loss: 0 })
         };
         Self { logs: state.logs().into_iter().map(progress).collect(), losses: Vec::new() }
     }
@@ -69,34 +69,48 @@ impl Losses {
 
     /// Reports the gaps before the batches of a group that has been replayed.
     pub(super) fn observe(&mut self, group: &RecoveredGroup, findings: &mut Findings) {
-        let losses = self.losses.len();
-        let starting_at = |end| Progress { end, checkpoint_end: 0, losses };
         for frame in &group.frames {
             if frame.kind == FrameKind::Meta {
-                for mutation in entry::mutations(frame).unwrap_or_default() {
-                    if let Mutation::Log(row) = mutation {
-                        self.logs.entry(row.log).or_insert(starting_at(row.first));
-                    }
-                }
-                continue;
+                self.track_created_logs(frame);
+            } else if let Ok(batch) = entry::batch(frame, group.clock_ms) {
+                self.observe_batch(&batch, findings);
             }
+        }
+    }
 
-            // A frame without a batch says nothing about offsets.
-            let Ok(batch) = entry::batch(frame, group.clock_ms) else { continue };
-            // The creation of an unknown log was lost, so any loss can have contained its batches.
-            let unknown = Progress { end: 0, checkpoint_end: 0, losses: 0 };
-            let log = self.logs.entry(batch.log).or_insert(unknown);
-            if let Some(loss_since_last_batch) = self.losses.get(log.losses) {
-                findings.lose(&loss_since_last_batch.file, batch.log, log.end..batch.base);
+    /// Starts to track the logs that a metadata frame creates.
+    fn track_created_logs(&mut self, frame: &Frame) {
+        let next_loss = self.losses.len();
+        for mutation in entry::mutations(frame).unwrap_or_default() {
+            if let Mutation::Log(row) = mutation {
+                self.logs.entry(row.log).or_insert(Progress {
+                    end: row.first,
+                    checkpoint_end: 0,
+                    next_loss,
+                });
             }
-            log.end = log.end.max(batch.last + 1);
-            log.losses = losses;
+        }
+    }
 
-            for target in &batch.targets {
-                let queue = self.logs.entry(target.queue).or_insert(starting_at(0));
-                queue.end = queue.end.max(target.queue_offset + 1);
-                queue.losses = losses;
-            }
+    /// Reports the gap before a batch if a loss explains it, and advances the batch's log.
+    fn observe_batch(&mut self, batch: &BatchMeta, findings: &mut Findings) {
+        let next_loss = self.losses.len();
+        // If the log is unknown, its creation was lost. Start it at zero, because any loss so
+        // far can have contained its batches.
+        let unknown = Progress { end: 0, checkpoint_end: 0, next_loss: 0 };
+        let log = self.logs.entry(batch.log).or_insert(unknown);
+        if let Some(loss_since_last_batch) = self.losses.get(log.next_loss) {
+            findings.lose(&loss_since_last_batch.file, batch.log, log.end..batch.base);
+        }
+        log.end = log.end.max(batch.last + 1);
+        log.next_loss = next_loss;
+
+        // The batch also advances each queue that references it.
+        for target in &batch.targets {
+            let empty = Progress { end: 0, checkpoint_end: 0, next_loss };
+            let queue = self.logs.entry(target.queue).or_insert(empty);
+            queue.end = queue.end.max(target.queue_offset + 1);
+            queue.next_loss = next_loss;
         }
     }
 
@@ -107,7 +121,7 @@ impl Losses {
 
         // The batches that the checkpoint counts and the replay has not found are certainly lost.
         for (log, progress) in &logs {
-            if let Some(loss) = self.losses.get(progress.losses)
+            if let Some(loss) = self.losses.get(progress.next_loss)
                 && state.has_missing_batches(*log)
             {
                 findings.lose(&loss.file, *log, progress.end..progress.checkpoint_end);
@@ -116,11 +130,13 @@ impl Losses {
         state.reconcile();
 
         for (log, progress) in logs {
-            let later_losses = self.losses.get(progress.losses..).unwrap_or_default();
+            let later_losses = self.losses.get(progress.next_loss..).unwrap_or_default();
             skip_unknown_offsets(state, log, progress, later_losses, findings);
         }
         state.finish_replay();
 
+        // Report the records that queues reference but that no longer exist. It is unknown which
+        // loss contained them, so name the first.
         if let Some(loss) = self.losses.first() {
             for (log, offset) in state.missing_references() {
                 findings.lose(&loss.file, log, offset..offset + 1);
@@ -137,7 +153,8 @@ fn skip_unknown_offsets(
     losses: &[Loss],
     findings: &mut Findings,
 ) {
-    // The end of the log is known if the checkpoint covers all of these losses.
+    // Skip nothing if the checkpoint covers all of these losses (`bytes` is 0), because the end of
+    // the log is then known.
     let Some(loss) = losses.iter().find(|loss| loss.bytes > 0) else { return };
     // The replay can have deleted the log.
     let Some(row) = state.row(log) else { return };
@@ -145,8 +162,8 @@ fn skip_unknown_offsets(
     let bytes: u64 = losses.iter().map(|loss| loss.bytes).sum();
     let end = row.next.max(row.lease);
     match row.mode {
-        // The records of this log are not written, but each group can renew its lease. The end of
-        // the replay skips the longer lease, as it does after a crash.
+        // This log writes no records, only a lease that reserves offsets. Extend the lease as if
+        // each lost group had renewed it. The end of the replay then skips the leased offsets.
         WriteMode::Memory => {
             let lease = end + bytes.div_ceil(ALIGN) * LEASE;
             state.apply(&Mutation::Log(LogRow { lease, ..row }));

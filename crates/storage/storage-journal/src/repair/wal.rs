@@ -66,42 +66,14 @@ pub(super) fn replay(
         lsn: 0,
         clock_ms: None,
     };
-    if let Some(table) = &loaded.incomplete {
+    // Count lost checkpoint rows as a large loss, so that the logs reuse no offsets.
+    if let Some(table) = &loaded.file_with_lost_rows {
         replay.losses.add(table, LOST_CHECKPOINT_BYTES);
     }
 
-    let mut durable_lsn = layout.content.lsn.max(durable_mark::lsn(&layout.names));
-    let segments = Segments::default();
-    let mut expected = chain.oldest;
-    for (index, segment) in chain.segments.iter().enumerate() {
-        let header = segment.header;
-        let follows_lost_segments = header.sequence > expected && header.first_lsn > replay.lsn + 1;
-        if follows_lost_segments {
-            let bytes = (header.sequence - expected) * replay.segment_bytes;
-            replay.lose(&segment::name(expected), header.first_lsn - 1, bytes);
-        }
-
-        let next = chain.segments.get(index + 1);
-        let groups = group_headers(segment)?;
-        durable_lsn = durable_lsn.max(header.durable_lsn);
-        for (_, group) in &groups {
-            durable_lsn = durable_lsn.max(group.durable_lsn);
-        }
-        let last_lsn = match next {
-            Some(next) => next.header.first_lsn.saturating_sub(1),
-            None => durable_lsn,
-        };
-        let is_newest = next.is_none();
-        replay.segment(segment, &groups, last_lsn, is_newest)?;
-        segments.insert(segment.clone());
-        expected = header.sequence + 1;
-    }
-
-    // The newest segments have no valid header or group, or no segment is left at all.
-    if expected <= chain.newest || chain.segments.is_empty() {
-        let bytes = (chain.newest.saturating_sub(expected) + 1) * replay.segment_bytes;
-        replay.lose(&segment::name(expected), durable_lsn.max(replay.lsn) + 1, bytes);
-    }
+    let known_durable_lsn = layout.content.lsn.max(durable_mark::lsn(&layout.names));
+    let ReplayedChain { segments, next_sequence, durable_lsn } =
+        replay.replay_chain(&chain, known_durable_lsn)?;
 
     let Replay { mut state, losses, findings, lsn, clock_ms, .. } = replay;
     let has_lost_rows = losses.can_include_rows();
@@ -112,15 +84,25 @@ pub(super) fn replay(
     let extents = state.logs().into_iter().flat_map(|log| state.extents(log));
     let appended_ms = extents.map(|extent| extent.appended_ms).max();
     let engine_ms = clock_ms.max(appended_ms).unwrap_or(wall_ms);
-    let clocks = match chain.intact {
+    let clocks = match chain.newest_valid_header {
         Some(header) => header.clocks_at(engine_ms),
         None => Clocks { engine_ms, wall_ms },
     };
 
-    // One number is left out, so that no finding names the segment that the repair creates.
-    let sequences = chain.oldest..chain.newest.max(expected) + 1;
+    // The repair creates the segment `sequences.end`. Skip `next_sequence`, because a loss at the
+    // end of the WAL is reported under that number.
+    let sequences = chain.oldest..chain.newest.max(next_sequence) + 1;
     let last_lsn = lsn.max(durable_lsn);
     Ok((state, Replayed { segments, sequences, last_lsn, clocks, has_lost_rows }))
+}
+
+/// The result of replaying all readable segments.
+struct ReplayedChain {
+    segments: Segments,
+    /// The sequence number after that of the last readable segment.
+    next_sequence: u64,
+    /// The last group that is known to have been durable.
+    durable_lsn: u64,
 }
 
 /// The segments that recovery would need.
@@ -132,13 +114,13 @@ struct Chain {
     /// The highest sequence number of any file.
     newest: u64,
     /// The newest valid header.
-    intact: Option<SegmentHeader>,
+    newest_valid_header: Option<SegmentHeader>,
 }
 
 impl Chain {
     fn read(vfs: &dyn Vfs, layout: &Layout, findings: &mut Findings) -> Result<Self, RepairError> {
         let oldest = layout.content.wal_oldest.max(1);
-        let mut chain = Self { segments: Vec::new(), oldest, newest: 0, intact: None };
+        let mut chain = Self { segments: Vec::new(), oldest, newest: 0, newest_valid_header: None };
         let mut oldest_file = None;
         // The names are sorted, so the segments come in order.
         for name in &layout.names {
@@ -151,23 +133,7 @@ impl Chain {
 
             let file = vfs.open(name)?;
             let bytes = vfs::read_damaged(file.as_ref(), 0, FIRST_GROUP + ALIGN)?;
-            let header = match SegmentHeader::decode(&bytes) {
-                Ok(header) if header.sequence == sequence => {
-                    if SegmentHeader::bad_copies(&bytes).next().is_some() {
-                        findings.note(name, "one copy of the segment header is corrupt");
-                    }
-                    chain.oldest = chain.oldest.max(header.oldest);
-                    chain.intact = Some(header);
-                    Some(header)
-                }
-                Err(error @ HeaderError::OtherVersion { .. }) => {
-                    return Err(RepairError::OtherVersion(format!("{name}: {error}")));
-                }
-                Ok(_) | Err(HeaderError::Invalid | HeaderError::Ambiguous) => {
-                    findings.note(name, "the segment header is corrupt");
-                    header_from_first_group(&bytes, sequence)
-                }
-            };
+            let header = chain.recover_header(name, sequence, &bytes, findings)?;
 
             let length = file.length()?;
             if let Some(header) = header {
@@ -181,6 +147,35 @@ impl Chain {
         }
         chain.segments.retain(|segment| segment.header.sequence >= chain.oldest);
         Ok(chain)
+    }
+
+    /// Decodes a segment's header, or rebuilds a corrupt one from the first group. Returns `None`
+    /// if both fail. An intact header also updates `oldest` and `newest_valid_header`.
+    fn recover_header(
+        &mut self,
+        name: &str,
+        sequence: u64,
+        bytes: &[u8],
+        findings: &mut Findings,
+    ) -> Result<Option<SegmentHeader>, RepairError> {
+        let header = match SegmentHeader::decode(bytes) {
+            Ok(header) if header.sequence == sequence => {
+                if SegmentHeader::bad_copies(bytes).next().is_some() {
+                    findings.note(name, "one copy of the segment header is corrupt");
+                }
+                self.oldest = self.oldest.max(header.oldest);
+                self.newest_valid_header = Some(header);
+                Some(header)
+            }
+            Err(error @ HeaderError::OtherVersion { .. }) => {
+                return Err(RepairError::OtherVersion(format!("{name}: {error}")));
+            }
+            Ok(_) | Err(HeaderError::Invalid | HeaderError::Ambiguous) => {
+                findings.note(name, "the segment header is corrupt");
+                header_from_first_group(bytes, sequence)
+            }
+        };
+        Ok(header)
     }
 }
 
@@ -242,9 +237,51 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
+    /// Replays the segments in order, and records the missing ones as losses.
+    fn replay_chain(
+        &mut self,
+        chain: &Chain,
+        mut durable_lsn: u64,
+    ) -> Result<ReplayedChain, RepairError> {
+        let segments = Segments::default();
+        let mut expected_sequence = chain.oldest;
+        for (index, segment) in chain.segments.iter().enumerate() {
+            let header = segment.header;
+            let follows_lost_segments =
+                header.sequence > expected_sequence && header.first_lsn > self.lsn + 1;
+            if follows_lost_segments {
+                let bytes = (header.sequence - expected_sequence) * self.segment_bytes;
+                self.lose(&segment::name(expected_sequence), header.first_lsn - 1, bytes);
+            }
+
+            let next = chain.segments.get(index + 1);
+            let groups = group_headers(segment)?;
+            durable_lsn = durable_lsn.max(header.durable_lsn);
+            for (_, group) in &groups {
+                durable_lsn = durable_lsn.max(group.durable_lsn);
+            }
+            // Find the segment's last durable group. All groups before a successor were durable.
+            let last_lsn = match next {
+                Some(next) => next.header.first_lsn.saturating_sub(1),
+                None => durable_lsn,
+            };
+            let is_newest = next.is_none();
+            self.replay_segment(segment, &groups, last_lsn, is_newest)?;
+            segments.insert(segment.clone());
+            expected_sequence = header.sequence + 1;
+        }
+
+        // Record a loss at the end if the newest segments are unreadable, or if none is left.
+        if expected_sequence <= chain.newest || chain.segments.is_empty() {
+            let bytes = (chain.newest.saturating_sub(expected_sequence) + 1) * self.segment_bytes;
+            self.lose(&segment::name(expected_sequence), durable_lsn.max(self.lsn) + 1, bytes);
+        }
+        Ok(ReplayedChain { segments, next_sequence: expected_sequence, durable_lsn })
+    }
+
     /// Replays a segment in which the groups up to `last_lsn` were durable. Later valid groups are
     /// replayed only in the newest segment, because a successor has a copy of them.
-    fn segment(
+    fn replay_segment(
         &mut self,
         segment: &Segment,
         groups: &[(u64, GroupHeader)],
@@ -261,6 +298,7 @@ impl Replay<'_> {
             let lsn = self.lsn + 1;
             let was_durable = lsn <= last_lsn;
             let region = self.next_region(groups, position, last_lsn);
+            // Without a valid header, read as much as one group can hold, and keep the last clock.
             let (length, clock_ms) = match region.header {
                 Some(header) => (region.bytes, header.clock_ms),
                 None if was_durable => {
@@ -336,7 +374,8 @@ impl Replay<'_> {
         if is_complete {
             self.findings.note(file, format!("group {lsn} at byte {position} is corrupt"));
         } else {
-            // The missing frames can precede the usable ones, so a loss is recorded on both sides.
+            // Record a loss before the usable frames too, because the missing ones can precede
+            // them. Its size is 0, since `lose` below counts the bytes.
             self.losses.add(file, 0);
         }
 
@@ -379,7 +418,7 @@ fn salvage_frames(
     let mut frames = Vec::new();
     let mut position = group::HEADER_BYTES;
     let mut is_complete = true;
-    // A plausible length leads to the next frame, even if the frame itself is damaged.
+    // Follow the length fields while they are plausible, which also steps over damaged frames.
     while let Some(length) = u32_at(bytes, position).map(|length| length as usize)
         && (frame::HEADER_BYTES..=frame::FRAME_BYTES_MAX).contains(&length)
         && position < end

@@ -8,6 +8,7 @@ use crate::open::{self, OpenError};
 use crate::options::{OnDamage, Options};
 use crate::raft_log::rows;
 use crate::wal::segment;
+use crate::writer::SegmentMode;
 
 /// Removes a stopped replica, or a copy of its files, from its cluster. A single node can then open
 /// the directory. The directory of a single node is left unchanged.
@@ -22,8 +23,9 @@ pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
     detach_as(vfs, options, Downtime::Counted)
 }
 
-/// Like [`detach`], but the engine clock continues at the last group. A standby site has one copy of
-/// a shard, so no majority could correct the downtime that a wrong system clock has measured.
+/// Like [`detach`], but the engine clock continues at the last group. A standby cluster has one
+/// copy of a shard, so no majority could correct the downtime that a wrong system clock has
+/// measured.
 ///
 /// # Errors
 ///
@@ -48,6 +50,7 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     let (mut store, _) = Store::recover(vfs, &options)?;
     let read_state = store.parts.read_state.clone();
     let mut state = read_state.state_mut();
+    // Apply all entries, as if they were committed.
     while let Some((entry, placement)) = store.log.take_committed(u64::MAX) {
         store.log.apply(&mut state, &entry, &placement).map_err(OpenError::DamagedReplica)?;
     }
@@ -66,5 +69,8 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
         Downtime::Counted | Downtime::Ignored => position.elapsed_ms(local_ms),
     };
     let offset_ms = position.clock_ms.saturating_add(elapsed_ms).saturating_sub(local_ms);
-    store.writer.roll_as(false, offset_ms).map_err(|error| failed(error.to_string()))
+    store
+        .writer
+        .roll_as(SegmentMode::Standalone, offset_ms)
+        .map_err(|error| failed(error.to_string()))
 }

@@ -37,7 +37,9 @@ fn hash_state(read_state: &ReadState, hasher: &mut DefaultHasher) -> Result<(), 
             (table, state.scan(table, &[], usize::MAX)).hash(hasher);
         }
     }
-    format!("{:?}", state.cursors(&[], usize::MAX)).hash(hasher);
+    let cursors = state.cursors(&[], usize::MAX).into_iter();
+    let cursors: Vec<_> = cursors.map(|cursor| (cursor.name, cursor.log, cursor.state)).collect();
+    format!("{cursors:?}").hash(hasher);
     let logs = state.logs();
     drop(state);
 

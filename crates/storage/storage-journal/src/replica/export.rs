@@ -94,7 +94,8 @@ impl Export {
             let Some(file) = files.front() else { return Ok(None) };
             let (reader, position) = match self.reader.take() {
                 Some(reader) => reader,
-                // The receiver gives up its own state for the copy, so damage must not spread.
+                // Verify each file before its first chunk, because the receiver gives up its own
+                // state for this copy.
                 None => {
                     self.set.verify(file)?;
                     (self.set.open(file)?, 0)
@@ -113,6 +114,7 @@ impl Export {
                 files.pop_front();
             }
         } else {
+            // The first chunk describes the snapshot. `begin` also fills `self.files`.
             self.begin(&mut chunk)?;
         }
 

@@ -73,18 +73,13 @@ impl Import {
         }
 
         let Some(copy) = &mut self.copy else {
-            if fields.u8()? != VERSION {
-                return Err("it requires a newer server version".into());
-            }
-            let position = rows::decode_position(&mut fields)?;
-            let header = CopyHeader { position, last_lsn: fields.u64()?, clock_ms: fields.i64()? };
-            self.missing_files = fields.u32()?;
-            self.copy = Some(StagedCopy::new(self.vfs.clone(), self.id, header));
-            return Ok(());
+            // No copy has been started, so this is the first chunk.
+            return self.start_copy(fields);
         };
 
         let name = fields.bytes()?;
         let length = fields.u64()?;
+        // Continue the unfinished file, or create the next one.
         let (file, position) = match self.file.take() {
             Some(file) => file,
             None if self.missing_files == 0 => return Err("it has too many chunks".into()),
@@ -107,6 +102,18 @@ impl Import {
             debug_assert!(self.missing_files > 0, "a file is created only while one is missing");
             self.missing_files -= 1;
         }
+        Ok(())
+    }
+
+    /// Starts the copy that the first chunk describes.
+    fn start_copy(&mut self, mut fields: FieldReader) -> Result<(), Box<dyn std::error::Error>> {
+        if fields.u8()? != VERSION {
+            return Err("it requires a newer server version".into());
+        }
+        let position = rows::decode_position(&mut fields)?;
+        let header = CopyHeader { position, last_lsn: fields.u64()?, clock_ms: fields.i64()? };
+        self.missing_files = fields.u32()?;
+        self.copy = Some(StagedCopy::new(self.vfs.clone(), self.id, header));
         Ok(())
     }
 }

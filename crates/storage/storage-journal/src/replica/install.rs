@@ -119,12 +119,13 @@ impl StagedCopy {
         let name = segment::name(header.sequence);
         let staged = self.staged_name(&name);
         let file = self.vfs.create(&staged);
-        let Err(error) = file.and_then(|file| segment::begin(file.as_ref(), &header, group)) else {
+        let written = file.and_then(|file| segment::begin(file.as_ref(), &header, group));
+        let Err(error) = written else {
             self.names.push(name);
             return Ok(true);
         };
 
-        // The next attempt creates the file again.
+        // The write has failed. Remove the partial file, so that the next attempt can create it.
         vfs::remove_if_there(self.vfs.as_ref(), &staged)?;
         if !vfs::is_full(&error) {
             return Err(error);

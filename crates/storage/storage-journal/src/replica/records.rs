@@ -35,6 +35,7 @@ pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, 
         let reader = read_state.reader(log);
         match read(read_state, &reader, log, next..end, &mut batches) {
             Ok(read_end) => next = read_end.min(end),
+            // Some records have been read, so end the chunk before the failure.
             Err(_) if next > start => break,
             // Nothing has been read yet, so the chunk can begin after the damage.
             Err(error) => {
@@ -69,7 +70,8 @@ fn describe(error: FetchError) -> String {
     }
 }
 
-/// Adds the first batches of a range, and returns the offset up to which none is missing.
+/// Appends the first batches in `offsets` to `batches`, from a data file or else from the WAL.
+/// Returns the offset at which the next read continues.
 fn read(
     read_state: &ReadState,
     reader: &LogReader<'_>,
@@ -98,6 +100,7 @@ fn read(
     for batch in candidates {
         let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
             Ok(bytes) if size < CHUNK_BYTES => bytes,
+            // Fail only if the very first batch is unreadable.
             Err(error) if end.is_none() => return Err(error),
             // The chunk is full, or it ends before the unreadable batch.
             Ok(_) | Err(_) => break,
@@ -113,6 +116,8 @@ fn read(
             subjects: batch.subjects,
         });
     }
+
+    // If the range has no batch at all, none of it is missing.
     Ok(end.unwrap_or(offsets.end))
 }
 

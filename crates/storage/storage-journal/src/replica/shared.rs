@@ -225,11 +225,15 @@ impl Shared {
     }
 
     /// Returns the last index of the newest retained segment that is unneeded or beyond the limits.
+    ///
+    /// The Raft log can be purged up to that entry. `needed_from` is the index of the first entry
+    /// that the caller wants to keep.
     pub(super) fn purgeable(&self, needed_from: u64) -> Option<u64> {
         let front = self.lock();
         let is_full = front.parts.status.health_state.health() == Health::Full;
         let limit = if is_full { 0 } else { self.options.retained_wal_bytes };
         let segments = front.retained_segments();
+        // The segments below this number must be erased, even if another replica needs them.
         let overdue_below = front.parts.read_state.overdue_below.load(Ordering::Relaxed);
         let overdue_count =
             front.view.spans.segment_ends().take_while(|span| span.segment < overdue_below).count();
@@ -248,7 +252,8 @@ impl Shared {
             retained_bytes -= bytes;
         }
 
-        // The spans still have the entries of a purge that is only queued.
+        // Do not return an index that is purged already. The loop can find one, because the spans
+        // keep their entries until the worker has run the purge.
         purgeable.filter(|index| front.view.state.purged.is_none_or(|purged| purged.index < *index))
     }
 
@@ -273,6 +278,7 @@ impl Shared {
     fn read_from_disk(&self, mut read: EntryRead) -> Result<Vec<Entry>, ReplicaError> {
         loop {
             let front = self.lock();
+            // Take what is in memory. The view returns a span if it needs that part of the WAL.
             let Some(span) = front.view.read(&mut read) else { return Ok(read.entries) };
             let file = front.segments.get(span.segment);
             let read_state = front.parts.read_state.clone();

@@ -23,7 +23,7 @@ use crate::raft_log::spans::{Span, SpanIndex};
 use crate::raft_log::{RaftLog, rows};
 use crate::wal::preallocator::SegmentPreallocator;
 use crate::wal::{BatchLocation, GroupPosition, recovery, segment};
-use crate::writer::WalWriter;
+use crate::writer::{SegmentMode, WalWriter};
 
 /// The writer, the log and the maintenance of a data directory.
 #[derive(Debug)]
@@ -102,10 +102,13 @@ impl Store {
         install::complete(vfs.as_ref()).map_err(OpenError::NotWritable)?;
 
         let mut replay = LogReplay::default();
+        // `open::recover` loads the checkpoint and then calls this closure to replay the WAL. The
+        // closure leaves the recovered Raft log in `replay`.
         let recovered = open::recover(vfs.clone(), options, &mut |vfs, mut start, state| {
             let failed = |reason| recovery::OpenError::Replay { lsn: 0, reason };
             replay = LogReplay::new(state, start.oldest).map_err(failed)?;
-            // The group of the last applied entry was durable before the checkpoint was written.
+            // Require the WAL to reach the group of the last applied entry, because that group was
+            // durable before the checkpoint was written.
             start.checkpoint_lsn = start.checkpoint_lsn.max(replay.log.position.lsn);
             let wal = recovery::open_as(vfs, start, recovery::WalOwner::Replica, &mut |group| {
                 replay.replay(state, &group)
@@ -169,7 +172,8 @@ impl Store {
             let signal = &parts.read_state.maintenance_signal;
             while signal.wait(MAINTENANCE_INTERVAL) {
                 while !signal.is_stopped() && step(&mut maintenance, &progress, &parts) {
-                    // The worker seals and releases segments.
+                    // Wake the worker after each step, because only it can seal and release
+                    // segments.
                     wake();
                 }
             }
@@ -253,7 +257,7 @@ impl Store {
     /// Starts an empty segment and flushes all others. All entries must have been applied.
     pub(super) fn flush_all(&mut self) -> Result<(), String> {
         let last = self.writer.wal().segment();
-        self.writer.roll_as(true, 0).map_err(|error| error.to_string())?;
+        self.writer.roll_as(SegmentMode::Replicated, 0).map_err(|error| error.to_string())?;
         self.settle(&[]);
         let maintenance = self.maintenance.as_mut().ok_or("maintenance has stopped")?;
         maintenance.flush_through(last, &|| self.progress.barrier(&self.parts))
@@ -301,6 +305,7 @@ fn check_complete(log: &RaftLog, spans: &SpanIndex) -> Result<(), String> {
         return missing(next.unwrap_or_default());
     }
 
+    // The unapplied entries must follow without a gap. If `next` is `None`, any index can be first.
     for (unapplied, _) in &log.unapplied {
         let index = unapplied.entry.id.index;
         if let Some(expected) = next

@@ -187,13 +187,15 @@ impl LogView {
         if let Some(purged) = self.state.purged
             && purged.index >= read.rest.start
         {
-            // A read can begin after purged entries, but its result must have no gap.
+            // Skip purged entries only at the start of a read. If the read has entries already, end
+            // it here, because its result must have no gap.
             if !read.entries.is_empty() {
                 return None;
             }
             read.rest.start = purged.index.saturating_add(1);
         }
 
+        // Entries before the first cached one must come from the disk, if the read has bytes left.
         let from = read.rest.start;
         let uncached_end = match self.cache.front() {
             Some(first_cached) => first_cached.id.index.min(read.rest.end),

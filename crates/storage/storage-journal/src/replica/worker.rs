@@ -6,6 +6,9 @@
 //!
 //! On a full disk, entries wait in memory. Votes, purges and the application of earlier entries
 //! overtake them, because the last two are what frees space.
+//!
+//! The *front* is the locked state that the worker shares with its callers. An entry is *effective*
+//! unless its writes were planned on a state that does not exist, so that every replica skips them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,8 +41,8 @@ use crate::writer::syncer::Syncer;
 const GROUP_BYTES: usize = 4 << 20;
 /// The capacity in bytes that the group buffer keeps between writes.
 const BUFFER_BYTES: usize = 2 << 20;
-/// How long a failed worker sleeps between two rounds.
-const FAILED_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a worker without a timer sleeps between two rounds.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Determines which threads do the work of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +65,9 @@ impl Executor {
         Self { shared, inline: inline.map(Mutex::new) }
     }
 
-    /// Applies an operation to the view and queues it, both under one lock.
+    /// Applies an operation to the view and queues it, both under one lock. `accept` changes the
+    /// view and returns a function that builds the operation from `done`. If `accept` fails, `done`
+    /// gets the error at once.
     pub(super) fn submit<T, F: FnOnce(ReplicaCallback<T>) -> Operation>(
         &self,
         done: ReplicaCallback<T>,
@@ -82,6 +87,7 @@ impl Executor {
         drop(front);
 
         self.shared.notify();
+        // A replica without a worker thread executes the operation here.
         self.drain();
     }
 
@@ -183,7 +189,7 @@ impl Worker {
     }
 
     fn start_store(&mut self) -> Result<(), OpenError> {
-        self.settle();
+        self.allow_flush_of_applied();
         if self.shared.is_inline {
             return Ok(());
         }
@@ -201,18 +207,21 @@ impl Worker {
     pub(super) fn run(mut self) {
         while !self.shared.lock().is_closed {
             let is_failed = self.shared.failure().is_some();
-            let timeout = self.store.writer.next_timeout(Instant::now());
-            // The timers write to the store, which a failure or an installation forbids.
-            let timeout = if is_failed || self.installation.is_some() { None } else { timeout };
+            let until_timer = self.store.writer.next_timeout(Instant::now());
+            // Disable the timers after a failure and during an installation, because they write to
+            // the store.
+            let until_timer =
+                if is_failed || self.installation.is_some() { None } else { until_timer };
             let waits_for_space =
                 !is_failed && (self.installation.is_some() || !self.backlog.is_empty());
-            let mut wait = timeout.unwrap_or(FAILED_INTERVAL);
+            let mut wait = until_timer.unwrap_or(IDLE_INTERVAL);
             if waits_for_space {
                 wait = wait.min(self.shared.options.full_retry_interval);
             }
 
             let has_work = self.shared.wait(wait);
-            let is_timer_due = timeout.is_some_and(|timeout| timeout.is_zero() || !has_work);
+            let is_timer_due =
+                until_timer.is_some_and(|until_timer| until_timer.is_zero() || !has_work);
             if is_timer_due {
                 self.store.writer.tick(Instant::now());
             }
@@ -257,7 +266,9 @@ impl Worker {
         let mut queued = std::mem::take(&mut self.shared.lock().operations);
         let bytes = queued.iter().map(Operation::wal_bytes).sum();
         self.backlog.append(&mut queued);
-        if self.lock.is_none() {
+        // The worker holds the lock of the data directory until it is closed.
+        let is_closed = self.lock.is_none();
+        if is_closed {
             self.fail_all(&ReplicaError(CLOSED.to_owned()));
             return;
         }
@@ -347,6 +358,7 @@ impl Worker {
         if result == Ok(true) {
             self.complete(operation);
         } else {
+            // Put the operation back: a later round retries it, or `fail_all` reports the error.
             self.backlog.push_front(operation);
         }
         result
@@ -402,7 +414,8 @@ impl Worker {
 
     /// Writes and syncs the accepted entries as far as they fit, and applies the committed ones.
     fn write_and_apply(&mut self) -> Result<(), String> {
-        let is_overlapped = !self.store.log.unapplied.is_empty() && self.shared.leader().is_some();
+        // A leader with earlier unapplied entries syncs in the background, to apply them meanwhile.
+        let in_background = !self.store.log.unapplied.is_empty() && self.shared.leader().is_some();
         let unwritten_before = self.unwritten.len();
         while !self.unwritten.is_empty() {
             let has_space = self.write_entries()?;
@@ -411,30 +424,35 @@ impl Worker {
             }
         }
 
+        // Acknowledge the appends with this sync only if all entries were written. On a full disk,
+        // their callbacks wait for a later round.
         let appends =
             if self.unwritten.is_empty() { std::mem::take(&mut self.appends) } else { Vec::new() };
         let has_written = self.unwritten.len() < unwritten_before;
         if has_written || !appends.is_empty() {
-            self.store.sync(is_overlapped, appends);
+            self.store.sync(in_background, appends);
         }
 
         self.apply_committed()?;
         if self.shared.is_inline {
             self.store.writer.await_sync();
         }
-        self.settle();
+        // Let maintenance flush the segments whose entries are now all applied.
+        self.allow_flush_of_applied();
         Ok(())
     }
 
     /// Writes the next entries as one WAL group. Returns `false` if the disk is full.
     fn write_entries(&mut self) -> Result<bool, String> {
-        if unless_full(self.store.writer.mark_replicated())?.is_none() {
+        // `unless_full` turns the error of a full disk into `None`.
+        let is_disk_full = unless_full(self.store.writer.mark_replicated())?.is_none();
+        if is_disk_full {
             return Ok(false);
         }
         self.group.clear(BUFFER_BYTES);
         self.store.writer.push_commit_index(&mut self.group);
 
-        let mut positions = Vec::new();
+        let mut entry_positions = Vec::new();
         let mut is_control = true;
         for next in &self.unwritten {
             let (bytes, frames) = self.group.mark();
@@ -442,11 +460,13 @@ impl Worker {
             let frames_at =
                 pushed.map_err(|error| format!("failed to append an entry: {error}"))?;
             // The entry that exceeds the size is left for the next group, unless it is the first.
-            if self.group.length() > GROUP_BYTES && !positions.is_empty() {
+            if self.group.length() > GROUP_BYTES && !entry_positions.is_empty() {
                 self.group.rewind(bytes, frames);
                 break;
             }
-            positions.push(frames_at);
+            entry_positions.push(frames_at);
+            // A control write only frees space, and so can proceed on a full disk. The group is one
+            // only if all its entries are.
             is_control &= next.header.is_none_or(|header| header.is_control);
         }
 
@@ -457,7 +477,8 @@ impl Worker {
         self.group.clear(BUFFER_BYTES);
 
         let local_clock_ms = self.store.parts.read_state.clocks().engine_ms;
-        for (entry, frames_at) in self.unwritten.drain(..positions.len()).zip(positions) {
+        for (entry, frames_at) in self.unwritten.drain(..entry_positions.len()).zip(entry_positions)
+        {
             let placement = Placement {
                 segment: placed.segment,
                 group: placed.position..end,
@@ -501,7 +522,8 @@ impl Worker {
         };
 
         if let Some((group, _)) = &proposed_here {
-            // Only a leader has readers. They find a batch in the cache as soon as it is visible.
+            // Cache the batches before they become visible, so that readers find them there.
+            // Followers skip this, because they have no readers.
             let batches = decoded.steps.iter().filter_map(|step| {
                 let PlanStep::Batch { meta, .. } = &step.step else { return None };
                 let payload = payload_of(group.content.get(step.start..)?)?;
@@ -533,7 +555,7 @@ impl Worker {
     }
 
     /// Lets maintenance flush the segments whose entries are all applied.
-    fn settle(&mut self) {
+    fn allow_flush_of_applied(&mut self) {
         let segments = self.store.unsettled_segments();
         if !segments.is_empty() {
             let spans = self.shared.lock().view.spans.in_segments(segments);
@@ -587,7 +609,7 @@ impl Worker {
     }
 
     /// Purges durably up to `id`, but not beyond the applied entry: until a snapshot has replaced
-    /// the later entries, a restart needs them.
+    /// the later entries, a restart needs them. Returns `false` if the disk is full.
     fn purge(&mut self, id: EntryId) -> Result<bool, String> {
         self.write_and_apply()?;
         let log = &self.store.log;
@@ -603,10 +625,11 @@ impl Worker {
         }
         let mut front = self.shared.lock();
         front.view.spans.purge(id.index);
-        let first = front.view.spans.iter().next().map(|span| span.segment);
+        let first_needed_segment = front.view.spans.iter().next().map(|span| span.segment);
         drop(front);
 
-        let retained_from = first.unwrap_or(self.store.first_unapplied_segment());
+        // Release the segments before the first one that still has an entry.
+        let retained_from = first_needed_segment.unwrap_or(self.store.first_unapplied_segment());
         let Store { log, writer, parts, .. } = &mut self.store;
         let mut state = parts.read_state.state_mut();
         log.purge(&mut state, id);
@@ -692,7 +715,7 @@ impl Worker {
         drop(old_parts);
         drop(old_segments);
 
-        // The snapshot contains what these operations were waiting for.
+        // Complete the waiting applies, because the snapshot contains their entries.
         for (_, done) in self.applies.drain(..) {
             done(Ok(()));
         }

@@ -177,8 +177,9 @@ impl ChunkCache {
         self.downloader.last_failure()
     }
 
-    /// Reads a range of an object. Returns `None` if the range is not cached and the thread must
-    /// not block, or collects [`Downloads`].
+    /// Reads a range of an object. If the range is not cached, the result depends on the thread.
+    /// One that must not block gets `None`. One that collects [`Downloads`] gets `None` too, and
+    /// reads again when they are complete. Any other waits for the download.
     pub(super) fn read(
         &self,
         id: u64,
@@ -198,8 +199,9 @@ impl ChunkCache {
         } else if !storage::may_block() {
             return None;
         } else if let Some(downloads) = Downloads::current() {
-            // The request waits for `downloads` without a thread, and then reads again.
-            let chunks = self.find(id, object, &range, self.admit(&downloads))?;
+            // Add the chunks to `downloads`, which the caller awaits without a thread.
+            let may_request = self.admit(&downloads);
+            let chunks = self.find_or_request(id, object, &range, may_request)?;
             for chunk in &chunks {
                 chunk.add_to(&downloads);
             }
@@ -215,6 +217,16 @@ impl ChunkCache {
             chunks
         };
 
+        self.copy_range(chunks, &range)
+    }
+
+    /// Joins the parts of complete chunks that are within `range`, and marks the chunks as read.
+    #[inline]
+    fn copy_range(
+        &self,
+        chunks: Vec<Arc<Chunk>>,
+        range: &Range<u64>,
+    ) -> Option<Result<Vec<u8>, ObjectError>> {
         let mut out = Vec::with_capacity((range.end - range.start) as usize);
         for chunk in chunks {
             lock(&self.chunks).mark_read(chunk.key());
@@ -240,7 +252,7 @@ impl ChunkCache {
     ) -> Option<Vec<Arc<Chunk>>> {
         let may_wait = self.waiting() < WAITING_MAX
             && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
-        let chunks = self.find(id, object, range, may_wait)?;
+        let chunks = self.find_or_request(id, object, range, may_wait)?;
         if !may_wait {
             return None;
         }
@@ -260,10 +272,12 @@ impl ChunkCache {
         if range.is_empty() {
             return true;
         }
-        let Some(chunks) = self.find(id, object, range, self.has_room(purpose)) else {
+        let may_request = self.has_room(purpose);
+        let Some(chunks) = self.find_or_request(id, object, range, may_request) else {
             return false;
         };
 
+        // If the current request needs these chunks for its reply, make it wait for them.
         if let Some(downloads) = Downloads::current()
             && purpose == Prefetch::Reply
         {
@@ -315,21 +329,21 @@ impl ChunkCache {
         range: &Range<u64>,
     ) -> Option<Vec<Arc<Chunk>>> {
         let may_request = false;
-        self.find(id, object, range, may_request)
+        self.find_or_request(id, object, range, may_request)
     }
 
     /// Returns the chunks that cover a range. Missing blocks are requested if `may_request` is set;
     /// otherwise the result is then `None`.
-    fn find(
+    fn find_or_request(
         &self,
         id: u64,
         object: &ObjectInfo,
         range: &Range<u64>,
         may_request: bool,
     ) -> Option<Vec<Arc<Chunk>>> {
-        let block = objects::block_bytes(&object.name);
-        let mut position = range.start / block * block;
-        let end = range.end.div_ceil(block).saturating_mul(block).min(object.length);
+        let block_size = objects::block_bytes(&object.name);
+        let mut position = range.start / block_size * block_size;
+        let end = range.end.div_ceil(block_size).saturating_mul(block_size).min(object.length);
 
         let mut covering = Vec::new();
         let mut missing = Vec::new();

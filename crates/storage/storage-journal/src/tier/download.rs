@@ -160,10 +160,13 @@ impl Request {
 }
 
 impl Drop for Request {
+    /// Ends the request: passes its result to its chunks, and starts the next requests.
     fn drop(&mut self) {
         let mut queue = lock(&self.downloader.queue);
+        // A running request is identified by its first chunk.
         queue.running.retain(|first| !Arc::ptr_eq(first, &self.chunks[0]));
-        // During an outage, the waiting chunks would time out one request after the other.
+        // During an outage, fail all waiting chunks with this error too. They would otherwise time
+        // out one request after the other.
         if self.result.as_ref().is_err_and(|error| !error.is_permanent()) {
             let waiting = std::mem::take(&mut queue.waiting);
             self.chunks.extend(waiting.into_values().map(|(_, chunk)| chunk));
@@ -175,7 +178,7 @@ impl Drop for Request {
 
         for chunk in &self.chunks {
             chunk.complete(match &mut self.result {
-                // A slice would keep the whole response in memory.
+                // Copy the chunk's part, because a slice would keep the whole response in memory.
                 Ok(rest) => {
                     let length = rest.len().min(chunk.length() as usize);
                     Ok(Bytes::copy_from_slice(&rest.split_to(length)))

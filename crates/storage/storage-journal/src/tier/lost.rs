@@ -149,8 +149,11 @@ impl LostObjects {
         }
     }
 
-    /// Returns `true` if an object was seen recently, or the store did not answer its test.
-    /// Otherwise it starts a test. It does not block.
+    /// Returns `true` if an object was uploaded or tested recently ("seen") and is not lost. A test
+    /// that failed because of an outage counts too.
+    ///
+    /// For an object that was not seen, it starts a test, which reads the last byte. It does not
+    /// wait for the result, so the caller must ask again later.
     pub(crate) fn confirm(&self, store: &dyn ObjectStore, id: u64, object: &ObjectInfo) -> bool {
         let mut objects = lock(&self.0);
         if !objects.seen.contains_key(&id)
@@ -158,7 +161,7 @@ impl LostObjects {
             && objects.testing.len() < TESTS_MAX
         {
             objects.testing.push(id);
-            // The callback takes the lock, and can run before `get` returns.
+            // Unlock, because the callback takes the lock and can run before `get` returns.
             drop(objects);
 
             let tracker = self.clone();

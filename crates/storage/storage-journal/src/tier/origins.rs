@@ -96,6 +96,7 @@ impl FallbackStore {
             return;
         };
 
+        // The origin can be an incomplete copy too, so the read is recursive. `depth` limits that.
         let store = Self { depth: self.depth + 1, ..self.clone() };
         let read = move |origin: Result<Option<Origin>, ObjectError>| {
             let original = match origin {
@@ -110,7 +111,7 @@ impl FallbackStore {
                 return;
             };
 
-            // The operator can put either object back.
+            // If the original is missing too, name both objects: the operator can put either back.
             let name_both = move |error| {
                 let ObjectError::NotFound(name) = error else { return error };
                 ObjectError::NotFound(format!("{} (a copy of {name})", copy.name))

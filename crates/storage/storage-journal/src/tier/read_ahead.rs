@@ -39,6 +39,7 @@ impl ReadAhead {
     /// Records a read, and returns the number of bytes after it that must be downloaded now.
     pub(super) fn advance(&mut self, log: LogId, from: Offset, batches: &[StoredBatch]) -> usize {
         let mut reader = self.take_reader(log, from).unwrap_or_default();
+        // `reader.bytes` is the total that this reader has read so far.
         let window = (reader.bytes / 4).min(WINDOW_BYTES_MAX);
         for batch in batches {
             // A batch that is read again does not count twice.
@@ -48,11 +49,13 @@ impl ReadAhead {
             }
         }
 
-        let is_due = window >= WINDOW_BYTES_MIN && reader.bytes >= reader.refill_at;
-        if is_due {
+        // Read ahead again each time the reader has consumed half of the window.
+        let needs_refill = window >= WINDOW_BYTES_MIN && reader.bytes >= reader.refill_at;
+        if needs_refill {
             reader.refill_at = reader.bytes.saturating_add(window / 2);
         }
 
+        // `sequence` numbers the reads. If the table is full, keep only the most recent readers.
         self.sequence = self.sequence.wrapping_add(1);
         if self.readers.len() >= READERS_MAX {
             self.readers
@@ -60,7 +63,7 @@ impl ReadAhead {
         }
         self.readers.insert((log, from), Reader { sequence: self.sequence, ..reader });
 
-        if is_due { window } else { 0 }
+        if needs_refill { window } else { 0 }
     }
 
     /// Removes and returns the reader that a read at `from` continues, if there is one.

@@ -71,6 +71,7 @@ impl GarbageScan {
         let mut extents = 0;
         for _ in 0..PAGE_OBJECTS {
             let Some(row) = ObjectRow::page(engine, self.from, 1)?.pop() else {
+                // The scan has passed the last object. The next page starts at the first again.
                 self.from = 0;
                 break;
             };
@@ -101,19 +102,23 @@ impl GarbageScan {
         now_ms: i64,
         delay_ms: i64,
     ) -> Result<Option<Verdict>, TierRowError> {
+        // A retiring shard is about to be removed, so its deletions and rewrites have no delay.
         let is_retiring =
             read_state.tier().is_some_and(|tier| tier.is_retiring.load(Ordering::Acquire));
-        let stale_ms = now_ms - row.stale_since_ms.unwrap_or(now_ms);
+        let stale_for_ms = now_ms - row.stale_since_ms.unwrap_or(now_ms);
         if let Some(at_ms) = row.delete_at_ms {
             return Ok((is_retiring || now_ms >= at_ms).then_some(Verdict::Delete));
         }
+        // A link refers to an object of another shard, and has no extents until its records are
+        // imported. Release it if that import does not come.
         let awaits_import = row.link.is_some() && row.extents.is_empty();
         if awaits_import {
-            return Ok((stale_ms >= UNUSED_LINK_MS).then_some(Verdict::Release));
+            return Ok((stale_for_ms >= UNUSED_LINK_MS).then_some(Verdict::Release));
         }
 
         let ObjectUsage { live_extents, bytes, live_bytes } = ObjectUsage::of(read_state, row)?;
-        // Only a rewrite can erase the records that other shards delete from a shared object.
+        // Rewrite a shared object that also has other logs (`is_mixed`), even if all records of
+        // this shard are live. Only that lets the records that other shards delete be erased.
         let must_unshare = row.link.is_some_and(|link| link.is_mixed || is_retiring);
         if live_bytes == bytes && !must_unshare {
             return Ok(None);
@@ -122,10 +127,13 @@ impl GarbageScan {
             return Ok(Some(Verdict::Release));
         }
 
-        let latest_ms = latest_rewrite_ms(read_state, delay_ms);
+        // The object needs a rewrite. The first scan marks it as stale, and the wait counts from
+        // then.
+        let max_wait_ms = latest_rewrite_ms(read_state, delay_ms);
         let is_mostly_deleted = live_bytes * 2 < bytes;
-        let wait_ms = if is_mostly_deleted { delay_ms.min(latest_ms) } else { latest_ms };
-        if is_retiring || stale_ms >= wait_ms {
+        let rewrite_wait_ms =
+            if is_mostly_deleted { delay_ms.min(max_wait_ms) } else { max_wait_ms };
+        if is_retiring || stale_for_ms >= rewrite_wait_ms {
             Ok(Some(Verdict::Rewrite(live_extents)))
         } else if row.stale_since_ms.is_none() {
             Ok(Some(Verdict::MarkStale))
@@ -155,6 +163,7 @@ struct ObjectUsage {
 }
 
 impl ObjectUsage {
+    /// Estimates how much of an object is in use, from the share of live records in each extent.
     fn of(read_state: &ReadState, row: &ObjectRow) -> Result<Self, TierRowError> {
         let current = row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))?;
         let has_moved_extents = current.len() < row.extents.len();
@@ -172,7 +181,9 @@ impl ObjectUsage {
             }
         }
 
-        // Nothing tracks the deletion of records that a merge has moved, so they count as deleted.
+        // If a merge has moved extents to another object, compare with the size of the whole
+        // object. The old copies then count as deleted, which they must, because nothing tracks
+        // them.
         if has_moved_extents {
             usage.bytes = row.length.into();
         }

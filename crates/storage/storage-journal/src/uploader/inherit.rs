@@ -35,16 +35,19 @@ pub fn inherit_objects(
     let Some(old) = TierEpoch::of(engine)? else { return Ok(()) };
 
     let rows = rows_in_use(engine)?;
-    // A link stores its directory as an XOR with the namespace, so 0 is this shard's directory.
+    // Put a marker that names the origin for each directory with objects in use. A link, the row of
+    // another shard's object, stores its directory as an XOR with the namespace. So 0 is this
+    // shard's directory, and the XORs below give the old and the new name of each.
     let directories = rows.iter().map(|row| row.link.map_or(0, |link| link.directory));
     for directory in directories.collect::<BTreeSet<_>>() {
-        // Nothing is uploaded to the copy of another shard's directory.
+        // In this shard's directory, later epochs are new uploads. In that of another shard, the
+        // objects of all epochs are copies.
         let last_epoch = if directory == 0 { old.epoch } else { u32::MAX };
         let origin = Origin { namespace: old.namespace ^ directory, last_epoch };
         ownership::put_marker(store, &origin.marker(namespace ^ directory))?;
     }
 
-    // Without any object, the new namespace would look like a store that is not mounted.
+    // Put an empty claim, because a namespace without any object looks like an unmounted store.
     ownership::put_claim(store, &Claim { namespace, ..Claim::default() })?;
     Ok(commit(engine, vec![old.put_as_origin(), TierEpoch { namespace, ..old }.put()])?)
 }
@@ -89,6 +92,7 @@ pub(super) fn copy_objects(
 
     for (id, put) in puts {
         put.wait()?;
+        // The object exists now, so it does not count as lost.
         tier.lost().note(id, None);
     }
     Ok(())
@@ -146,7 +150,8 @@ impl OriginCopy {
         engine: &dyn Engine,
     ) -> Result<bool, UploadError> {
         let store = &*tier.store;
-        // A backup, or a copy of this copy, can need released objects, which only the origin has.
+        // Keep the origin while objects are uncopied or lost. Also keep it while a backup or a copy
+        // of this server holds deletions: they can need released objects, which are never copied.
         if !self.missing.is_empty()
             || tier.lost().first().is_some()
             || tier.is_deletion_held()

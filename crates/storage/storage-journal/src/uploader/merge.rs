@@ -4,6 +4,7 @@
 //! requests when it is read. Size-tiered merges keep the number of small extents of a log
 //! logarithmic, and copy each record only a few times.
 
+use std::iter::Peekable;
 use std::time::Duration;
 
 use crate::format::tier_rows::{self, ObjectExtent, TierRowError, extent_key};
@@ -37,6 +38,46 @@ pub(super) struct MergeScan {
     aged_ms: i64,
     /// The append time of the first extents that a pass has found too new.
     deferred_ms: Option<i64>,
+}
+
+/// Consecutive extents of one log that can be merged.
+struct Run {
+    extents: Vec<ObjectExtent>,
+    /// The append time of the last extent.
+    appended_ms: i64,
+    /// Whether no further extent can ever join. An open run is at the end of its log.
+    is_closed: bool,
+}
+
+impl Run {
+    /// Takes the extents from `rows` that continue the run that starts with `first`.
+    fn starting_with(
+        first: ObjectExtent,
+        rows: &mut Peekable<impl Iterator<Item = (usize, Result<ObjectExtent, TierRowError>)>>,
+        object_bytes: u64,
+        large_bytes: u64,
+        can_join: &impl Fn(&ObjectExtent, &ObjectExtent) -> bool,
+    ) -> Self {
+        let is_large = |stored: &ObjectExtent| size(stored) >= large_bytes;
+        let mut extents = vec![first];
+        let mut bytes = size(&first);
+        let mut last = first;
+        let mut is_closed = is_large(&first);
+        while !is_closed
+            && let Some(&(_, Ok(next))) = rows.peek()
+            && next.log == first.log
+        {
+            is_closed = is_large(&next) || !can_join(&last, &next);
+            if !is_closed {
+                rows.next();
+                extents.push(next);
+                bytes += size(&next);
+                last = next;
+                is_closed = bytes >= object_bytes / 2 || extents.len() == RUN_EXTENTS_MAX;
+            }
+        }
+        Self { extents, appended_ms: last.extent.appended_ms, is_closed }
+    }
 }
 
 impl MergeScan {
@@ -95,56 +136,45 @@ impl MergeScan {
         can_join: impl Fn(&ObjectExtent, &ObjectExtent) -> bool,
     ) -> Result<Vec<ObjectExtent>, TierRowError> {
         let large_bytes = object_bytes / 4;
-        let is_large = |stored: &ObjectExtent| size(stored) >= large_bytes;
         let mut selected = Vec::<ObjectExtent>::new();
         let mut selected_bytes = 0;
         let mut rows = rows.enumerate().peekable();
 
         while let Some((examined, first)) = rows.next() {
-            // A run is closed if no further extent can join it. Otherwise it ends its log.
             let first = first?;
-            let mut run = vec![first];
-            let mut bytes = size(&first);
-            let mut last = first;
-            let mut is_closed = is_large(&first);
-            while !is_closed
-                && let Some(&(_, Ok(next))) = rows.peek()
-                && next.log == first.log
-            {
-                is_closed = is_large(&next) || !can_join(&last, &next);
-                if !is_closed {
-                    rows.next();
-                    run.push(next);
-                    bytes += size(&next);
-                    last = next;
-                    is_closed = bytes >= object_bytes / 2 || run.len() == RUN_EXTENTS_MAX;
-                }
-            }
+            let run = Run::starting_with(first, &mut rows, object_bytes, large_bytes, &can_join);
+            let to_merge = self.due_extents(&run, large_bytes);
 
-            let due: &[ObjectExtent] = if !is_closed {
-                due_tail(&run, large_bytes)
-            } else if run.len() < CLOSED_EXTENTS_MIN {
-                &[]
-            } else if last.extent.appended_ms > self.aged_ms {
-                // `advance` requests another pass when the run is old enough.
-                self.deferred_ms.get_or_insert(last.extent.appended_ms);
-                &[]
-            } else {
-                &run
-            };
-
-            selected_bytes += due.iter().map(size).sum::<u64>();
-            // A pack has only one extent of each log.
-            let repeats_log =
-                !due.is_empty() && selected.last().is_some_and(|before| before.log == first.log);
-            let is_full = selected_bytes > object_bytes || selected.len() + due.len() > max_extents;
+            selected_bytes += to_merge.iter().map(size).sum::<u64>();
+            // Leave a second run of the same log to the next object, because an object has only one
+            // extent of each log.
+            let repeats_log = !to_merge.is_empty()
+                && selected.last().is_some_and(|before| before.log == first.log);
+            let is_full =
+                selected_bytes > object_bytes || selected.len() + to_merge.len() > max_extents;
             if repeats_log || is_full || examined >= PAGE_EXTENTS {
                 self.from = Some(extent_key(first.log, first.extent.last));
                 break;
             }
-            selected.extend(due);
+            selected.extend(to_merge);
         }
         Ok(selected)
+    }
+
+    /// Returns the extents to merge now: the end of an open run that is worth it, or a whole closed
+    /// run that is long and old enough.
+    fn due_extents<'a>(&mut self, run: &'a Run, large_bytes: u64) -> &'a [ObjectExtent] {
+        if !run.is_closed {
+            due_tail(&run.extents, large_bytes)
+        } else if run.extents.len() < CLOSED_EXTENTS_MIN {
+            &[]
+        } else if run.appended_ms > self.aged_ms {
+            // The run is too young. Note its time, so that `advance` starts another pass later.
+            self.deferred_ms.get_or_insert(run.appended_ms);
+            &[]
+        } else {
+            &run.extents
+        }
     }
 }
 

@@ -84,7 +84,7 @@ impl ObjectBuilder {
         range: &mut PendingRange,
         max_bytes: u64,
     ) -> io::Result<bool> {
-        // Uploads can have been committed since the range was determined.
+        // Skip the records that have been uploaded since the range was determined.
         for uploaded in object_extents(&self.read_state.state(), range.log, range.offsets.start) {
             range.offsets.start = uploaded.map_err(io::Error::other)?.extent.last + 1;
         }
@@ -102,8 +102,8 @@ impl ObjectBuilder {
             } else {
                 reader.extents().read_batches(&extent, offsets.start, READ_BYTES)
             };
-            // Skipped records must not be left out: other replicas can have them, and would evict
-            // them because of the object.
+            // Fail if the read has skipped damaged records. Other replicas can have them intact,
+            // and would evict them if an object claimed to cover their offsets.
             if reader.into_skipped().next().is_some() {
                 return Err(io::Error::other("a data file is damaged"));
             }
@@ -117,6 +117,7 @@ impl ObjectBuilder {
             };
 
             if batches.is_empty() {
+                // The extent is evicted or has nothing more to copy, so continue after it.
                 offsets.start = extent.last + 1;
             }
             for batch in &batches {

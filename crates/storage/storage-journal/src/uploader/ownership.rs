@@ -15,7 +15,7 @@ use storage::Engine;
 use crate::format::tier_rows::{self, Claim, TierEpoch};
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
 
-/// The number of claims and of epochs that a replaced site can have used unknown to its standby.
+/// The number of claims and of epochs that a replaced cluster can have used unknown to its standby.
 const SKIPPED_NUMBERS: u32 = 1 << 12;
 
 /// The claims and holds of a namespace, as one server sees them.
@@ -62,8 +62,9 @@ pub(super) fn put_claim(store: &dyn ObjectStore, claim: &Claim) -> Result<(), Ob
     put_marker(store, &name(claim))
 }
 
-/// Makes a promoted standby the owner of the objects without copying them (ADR 149). The old site finds
-/// the claim before its next deletion, and its later uploads count as interrupted ones. Blocks.
+/// Makes a promoted standby the owner of the objects without copying them (ADR 149). The old
+/// cluster finds the claim before its next deletion, and its later uploads count as interrupted
+/// ones. Blocks.
 ///
 /// # Errors
 ///

@@ -9,7 +9,7 @@ use storage::{Engine, LogId, Offset, SubmitError};
 
 use super::commit;
 use super::salvage::DamagedObject;
-use crate::format::tier_rows::{ObjectRow, TierEpoch};
+use crate::format::tier_rows::{ObjectExtent, ObjectRow, TierEpoch};
 use crate::read_state::{ReadState, object_extents};
 
 /// See [`Engine::purge_lost`].
@@ -64,7 +64,8 @@ fn purge_objects(
 
     let mut purged = 0;
     for (id, offsets) in tier.lost().records_of(log) {
-        // The uploader can have removed or replaced the extent and its object since the loss.
+        // Skip the loss if the uploader has since removed or replaced the extent or its object, or
+        // if the extent is not entirely below the limit.
         let stored = object_extents(&read_state.state(), log, offsets.start).flatten().next();
         let Some(stored) = stored else { continue };
         if stored.extent.file != id || stored.extent.last >= below {
@@ -77,27 +78,39 @@ fn purge_objects(
             tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
             SubmitError::Busy
         })?;
-        // `None` means that the WAL still has some of the records.
+        // Do not purge an extent with readable records, and no longer report it as lost. `None`
+        // means that the WAL still has some of them.
         let has_readable_records = salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty());
         if has_readable_records {
             tier.lost().remove_records(id, &(log, offsets));
             continue;
         }
 
-        let state = read_state.state();
-        let first = stored.extent.base;
-        let last = stored.extent.last;
-        let records = state.live_in(log, first, last);
-        let whole_extent = first..last + 1;
-        let mut ops = state.give_up_ops(log, vec![whole_extent]);
-        ops.push(stored.remove());
-        drop(state);
-        commit(engine, ops)?;
-
-        tracing::warn!(log = log.0, "purged {records} lost records at offsets {first} to {last}");
+        let records = purge_extent(read_state, engine, log, stored)?;
         tier.lost().remove_records(id, &(log, offsets));
         tier.purged_records.fetch_add(records, Ordering::Relaxed);
         purged += records;
     }
     Ok(purged)
+}
+
+/// Commits the removal of a lost extent and its records. Returns the number of live ones.
+fn purge_extent(
+    read_state: &ReadState,
+    engine: &dyn Engine,
+    log: LogId,
+    stored: ObjectExtent,
+) -> Result<u64, SubmitError> {
+    let state = read_state.state();
+    let first = stored.extent.base;
+    let last = stored.extent.last;
+    let records = state.live_in(log, first, last);
+    let whole_extent = first..last + 1;
+    let mut ops = state.give_up_ops(log, vec![whole_extent]);
+    ops.push(stored.remove());
+    drop(state);
+    commit(engine, ops)?;
+
+    tracing::warn!(log = log.0, "purged {records} lost records at offsets {first} to {last}");
+    Ok(records)
 }

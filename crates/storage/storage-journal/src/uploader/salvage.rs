@@ -144,6 +144,7 @@ impl DamagedObject {
         let mut from = start;
         let mut moves = 0;
         while from < end && is_live(from, end) {
+            // Live records that are in no extent are still in the WAL.
             let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(None) };
             let part = from.max(extent.base)..end.min(extent.last + 1);
             if extent.is_evicted() {
@@ -161,6 +162,7 @@ impl DamagedObject {
             from = extent.last + 1;
         }
 
+        // Read the object only if the disk lacks something.
         let missing_in_object = Unreadable::default();
         if missing_on_disk.overlaps(&(start..end)) {
             let name = self.object.name.clone();
@@ -170,6 +172,7 @@ impl DamagedObject {
             read(&object, &stored.extent, start..end, &mut batches).map_err(failed)?;
         }
 
+        // A gap between the batches is a loss if both copies failed there and it has live records.
         let is_lost = |gap: &Range<Offset>| {
             missing_on_disk.overlaps(gap)
                 && missing_in_object.overlaps(gap)

@@ -82,7 +82,8 @@ fn push_row(evicted: &mut EvictedRecords, put: Op) {
     evicted.rows.push((table.to_owned(), key, value));
 }
 
-/// Returns the extents in objects with which a range begins, as long as their start is evicted.
+/// Returns the extents in objects that cover the start of `range`, cut to that range. The result
+/// ends where a visible record is in no object, or where an extent starts on the local disk.
 fn evicted_prefix(
     state: &State<BatchLocation>,
     log: LogId,
@@ -119,7 +120,8 @@ pub(crate) fn export(
     log: LogId,
     request: &PartRequest,
 ) -> Result<Option<LogPart>, UploadError> {
-    // After a move, no shard would copy an object that is still only in its origin.
+    // Share nothing while a restored server still copies objects from its old namespace (the
+    // origin). After the move, no shard would copy the remaining ones.
     let has_all_objects = TierEpoch::origin(engine)?.is_none();
     let Some(epoch) = TierEpoch::of(engine)? else { return Ok(None) };
     let Some(tier) = read_state.tier() else { return Ok(None) };
@@ -128,22 +130,23 @@ pub(crate) fn export(
     }
 
     let state = read_state.state();
-    let index = state.extents(log);
+    let local_extents = state.extents(log);
     let hidden = state.hidden_offsets(log);
     let Range { start, end } = request.offsets;
-    let flushed = start..index.last().map_or(0, |last| end.min(last.last + 1));
-    let prefix = evicted_prefix(&state, log, flushed);
+    let flushed = start..local_extents.last().map_or(0, |last| end.min(last.last + 1));
+    let evicted_extents = evicted_prefix(&state, log, flushed);
     drop(state);
 
     let objects = read_state.reader(log).evicted;
-    for stored in &prefix {
+    for stored in &evicted_extents {
         objects.prefetch_index(stored);
     }
 
+    // Add extents to the part until it exceeds the size limit.
     let mut evicted = EvictedRecords::default();
     let mut rows = Vec::new();
     let mut offsets = start..start;
-    for stored in &prefix {
+    for stored in &evicted_extents {
         let queries = objects.open(stored).map_err(failed)?;
         let subjects_before = evicted.subjects.len();
         let subjects = queries.subjects(&stored.extent, &hidden.within(stored.offsets()));
@@ -154,7 +157,7 @@ pub(crate) fn export(
         }
 
         let mut row = ObjectRow::get(engine, stored.extent.file).ok_or(UploadError::NotShared)?;
-        // Two entries suffice to show that the object has other logs.
+        // Send at most two extent keys, because `adopt` only asks whether there is more than one.
         row.extents.truncate(2);
         push_row(&mut evicted, row.put());
         push_row(&mut evicted, stored.put());
@@ -165,20 +168,34 @@ pub(crate) fn export(
         return Ok(None);
     }
 
+    // Put this shard's markers on the objects, and check that their rows are still in use.
+    hold_objects(&*tier.store, engine, epoch, &rows)?;
+
+    push_row(&mut evicted, epoch.put());
+    evicted
+        .extents
+        .extend(local_extents.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets)));
+    evicted.subjects.sort_unstable_by_key(|(_, last)| *last);
+    evicted.clock_ms = engine.clock_ms();
+    Ok(Some(hidden.evicted_part(offsets, evicted)))
+}
+
+/// Stores this shard's holder markers for the objects. Fails if one was released in the meantime.
+fn hold_objects(
+    store: &dyn ObjectStore,
+    engine: &dyn Engine,
+    epoch: TierEpoch,
+    rows: &[ObjectRow],
+) -> Result<(), UploadError> {
     storage::begin_remote_wait();
-    put_holders(&*tier.store, epoch, &rows)?;
-    // This write changes nothing. Only a current leader can commit it, so no other leader has
-    // released the objects.
+    put_holders(store, epoch, rows)?;
+    // Confirm the leadership with a write that changes nothing. If it commits, the local rows are
+    // current, and the check below sees whether an object was released before its marker was put.
     commit(engine, vec![Op::Remove { table: tier_rows::EPOCH, key: Bytes::new() }])?;
     if rows.iter().any(|row| ObjectRow::get(engine, row.id).is_none()) {
         return Err(UploadError::NotShared);
     }
-
-    push_row(&mut evicted, epoch.put());
-    evicted.extents.extend(index.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets)));
-    evicted.subjects.sort_unstable_by_key(|(_, last)| *last);
-    evicted.clock_ms = engine.clock_ms();
-    Ok(Some(hidden.evicted_part(offsets, evicted)))
+    Ok(())
 }
 
 /// Returns `true` if no replica has batches of a log in its WAL, which no extent may follow.
@@ -191,7 +208,8 @@ fn can_adopt(state: &State<BatchLocation>, log: LogId) -> bool {
 }
 
 /// Makes this shard a holder of the objects of an exported part, and turns the part's rows into
-/// links. Returns `false` if the log needs the records themselves. See [`Engine::adopt`].
+/// links: rows with local ids that refer to objects in another shard's directory. Returns `false`
+/// if the log needs the records themselves. See [`Engine::adopt`].
 pub(crate) fn adopt(
     read_state: &ReadState,
     engine: &dyn Engine,
@@ -204,7 +222,8 @@ pub(crate) fn adopt(
     }
     let Some(evicted) = part.evicted.as_mut() else { return Ok(false) };
 
-    // The flag makes the uploader begin its first epoch, so that a later attempt finds one.
+    // An adoption needs an epoch of the uploader. If there is none yet, this attempt fails, and the
+    // flag makes the uploader begin one for the next attempt.
     tier.is_adopting.store(true, Ordering::Release);
     let epoch = TierEpoch::of(engine)?.filter(|row| row.epoch > 0).ok_or(UploadError::NotShared)?;
 
@@ -216,7 +235,7 @@ pub(crate) fn adopt(
 
     storage::begin_remote_wait();
     let guard = lock(&tier.link_ids);
-    let (ids, counter) = tier_rows::link_ids(engine, exported.len() as u32 / 2)?;
+    let (ids, save_id_counter) = tier_rows::link_ids(engine, exported.len() as u32 / 2)?;
     let now_ms = engine.clock_ms();
     // Each shard has its own engine clock, so all times are converted.
     let shift_ms = now_ms - evicted.clock_ms;
@@ -230,12 +249,13 @@ pub(crate) fn adopt(
 
         // The exporter's row is already a link if the log has moved before.
         let (owner, pack) = exporter.locate(row.id, row.link);
-        let earlier = row.link.unwrap_or_default();
+        let earlier_link = row.link.unwrap_or_default();
         row.link = Some(Link {
+            // Stored relative to this shard's namespace. `locate` reverses the XOR.
             directory: owner.namespace ^ epoch.namespace,
             pack,
-            clock_shift_ms: earlier.clock_shift_ms + shift_ms,
-            is_mixed: earlier.is_mixed || row.extents.len() > 1,
+            clock_shift_ms: earlier_link.clock_shift_ms + shift_ms,
+            is_mixed: earlier_link.is_mixed || row.extents.len() > 1,
         });
         row.id = id;
         row.extents = vec![(log, stored.extent.last)];
@@ -249,14 +269,15 @@ pub(crate) fn adopt(
         stored.oldest_appended_ms += shift_ms;
         push_row(evicted, stored.put());
 
-        // The import replaces this row, which otherwise leads to the removal of the marker.
+        // Until the import stores the full row, commit one without extents. If the import never
+        // comes, the garbage scan releases that row and its marker is removed.
         links.push(ObjectRow { extents: Vec::new(), stale_since_ms: Some(now_ms), ..row });
     }
 
-    commit(engine, links.iter().map(ObjectRow::put).chain([counter]).collect())?;
+    commit(engine, links.iter().map(ObjectRow::put).chain([save_id_counter]).collect())?;
     drop(guard);
     put_holders(&*tier.store, epoch, &links)?;
-    // This fails if the exporter has left an object, which it may then have deleted.
+    // Check that the exporter's markers still exist. Without one, the object may be deleted.
     request_each(&exporter_markers, |marker, done| tier.store.get(marker, 0..1, done))?;
 
     evicted.extents.iter_mut().for_each(|extent| extent.appended_ms += shift_ms);

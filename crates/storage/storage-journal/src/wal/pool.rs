@@ -137,7 +137,8 @@ impl SegmentPool {
                     if (options.fits(length) || options.small_sizes().contains(&length))
                         && state.free.len() < options.capacity() =>
                 {
-                    // A file left by a crash may have holes, which only makes fsyncs slower.
+                    // Treat the file as zero-filled. A crash may have left holes in it, but those
+                    // only make fsyncs slower.
                     let filled = length;
                     state.free.push(FreeSegment { name, file, length, filled, is_recycled: true });
                 }
@@ -145,6 +146,7 @@ impl SegmentPool {
             }
         }
 
+        // A file of the full size shows that the WAL was in real use before the restart.
         state.active = state.free.iter().any(|free| options.fits(free.length));
         let pool = Self {
             reserve: Reserve::open(vfs.clone()),
@@ -351,11 +353,14 @@ impl SegmentPool {
         let now = Instant::now();
         let capacity = self.capacity();
         let state = self.state();
+        // An active pool keeps files of the full size. Before that, it keeps small ones of
+        // `early_bytes`, if that is set.
         let keeps_files = state.active || state.early_bytes.is_some();
         if !keeps_files || state.closed {
             return PoolStep::Idle(None);
         }
-        // One file would take most of the space that a small reserve has released.
+        // An inactive pool waits while the maintenance reserve is released, because one new file
+        // would take most of the space that was freed for maintenance.
         if !state.active && self.reserve.is_released() {
             return PoolStep::Idle(Some(now + RETRY));
         }
@@ -363,19 +368,21 @@ impl SegmentPool {
             return PoolStep::Idle(Some(time));
         }
 
-        let lacks_spare = state.active && state.free.len() < capacity && !state.recycling;
+        // Once segments are being recycled, they supply the spare (unreserved) files.
+        let lacks_spare_file = state.active && state.free.len() < capacity && !state.recycling;
         let has_small = state.free.iter().any(|free| self.options.is_small(free));
-        let lacks_reserve = state.free.len() < RESERVE || (state.active && has_small);
+        let lacks_reserved_file = state.free.len() < RESERVE || (state.active && has_small);
         drop(state);
 
-        // A file from a nearly full disk is replaced when there is space again.
-        let preferred = self.state().early_bytes.unwrap_or_default();
-        let is_undersized = self.state().free.iter().any(|free| free.length < preferred);
-        let is_needed = lacks_reserve
-            || (lacks_spare && self.has_spare_disk_space())
-            || (is_undersized && self.next_file_bytes() >= preferred);
+        // A file that was created on a nearly full disk can be below the preferred size. Replace it
+        // once there is space for that size.
+        let preferred_bytes = self.state().early_bytes.unwrap_or_default();
+        let is_undersized = self.state().free.iter().any(|free| free.length < preferred_bytes);
+        let is_needed = lacks_reserved_file
+            || (lacks_spare_file && self.has_spare_disk_space())
+            || (is_undersized && self.next_file_bytes() >= preferred_bytes);
         if !is_needed {
-            let waits_for_space = lacks_spare || is_undersized;
+            let waits_for_space = lacks_spare_file || is_undersized;
             return PoolStep::Idle(waits_for_space.then(|| now + RETRY));
         }
 
@@ -408,8 +415,9 @@ impl SegmentPool {
         if self.vfs.space().is_none_or(is_ample) { preferred } else { least }
     }
 
-    /// Creates a file and allocates its space without writing to it. It replaces a small file of a
-    /// lesser size.
+    /// Creates a free file and allocates its space without writing to it. It replaces one small
+    /// reserved file that is shorter. After a failure, a pool that still has small files returns to
+    /// keeping only those (`cancel_activation`).
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name).inspect_err(|_| self.cancel_activation())?;
@@ -491,7 +499,8 @@ impl SegmentPool {
         let length = segment.length();
         let filled = segment.filled();
         let has_capacity = self.len() < self.capacity() && !self.has_small_reserve();
-        // A second name means that the segment has become a data file.
+        // Do not reuse a file with a second name (`is_linked`), which has become a data file, or a
+        // segment whose content must be erased.
         let is_reusable = self.options.rewrites
             && self.options.fits(length)
             && !segment.file().is_linked()

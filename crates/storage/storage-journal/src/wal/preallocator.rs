@@ -51,11 +51,13 @@ fn run(pool: &SegmentPool) {
     let mut seen_groups = 0;
     let mut quiet_at = Instant::now();
     loop {
+        // The time of the next step. With `None`, only a change of the pool causes one.
         let until = match pool.step() {
             PoolStep::Done => Some(Instant::now()),
             PoolStep::Idle(until) if !pool.has_unfilled() => until,
             PoolStep::Idle(_) => {
-                // Zeros would delay commits, so each new group postpones them.
+                // A file needs zeros. Write them only after `QUIET_TIME` without a new group,
+                // because they would delay commits.
                 let written_groups = pool.groups.load(Ordering::Relaxed);
                 if written_groups != seen_groups {
                     seen_groups = written_groups;
@@ -66,7 +68,8 @@ fn run(pool: &SegmentPool) {
                 Some(quiet_at.max(Instant::now() + FILL_PAUSE))
             }
         };
-        if !pool.wait(until) {
+        let is_open = pool.wait(until);
+        if !is_open {
             return;
         }
     }

@@ -142,7 +142,8 @@ pub fn open(
     open_as(vfs, start, WalOwner::SingleNode, visit)
 }
 
-/// Like [`open`]. A replica also keeps the flushed segments that still exist, without reading them.
+/// Recovers the WAL, passes each group to `visit`, and starts a new segment for writing. A replica
+/// also keeps the flushed segments that still exist, without reading them.
 pub(crate) fn open_as(
     vfs: Arc<dyn Vfs>,
     start: RecoveryOptions,
@@ -170,9 +171,10 @@ pub(crate) fn open_as(
         let clocks = Clocks { engine_ms: wall_ms, wall_ms };
         let header = first_header(uuids.uuid(), clocks);
         let current = create(vfs.as_ref(), &pool, header, &[])?;
-        return Ok((wal(vfs, pool, options, uuids, &[], current, FIRST_GROUP, 0), clocks));
+        return Ok((assemble_wal(vfs, pool, options, uuids, &[], current, FIRST_GROUP, 0), clocks));
     };
 
+    // Replay the proven groups in place: the closed segments, and then the start of the newest.
     let mut clock_ms = newest.header.clock_ms;
     for (segment, next) in chain.segments.iter().zip(chain.segments.iter().skip(1)) {
         replay_closed(segment, &next.header, is_replica, visit)?;
@@ -217,7 +219,7 @@ pub(crate) fn open_as(
     truncate_closed(&chain.segments, &current);
     let end = FIRST_GROUP + copied.bytes.len() as u64;
     chain.segments.append(&mut chain.flushed);
-    Ok((wal(vfs, pool, options, uuids, &chain.segments, current, end, last_lsn), clocks))
+    Ok((assemble_wal(vfs, pool, options, uuids, &chain.segments, current, end, last_lsn), clocks))
 }
 
 /// Adds the downtime to the last stored clocks, unless the system clock is implausible.
@@ -271,7 +273,7 @@ fn create(
 }
 
 /// Assembles a WAL that continues at `position` in `current`, after the durable group `lsn`.
-fn wal(
+fn assemble_wal(
     vfs: Arc<dyn Vfs>,
     pool: Arc<SegmentPool>,
     options: WalOptions,
@@ -348,6 +350,8 @@ impl Chain {
             return Err(OpenError::Corrupt { segment: needed_from, position: 0, reason });
         }
 
+        // The segments from `oldest` on must form a chain. Older ones are already flushed: a
+        // replica keeps them, and otherwise they are leftovers to delete.
         let oldest = newest.map_or(0, |header| header.oldest).max(needed_from);
         let mut segments: Vec<Arc<Segment>> = Vec::new();
         let mut flushed = Vec::new();
@@ -361,21 +365,7 @@ impl Chain {
                 continue;
             }
 
-            let header = &segment.header;
-            let linked = match segments.last().map(|previous| &previous.header) {
-                None => header.sequence == oldest,
-                Some(previous) => {
-                    header.sequence == previous.sequence + 1
-                        && header.previous_uuid == previous.uuid
-                }
-            };
-            if !linked {
-                return Err(OpenError::Corrupt {
-                    segment: header.sequence,
-                    position: 0,
-                    reason: format!("the segment before {name} is missing"),
-                });
-            }
+            Self::check_link(&segments, &segment.header, name, oldest)?;
             segments.push(segment);
         }
 
@@ -383,6 +373,29 @@ impl Chain {
         let durable_lsn = durable_lsn.unwrap_or_default().max(proven_lsn);
         let free = names.into_iter().filter(|name| name.ends_with(".free")).collect();
         Ok(Self { segments, flushed, durable_lsn, leftovers, free })
+    }
+
+    /// Checks that a segment follows the last of `segments`. The first one must be number `oldest`.
+    fn check_link(
+        segments: &[Arc<Segment>],
+        header: &SegmentHeader,
+        name: &str,
+        oldest: u64,
+    ) -> Result<(), OpenError> {
+        let linked = match segments.last().map(|previous| &previous.header) {
+            None => header.sequence == oldest,
+            Some(previous) => {
+                header.sequence == previous.sequence + 1 && header.previous_uuid == previous.uuid
+            }
+        };
+        if !linked {
+            return Err(OpenError::Corrupt {
+                segment: header.sequence,
+                position: 0,
+                reason: format!("the segment before {name} is missing"),
+            });
+        }
+        Ok(())
     }
 }
 
@@ -451,7 +464,8 @@ pub(crate) fn read_group(
 
     match group::decode_frames(&bytes, &header, &segment.header.uuid) {
         Ok(frames) => Ok(GroupRead::Group(header, frames, bytes)),
-        // The checksum of this frame is valid, so a newer version has written it.
+        // An unknown kind with a valid checksum comes from a newer version. Fail, so that the group
+        // is not dropped as a torn write.
         Err(GroupError::Frame(FrameError::Kind(kind))) => {
             let reason = format!("frames of kind {kind} require a newer server version");
             Err(OpenError::Replay { lsn, reason })
@@ -529,7 +543,8 @@ fn replay_proven(
     Ok(())
 }
 
-/// Replays the group at `position` and returns the position of the next one.
+/// Replays the group at `position`, raises `clock_ms` to the group's time, and returns the position
+/// of the next group. With `may_correct`, one flipped bit is corrected in memory.
 fn replay_group(
     segment: &Segment,
     position: u64,
@@ -577,9 +592,8 @@ struct Tail {
 impl Tail {
     /// Reads groups up to the first invalid one, which must not have been durable.
     fn scan(segment: &Segment, mut durable_lsn: u64, may_correct: bool) -> Result<Self, OpenError> {
-        let first_lsn = segment.header.first_lsn;
         let mut position = FIRST_GROUP;
-        let mut lsn = first_lsn;
+        let mut lsn = segment.header.first_lsn;
         // The positions of the valid groups. Unproven ones are read again once the durable LSN is
         // known.
         let mut starts = Vec::new();
@@ -611,11 +625,22 @@ impl Tail {
             return Err(corrupt(segment, position, reason));
         }
 
-        let base_lsn = first_lsn - 1;
+        Self::split(segment, &starts, position, durable_lsn)
+    }
+
+    /// Splits the valid groups, which begin at `starts` and extend to `end`. Those up to the
+    /// durable LSN are proven. The rest are not, and are read into memory.
+    fn split(
+        segment: &Segment,
+        starts: &[u64],
+        end: u64,
+        durable_lsn: u64,
+    ) -> Result<Self, OpenError> {
+        let base_lsn = segment.header.first_lsn - 1;
         let proven_count = usize::try_from(durable_lsn.saturating_sub(base_lsn))
             .unwrap_or(usize::MAX)
             .min(starts.len());
-        let proven_end = starts.get(proven_count).copied().unwrap_or(position);
+        let proven_end = starts.get(proven_count).copied().unwrap_or(end);
         let proven_lsn = base_lsn + proven_count as u64;
 
         let mut unproven = Vec::new();
@@ -655,6 +680,7 @@ struct CopiedGroups {
 }
 
 impl CopiedGroups {
+    /// Copies the unproven groups of `tail` for the new segment whose header is `fresh`.
     fn build(tail: &Tail, fresh: &SegmentHeader) -> Result<Self, OpenError> {
         let mut copied = Self { bytes: Vec::new(), groups: Vec::new() };
         for (header, bytes) in &tail.unproven {

@@ -55,7 +55,8 @@ impl OpClass {
 }
 
 impl WriteClass {
-    /// Classifies a write. It is a control write, or lazy, only if all its operations are.
+    /// Classifies a write. It is a control write only if all its operations are. The same holds for
+    /// lazy, which means that the writer may wait briefly to collect more writes.
     pub(crate) fn of(write: &WriteBatch) -> Self {
         let lazy = write.mode != WriteMode::Durable;
         // A write without operations is a barrier: it only waits for earlier writes.
@@ -68,10 +69,10 @@ impl WriteClass {
                 Op::CreateLog { .. } | Op::Advance { .. } => OpClass::urgent_data(0),
                 Op::Import { part, .. } => OpClass::urgent_data(part.bytes()),
                 Op::SetRetention { .. } => OpClass { bytes: 0, control: uses_reserve, lazy: true },
-                // Measurements let the limits remove records.
+                // These count as control, because limits need their results to remove records.
                 Op::CountSubjects { older, .. } => OpClass::urgent_control(older.bytes()),
                 Op::SetSizes { runs, .. } => OpClass::urgent_control(size_of_val(&runs[..])),
-                // The rows of the object tier permit evictions, so they too free space.
+                // Rows of the object tier count as control, because they permit evictions.
                 Op::Put { table, key, value } => {
                     let control = uses_reserve || tier_rows::is_tier_table(table);
                     OpClass { bytes: key.len() + value.len(), control, lazy: true }
@@ -112,7 +113,8 @@ impl WriteClass {
         let body_bytes = match &append.body {
             Body::Record(record) => record.tail.len(),
             Body::Records(records) => {
-                // The caller keeps the state of one request per record.
+                // Count each record as a request with its own overhead, because the caller keeps
+                // state for each. `of` counts the first one.
                 let further = records.len().saturating_sub(1);
                 self.requests += further;
                 let tails = records.iter().map(|record| record.tail.len());
@@ -122,7 +124,8 @@ impl WriteClass {
         };
         self.delay_ms = append.rules.as_ref().map_or(0, |rules| rules.delay_ms);
 
-        // An open transaction stops retention, so its marker too frees space.
+        // The marker that ends a transaction counts as control, because retention cannot free space
+        // while the transaction is open.
         let is_marker = matches!(
             &append.body,
             Body::Batch { producer: Some(producer), .. } if producer.kind.is_marker()
@@ -147,7 +150,7 @@ enum ConflictKey<'a> {
     /// Any state of a log.
     Log(LogId),
     /// The existence of a log and its visible offset range.
-    Extent(LogId),
+    Bounds(LogId),
     /// The redelivery state of a queue's references.
     References(LogId),
     /// A cursor.
@@ -160,7 +163,7 @@ impl ConflictKey<'_> {
     fn slot(self) -> usize {
         let (salt, number) = match self {
             Self::Log(log) => (1, log.0),
-            Self::Extent(log) => (2, log.0),
+            Self::Bounds(log) => (2, log.0),
             Self::References(log) => (3, log.0),
             Self::Cursor(name, log) => (4, log.0 ^ u64::from(crc32c::crc32c(name)) << 32),
             Self::Row(table, key) => {
@@ -213,15 +216,17 @@ impl ConflictSet {
             | Op::ExpireProducers { log, .. }
             | Op::NoteSkipped { log, .. }
             | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
+            // The next operations may overtake appends. `Bounds` is touched only by writes that
+            // create or drop the log, or change which of its offsets are visible.
             Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
-                is_touched(ConflictKey::Extent(*log))
+                is_touched(ConflictKey::Bounds(*log))
             }
             Op::UpdateRefs { queue, .. } => {
-                is_touched(ConflictKey::Extent(*queue))
+                is_touched(ConflictKey::Bounds(*queue))
                     || is_touched(ConflictKey::References(*queue))
             }
             Op::Cursor { name, log, .. } => {
-                is_touched(ConflictKey::Extent(*log)) || is_touched(ConflictKey::Cursor(name, *log))
+                is_touched(ConflictKey::Bounds(*log)) || is_touched(ConflictKey::Cursor(name, *log))
             }
             Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
             Op::UseReserve | Op::CountRemovals(_) => false,
@@ -251,7 +256,7 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
             | Op::Trim { log, .. }
             | Op::Delete { log, .. } => {
                 touch(ConflictKey::Log(*log));
-                touch(ConflictKey::Extent(*log));
+                touch(ConflictKey::Bounds(*log));
             }
             Op::Advance { log, .. }
             | Op::SetSizes { log, .. }

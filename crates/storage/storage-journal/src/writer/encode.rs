@@ -30,7 +30,7 @@ pub(crate) fn estimate_bytes(steps: &[PlanStep]) -> usize {
             Payload::Client(batch) => batch.len(),
             // The addition leaves room for the subjects.
             Payload::Records(records) => {
-                records.iter().map(|(_, _, tail)| tail.len() * 9 / 8 + RECORD_BYTES).sum()
+                records.iter().map(|record| record.tail.len() * 9 / 8 + RECORD_BYTES).sum()
             }
         };
         records + meta.targets.len() * REFERENCE_BYTES

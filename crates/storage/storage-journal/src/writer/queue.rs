@@ -341,6 +341,7 @@ impl WriteQueue {
     }
 
     /// Releases the capacity of the finished writes, and waits for the next action.
+    /// `wait.in_flight` says that the fsync of the previous group is still outstanding.
     pub(crate) fn next(&self, wait: WaitOptions, finished: FinishedWrites) -> NextAction {
         let deadline = wait.timeout.map(|timeout| Instant::now() + timeout);
         let mut queues = self.queues();
@@ -357,9 +358,11 @@ impl WriteQueue {
                 return NextAction::CompleteSync;
             }
 
+            // `paused_until` ends the current pause for data writes, if there is one. `ready_at` is
+            // the time at which the queued writes are due as a group.
             let now = Instant::now();
-            let pause = queues.pause(now);
-            let ready_at = match pause {
+            let paused_until = queues.pause(now);
+            let ready_at = match paused_until {
                 Some(until) => queues.ready_at_while_paused(until, wait.in_flight),
                 None => queues.ready_at(wait.in_flight, self.options.ack_write_interval),
             };
@@ -369,25 +372,20 @@ impl WriteQueue {
 
             let is_draining = queues.closed && !wait.in_flight;
             if is_draining || ready_at.is_some_and(|ready| ready <= now) {
-                if pause.is_some() {
+                if paused_until.is_some() {
                     return NextAction::Commit(self.take(&mut queues, Selection::ControlOnly));
                 }
-                if let Some(timeout) = wait.linger
-                    && queues.expects_more_writes()
-                    && queues.expected_writers.should_wait()
-                {
-                    queues = self.linger(queues, timeout);
-                }
-                return NextAction::Commit(self.take(&mut queues, Selection::All));
+                return NextAction::Commit(self.take_all(queues, wait.linger));
             }
             if deadline.is_some_and(|deadline| deadline <= now) {
                 queues.shrink();
                 return NextAction::Idle;
             }
 
-            // A data write that arrives during a pause does not wake this thread.
-            let until = [deadline, ready_at, pause].into_iter().flatten().min();
-            queues.wake_condition = Some(if pause.is_some() {
+            // Nothing is due, so sleep. Wake up at the end of a pause at the latest, because a data
+            // write that arrives during the pause does not wake this thread.
+            let wake_at = [deadline, ready_at, paused_until].into_iter().flatten().min();
+            queues.wake_condition = Some(if paused_until.is_some() {
                 WakeCondition::Control
             } else if wait.in_flight {
                 WakeCondition::Pipeline
@@ -397,15 +395,43 @@ impl WriteQueue {
                 // The queue is empty, or any write can shorten its delay.
                 WakeCondition::Any
             });
-            queues = match until {
-                None => self.wake.wait(queues).unwrap_or_else(PoisonError::into_inner),
-                Some(until) => {
-                    let timeout = until.saturating_duration_since(now);
-                    let waited = self.wake.wait_timeout(queues, timeout);
-                    waited.unwrap_or_else(PoisonError::into_inner).0
-                }
-            };
+            queues = self.sleep(queues, now, wake_at);
             queues.wake_condition = None;
+        }
+    }
+
+    /// Takes a group from all queues. If more writes are expected, it first waits up to `linger`
+    /// for the clients that were just acknowledged, so that their next writes share the fsync.
+    #[inline]
+    fn take_all<'a>(
+        &'a self,
+        mut queues: MutexGuard<'a, Queues>,
+        linger: Option<Duration>,
+    ) -> WriteGroup {
+        if let Some(timeout) = linger
+            && queues.expects_more_writes()
+            && queues.expected_writers.should_wait()
+        {
+            queues = self.linger(queues, timeout);
+        }
+        self.take(&mut queues, Selection::All)
+    }
+
+    /// Releases the lock until this thread is woken, or `until` is reached.
+    #[inline]
+    fn sleep<'a>(
+        &self,
+        queues: MutexGuard<'a, Queues>,
+        now: Instant,
+        until: Option<Instant>,
+    ) -> MutexGuard<'a, Queues> {
+        match until {
+            None => self.wake.wait(queues).unwrap_or_else(PoisonError::into_inner),
+            Some(until) => {
+                let timeout = until.saturating_duration_since(now);
+                let waited = self.wake.wait_timeout(queues, timeout);
+                waited.unwrap_or_else(PoisonError::into_inner).0
+            }
         }
     }
 
@@ -485,6 +511,8 @@ impl Queues {
         }
     }
 
+    /// Adds a write to the control queue if it may overtake the queued data writes, and otherwise
+    /// to the data queue.
     fn push(&mut self, mut waiting: QueuedWrite, overtake: Overtake) {
         self.last_sequence += 1;
         waiting.sequence = self.last_sequence;
@@ -495,11 +523,14 @@ impl Queues {
             self.urgent += 1;
         }
 
-        if self.since.is_none() {
+        // The queue may wait for the shortest delay that any of its writes permits.
+        let is_first_write = self.since.is_none();
+        if is_first_write {
             self.since = Some(Instant::now());
             self.delay_ms = delay_ms;
+        } else {
+            self.delay_ms = self.delay_ms.min(delay_ms);
         }
-        self.delay_ms = self.delay_ms.min(delay_ms);
 
         let overtakes_data = control
             && (overtake == Overtake::Always
@@ -548,7 +579,7 @@ impl Queues {
     /// Takes the writes of the next group: first from the control queue, then from the data queue.
     fn take(&mut self, selection: Selection) -> WriteGroup {
         let writes = Vec::with_capacity((self.control.len() + self.data.len()).min(GROUP_WRITES));
-        // An intended delay does not count as commit latency.
+        // `since` starts the measurement of the commit latency. Omit it if the delay was intended.
         let since = if self.delay_ms == 0 { self.since } else { None };
         let mut batch =
             WriteGroup { since, delay_ms: self.delay_ms, writes, ..WriteGroup::default() };
@@ -558,6 +589,8 @@ impl Queues {
         {
             self.move_to_group(waiting, &mut batch);
         }
+        // The data queue also holds the control writes that could not overtake. Those at its front
+        // are taken even if only control writes are selected.
         while fits(&batch, self.data.front())
             && let Some(next) = self.data.front()
             && (next.class.control || selection == Selection::All)
@@ -571,8 +604,10 @@ impl Queues {
 
         debug_assert!(!self.is_empty() || self.waiting_bytes == 0, "an empty queue has no bytes");
         self.since = (!self.is_empty()).then(Instant::now);
+        // This group ends the wait for acknowledged clients to submit their next writes.
         self.expected_writers.completed = 0;
         self.expected_writers.expected = 0;
+        // Tell the writer whether enough remains to write another group during the fsync.
         batch.more = self.waiting_bytes >= OVERLAP_BYTES;
         batch
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use storage::state::State;
 use storage::state::mutation::{BatchMeta, Mutation};
 
-use crate::format::frame::{FrameKind, padded};
+use crate::format::frame::{Frame, FrameKind, padded};
 use crate::format::{entry, raft};
 use crate::fs::vfs::Vfs;
 use crate::wal::recovery::{self, OpenError, RecoveredGroup, RecoveryOptions};
@@ -35,7 +35,8 @@ pub(crate) fn replay(
     group: &RecoveredGroup,
 ) -> Result<(), String> {
     let segment = u32::try_from(group.segment).map_err(|error| error.to_string())?;
-    // A checkpoint has the effects of its groups, but not the WAL locations of their batches.
+    // If the checkpoint covers this group, restore only the WAL locations of its batches. The
+    // checkpoint has all its other effects.
     let is_checkpointed = state.is_checkpointed(group.lsn);
     state.begin(group.lsn);
 
@@ -44,13 +45,7 @@ pub(crate) fn replay(
             FrameKind::Data => {
                 let mutation: BatchMeta =
                     entry::batch(frame, group.clock_ms).map_err(|e| e.to_string())?;
-                let position = u32::try_from(group.position + frame.at as u64);
-                let position = position.map_err(|error| error.to_string())?;
-                // Include the padding, as the writer did when it recorded the location.
-                let length = u32::try_from(padded(frame.length));
-                let length = length.map_err(|error| error.to_string())?;
-                let location = BatchLocation::Disk { segment, position, length };
-
+                let location = locate(segment, group, frame)?;
                 if is_checkpointed {
                     state.restore_batch_location(&mutation, location);
                 } else {
@@ -63,7 +58,8 @@ pub(crate) fn replay(
                     entry::mutations(frame).map_err(|error| error.to_string())?;
                 mutations.iter().for_each(|mutation| state.apply(mutation));
             }
-            // The node was configured for a cluster, but has never received an entry.
+            // Ignore the Raft metadata of a node that was configured for a cluster, but has never
+            // received an entry.
             FrameKind::Raft if raft::is_metadata(frame) => {}
             FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
                 return Err(format!(
@@ -74,4 +70,14 @@ pub(crate) fn replay(
         }
     }
     Ok(())
+}
+
+/// Returns the WAL location of a frame of a group.
+fn locate(segment: u32, group: &RecoveredGroup, frame: &Frame) -> Result<BatchLocation, String> {
+    let position = u32::try_from(group.position + frame.at as u64);
+    let position = position.map_err(|error| error.to_string())?;
+    // Include the padding, as the writer did when it recorded the location.
+    let length = u32::try_from(padded(frame.length));
+    let length = length.map_err(|error| error.to_string())?;
+    Ok(BatchLocation::Disk { segment, position, length })
 }

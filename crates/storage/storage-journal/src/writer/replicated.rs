@@ -10,6 +10,13 @@ use crate::format::group::GroupBuilder;
 use crate::format::raft::{self, Control};
 use crate::wal::{AllocPriority, GroupPosition, Wal, WriteError};
 
+/// Tells whether a segment belongs to a replica or to a standalone journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SegmentMode {
+    Standalone,
+    Replicated,
+}
+
 impl WalWriter {
     pub(crate) fn wal(&self) -> &Wal {
         &self.wal
@@ -42,15 +49,15 @@ impl WalWriter {
         self.roll(AllocPriority::Control).map_err(|error| self.on_write_error(&error))
     }
 
-    /// Starts a segment with the given flag, whose engine clock is ahead by `clock_offset_ms`.
+    /// Starts a segment in the given mode, whose engine clock is ahead by `clock_offset_ms`.
     pub(crate) fn roll_as(
         &mut self,
-        is_replicated: bool,
+        mode: SegmentMode,
         clock_offset_ms: i64,
     ) -> Result<(), WriteError> {
         let mut clocks = self.clocks();
         clocks.engine_ms = clocks.engine_ms.saturating_add(clock_offset_ms);
-        self.wal.is_replicated = is_replicated;
+        self.wal.is_replicated = mode == SegmentMode::Replicated;
         self.wal.roll(0, clocks, AllocPriority::Control)
     }
 
@@ -65,9 +72,11 @@ impl WalWriter {
     ) -> Result<GroupPosition, SubmitError> {
         self.release_segments();
         if self.status.health_state.health() == Health::Good {
-            // A small reserve lasts only if maintenance learns of the full disk before it is used.
-            let is_control = is_control && !self.wal.pool.has_small_reserve();
-            let priority = if is_control { AllocPriority::Control } else { AllocPriority::Data };
+            // If the reserve is small, even a control group first tries without it. Its failure
+            // tells maintenance of the full disk before the reserve is used up.
+            let may_use_reserve = is_control && !self.wal.pool.has_small_reserve();
+            let priority =
+                if may_use_reserve { AllocPriority::Control } else { AllocPriority::Data };
             match self.write(group, priority) {
                 Ok(placed) => return Ok(placed),
                 // This marks the disk as full, and the write is repeated below.
@@ -119,7 +128,8 @@ impl WalWriter {
 
     /// Records the commit index and syncs the WAL. Unlike [`Self::close`], it changes no state.
     pub(crate) fn close_replica(&mut self) {
-        // A commit marker is skipped if the segment is full, and no later group would replace it.
+        // The commit marker below stores the commit index, but is skipped if the segment is full.
+        // So start a new segment in that case. `group` only measures the size of the marker.
         let mut group = GroupBuilder::new();
         self.push_commit_index(&mut group);
         if self.commit_index.is_some()

@@ -132,7 +132,7 @@ impl Oracle {
         before: GroupOutcome,
         faults: DiskFaults,
     ) -> Result<GroupOutcome, String> {
-        let base = self.in_doubt.last().filter(|_| before == GroupOutcome::Poisoned);
+        let base = if before == GroupOutcome::Poisoned { self.in_doubt.last() } else { None };
         let base = base.map_or(self.now(), Vec::as_slice);
         let states: Vec<_> =
             base.iter().map(|model| Fold::of(model.clone(), writes, results)).collect();

@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use model::subject::Subject;
+use storage::batch::{BuiltBy, EncodedRecord};
 use storage::{
     Append, Body, CursorState, LogId, Op, Producer, RefTarget, StoredRecord, WriteBatch, WriteMode,
     batch,
@@ -45,7 +46,10 @@ pub(crate) fn record(log: LogId, byte: u8, length: usize, queues: &[LogId]) -> O
 
 /// A batch of one record by an idempotent producer.
 pub(crate) fn produced(log: LogId, epoch: i16, first_sequence: i32) -> Op {
-    let bytes = batch::build([(0, 1, tail(&first_sequence.to_le_bytes()))], false);
+    let bytes = batch::build(
+        [EncodedRecord { offset: 0, timestamp_ms: 1, tail: tail(&first_sequence.to_le_bytes()) }],
+        BuiltBy::Client,
+    );
     let producer = Some(Producer {
         id: 3,
         epoch,

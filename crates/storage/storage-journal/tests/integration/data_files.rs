@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use proptest::prelude::*;
+use storage::batch::{BuiltBy, EncodedRecord};
 use storage::{LogId, Offset, Subjects, batch};
 use storage_journal::files::FileId;
 use storage_journal::files::data_file::{
@@ -61,7 +62,14 @@ fn batch_bytes(offsets: impl IntoIterator<Item = Offset>, value_bytes: usize) ->
     batch::put_varint(&mut tail, value_bytes as i32);
     tail.put_bytes(b'v', value_bytes);
     batch::put_varint(&mut tail, 0);
-    batch::build(offsets.into_iter().map(|offset| (offset, 1000, tail.clone())), true)
+    batch::build(
+        offsets.into_iter().map(|offset| EncodedRecord {
+            offset,
+            timestamp_ms: 1000,
+            tail: tail.clone(),
+        }),
+        BuiltBy::Broker,
+    )
 }
 
 /// Builds a batch with one record per subject in `names`.

@@ -126,8 +126,11 @@ fn edit(random: &mut Random, content: &ManifestState, ids: &mut u32) -> Edit {
         edit.add_files.insert(fresh(), DataFileMeta { kind, bytes: random.below(1 << 40) });
     }
     let some = random.below(90);
-    edit.remove_files =
-        content.data_files.keys().filter(|_| random.chance(some)).copied().collect();
+    for id in content.data_files.keys() {
+        if random.chance(some) {
+            edit.remove_files.push(*id);
+        }
+    }
     if random.chance(40) {
         let mut state = content.state.clone();
         if random.chance(30) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use storage_journal::files::FileId;
 use storage_journal::files::state_table::{
-    self, Entry, KEY_BYTES_MAX, ReadError, Table, VALUE_BYTES_MAX, merge, merged, name,
+    self, Entry, KEY_BYTES_MAX, ReadError, Table, Tombstones, VALUE_BYTES_MAX, merge, merged, name,
 };
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
@@ -105,19 +105,19 @@ proptest! {
     #[test]
     fn state_table_merge_keeps_newest_entry_per_key(
         models in prop::collection::vec(model(25), 0..5),
-        drop_tombstones in any::<bool>(),
+        tombstones in prop_oneof![Just(Tombstones::Keep), Just(Tombstones::Drop)],
     ) {
         let sim = SimFs::new(1);
         let mut wanted = Model::new();
         for model in models.iter().rev() {
             wanted.extend(model.clone());
         }
-        wanted.retain(|_, value| value.is_some() || !drop_tombstones);
+        wanted.retain(|_, value| value.is_some() || tombstones == Tombstones::Keep);
         let tables: Vec<_> = models.iter().enumerate()
             .map(|(at, model)| write(&sim, FileId(at as u64), model))
             .collect();
-        prop_assert_eq!(read(merged(&tables, drop_tombstones)), flat(&wanted));
-        let written = merge(&sim, &tables, drop_tombstones, ID).expect("merges");
+        prop_assert_eq!(read(merged(&tables, tombstones)), flat(&wanted));
+        let written = merge(&sim, &tables, tombstones, ID).expect("merges");
         let merged = Table::open(&sim, ID).expect("opens");
         prop_assert_eq!((written.bytes, written.entries), (merged.bytes(), wanted.len() as u64));
         prop_assert_eq!(read(merged.entries()), flat(&wanted));
@@ -299,7 +299,7 @@ fn state_table_merge_of_corrupt_input_fails_and_leaves_no_file() {
     let sim = SimFs::new(1);
     let (table, _) = some(&sim);
     sim.flip_bit(&name(ID), 64 + 30, 3);
-    let error = merge(&sim, &[&table], true, FileId(1)).expect_err("corrupt");
+    let error = merge(&sim, &[&table], Tombstones::Drop, FileId(1)).expect_err("corrupt");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert_eq!(sim.list("").expect("alive"), [name(ID)]);
 }

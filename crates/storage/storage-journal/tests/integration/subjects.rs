@@ -100,7 +100,12 @@ fn subjects_follow_random_deletes_and_trims() {
     for round in 0..50 {
         let keys: Vec<_> = (0..500).map(|_| 50 * round + random.below(1_500)).collect();
         records.extend(put(&journal, keys.clone()).zip(keys));
-        let deleted: Vec<_> = records.keys().copied().filter(|_| random.below(6) == 0).collect();
+        let mut deleted = Vec::new();
+        for offset in records.keys() {
+            if random.below(6) == 0 {
+                deleted.push(*offset);
+            }
+        }
         let first = random.below(250 * round + 1);
         records.retain(|offset, _| *offset >= first && deleted.binary_search(offset).is_err());
         let delete = Op::Delete { log: LOG, ranges: ranges::of(deleted) };

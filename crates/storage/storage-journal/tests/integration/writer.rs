@@ -201,7 +201,7 @@ fn control_writes_overtake_data_unless_they_conflict() {
     );
     assert_eq!(journal.bounds(LOG).map(|bounds| (bounds.first, bounds.end)), Some((3, 3)));
     let cursors = journal.cursors(b"", 9);
-    assert_eq!(cursors.first().map(|(_, _, state)| state.floor), Some(3));
+    assert_eq!(cursors.first().map(|cursor| cursor.state.floor), Some(3));
     assert_eq!(journal.refs(QUEUE, 0, 9).len(), 0);
 }
 
@@ -440,7 +440,7 @@ fn control_writes_succeed_when_any_operation_hits_disk_full() {
                 assert!(matches!(group[1], Ok(_) | Err(SubmitError::Full)), "at {at}: {results:?}");
             }
         }
-        assert_eq!(journal.cursors(b"", 1)[0].2.floor, 11);
+        assert_eq!(journal.cursors(b"", 1)[0].state.floor, 11);
         let fired = sim.counts().full > before;
         sim.clear_faults();
         suite::commit(&journal, durable([record(10, &[])])).expect("space again");

@@ -253,7 +253,8 @@ impl<'a> Follower<'a> {
     }
 
     fn check(&self, context: &str) {
-        let (found, state) = (self.read(), self.replica.state());
+        let found = self.read();
+        let state = self.replica.state();
         let ids = |log: &Log| log.entries.iter().map(|it| it.id.index).collect::<Vec<_>>();
         assert_eq!((found.purged, ids(&found)), (self.log.purged, ids(&self.log)), "{context}");
         assert!(found == self.log, "{context}: the entries or the metadata differ");

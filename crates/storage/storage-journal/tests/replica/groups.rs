@@ -11,6 +11,7 @@ use std::sync::{Arc, mpsc};
 use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
 use model::subject::Subject;
+use storage::batch::{BuiltBy, EncodedRecord, TransactionOutcome};
 use storage::replica::Replica;
 use storage::suite::{self, Generator};
 use storage::{
@@ -185,7 +186,9 @@ impl Mix {
             let kind = if is_commit { BatchKind::Commit } else { BatchKind::Abort };
             let epoch = epoch + i16::from(self.random.below(8) == 0);
             let marker = Producer { id, epoch, first_sequence: -1, count: 1, kind };
-            (batch::marker(id, epoch, is_commit, 1), marker)
+            let outcome =
+                if is_commit { TransactionOutcome::Commit } else { TransactionOutcome::Abort };
+            (batch::marker(id, epoch, outcome, 1), marker)
         } else {
             let stored = status.and_then(|status| status.last_sequence).map_or(0, |last| last + 1);
             let sent = self.sent.entry((log, id)).or_default();
@@ -193,7 +196,10 @@ impl Mix {
             let first_sequence = (stored + *sent - 1).max(0);
             let is_plain = self.random.below(5) == 0;
             let kind = if is_plain { BatchKind::Idempotent } else { BatchKind::Transactional };
-            let bytes = batch::build([(0, 1, self.tail())], false);
+            let bytes = batch::build(
+                [EncodedRecord { offset: 0, timestamp_ms: 1, tail: self.tail() }],
+                BuiltBy::Client,
+            );
             (bytes, Producer { id, epoch, first_sequence, count: 1, kind })
         };
         let body = Body::Batch { bytes, subject: self.subject(), producer: Some(producer) };

@@ -38,9 +38,10 @@ pub(super) struct Manifest {
     pub(super) summary: BackupSummary,
     pub(super) files: Vec<FileEntry>,
     pub(super) objects: Vec<ObjectEntry>,
-    /// The catalog, which the manifests in the object tier have instead of files and objects.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) catalog: Option<CatalogEntry>,
+    /// The recovery image, which the manifests in the object tier have instead of files and
+    /// objects.
+    #[serde(rename = "catalog", default, skip_serializing_if = "Option::is_none")]
+    pub(super) image: Option<ImageEntry>,
     /// The data shards. The fields above describe shard 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) shards: Vec<ShardCopy>,
@@ -58,9 +59,9 @@ pub struct ShardCopy {
 
 /// The state of an engine whose records are in the object tier.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct CatalogEntry {
+pub(super) struct ImageEntry {
     pub(super) shard: u16,
-    /// See [`super::CatalogSummary::cluster`].
+    /// See [`super::ImageSummary::cluster`].
     pub(super) cluster: Option<String>,
     pub(super) engine_ms: i64,
     pub(super) wall_ms: i64,
@@ -101,7 +102,7 @@ impl Manifest {
 
         let meta = shards.iter().position(|copy| copy.shard == 0)?;
         let ShardCopy { files, objects, .. } = shards.remove(meta);
-        Some(Self { version: VERSION, summary, files, objects, catalog: None, shards })
+        Some(Self { version: VERSION, summary, files, objects, image: None, shards })
     }
 
     /// Returns the objects of all shards.
@@ -112,8 +113,8 @@ impl Manifest {
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
         let files = self.files.iter().chain(self.shards.iter().flat_map(|copy| &copy.files));
         let of_files = files.flat_map(|file| &file.parts);
-        let of_catalog = self.catalog.iter().flat_map(|catalog| &catalog.parts);
-        of_files.chain(of_catalog).chain(self.all_objects().map(|object| &object.part))
+        let of_image = self.image.iter().flat_map(|image| &image.parts);
+        of_files.chain(of_image).chain(self.all_objects().map(|object| &object.part))
     }
 }
 

@@ -203,8 +203,8 @@ impl Backups {
         summary: &BackupSummary,
         kind: BackupKind,
     ) -> Result<u64, BackupError> {
-        // A server that has started with an empty disk must not create the newest backup by
-        // itself, because a restore selects that one by default.
+        // Refuse a scheduled backup if the newest one is from another cluster. This server may have
+        // started with an empty disk, and a restore selects the newest backup by default.
         if summary.is_scheduled
             && let Some((id, Ok(newest))) = self.repository.list()?.pop()
             && newest.cluster_id != summary.cluster_id
@@ -219,7 +219,8 @@ impl Backups {
         let lost = self.repository.create(source, summary.clone(), is_full, &self.progress)?;
         self.last_success_ms.store(summary.created_ms.unsigned_abs(), Ordering::Relaxed);
 
-        // An older backup can have the last copy of a lost object.
+        // Delete old backups only if this one lacks no object, because an older backup can have the
+        // last copy of a lost one.
         if let BackupKind::Scheduled { keep } = kind
             && lost == 0
             && let Err(error) = self.delete_expired(&summary.cluster_id, keep)

@@ -121,8 +121,9 @@ impl Repository {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the parts that need no upload: those of the newest backup that are still intact. A
-    /// part without a manifest may never have passed a check.
+    /// Returns the names and lengths of the parts that need no upload: those of the newest backup
+    /// that are still intact. Other stored parts are not reused, as they may never have been
+    /// verified.
     fn reusable_parts(
         &self,
         options: &UploadOptions,
@@ -232,7 +233,8 @@ impl Repository {
         let mut upload = Upload::new(self, stored);
         let files = upload.files(&pinned.files, report)?;
 
-        // The files can refer to every object that was not released before they were pinned.
+        // Copy every object that was not yet released for deletion when the files were pinned,
+        // because the files can refer to it.
         let mut rows = ObjectRow::all(&**journal)?;
         rows.retain(|row| !released.contains(&row.id));
         let objects = match (TierEpoch::of(&**journal)?, tier) {
@@ -281,7 +283,7 @@ impl Repository {
                         unused.remove(&part.name);
                     }
                 }
-                // An unreadable manifest can refer to any part.
+                // Keep all parts, because an unreadable manifest can refer to any of them.
                 Err(BackupError::Store(error)) if error.is_permanent() => {
                     tracing::warn!("no data is freed until backup {other} is deleted too: {error}");
                     unused.clear();
@@ -345,7 +347,7 @@ impl<'a> Upload<'a> {
 
         let mut files = Vec::new();
         for file in set.files().map_err(unreadable)? {
-            // The checksums of the parts would only preserve the damage.
+            // Verify the file first, because the parts would give damaged bytes a valid checksum.
             set.verify(&file).map_err(unreadable)?;
 
             let reader = set.open(&file)?;
@@ -386,6 +388,8 @@ impl<'a> Upload<'a> {
                     Ok(content) => self.put(&part, content)?,
                     Err(error) => {
                         tier.report_failure(*id, &error);
+                        // Leave out a missing or corrupt object. An outage or a wrong key fails the
+                        // backup.
                         if !unknown_keys.is_loss(&error) {
                             return Err(error.into());
                         }

@@ -1,5 +1,5 @@
-//! Restores the shards of a backup, or catalogs of the object tier, into empty directories that belong
-//! to no cluster. All functions block.
+//! Restores the shards of a backup, or recovery images of the object tier, into empty directories
+//! that belong to no cluster. All functions block.
 //!
 //! Each shard gets a new directory in the store of the object tier, so the restored node can run
 //! beside the original, and neither deletes the objects of the other.
@@ -15,7 +15,7 @@ use storage_journal::vfs::{self, Vfs};
 use storage_journal::{JournalEngine, Options};
 
 use super::manifest::{FileEntry, Manifest, ObjectEntry};
-use super::{BackupError, BackupSummary, LoadedCatalog, Repository, commit};
+use super::{BackupError, BackupSummary, LoadedImage, Repository, commit};
 
 /// The file that marks a data directory as incomplete. A server must not start with it.
 pub const RESTORE_MARKER: &str = "restore.incomplete";
@@ -54,14 +54,14 @@ impl RestoreTarget<'_> {
         JournalEngine::open_inline(self.vfs.clone(), options).map_err(refused)
     }
 
-    /// Restores a catalog. The server later copies its objects in the background.
+    /// Restores a recovery image. The server later copies its objects in the background.
     ///
     /// # Errors
     ///
     /// Fails if the directory or the store cannot be written.
-    pub fn restore_catalog(&self, catalog: &LoadedCatalog) -> Result<JournalEngine, BackupError> {
-        let parts = catalog.parts.clone();
-        storage_journal::restore_catalog(&self.vfs, &self.options, parts, catalog.clocks)
+    pub fn restore_image(&self, image: &LoadedImage) -> Result<JournalEngine, BackupError> {
+        let parts = image.parts.clone();
+        storage_journal::restore_image(&self.vfs, &self.options, parts, image.clocks)
             .map_err(refused)?;
         let journal = self.open()?;
         self.change_namespace(&journal).map(|()| journal)

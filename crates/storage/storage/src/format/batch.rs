@@ -29,13 +29,13 @@ mod iter;
 
 pub(crate) use build::as_broker_built;
 pub use build::{
-    build, build_into, compressed, marker, rewritten, with_append_time, with_codec, without,
-    without_producer,
+    TransactionOutcome, build, build_into, compressed, marker, rewritten, with_append_time,
+    with_codec, without, without_producer,
 };
 pub(crate) use iter::varint_length;
 pub use iter::{
-    IndexedRecords, RecordView, is_compressed, put_varint, record, records, records_within, tails,
-    tails_within,
+    EncodedRecord, IndexedRecords, RecordView, is_compressed, put_varint, record, records,
+    records_within, tails, tails_within,
 };
 
 /// The size of the batch header in bytes.
@@ -288,17 +288,7 @@ pub fn count(bytes: &[u8]) -> u32 {
 ///
 /// Returns the first [`BatchError`] that is found.
 pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
-    if bytes.len() > limits.batch_bytes {
-        return Err(BatchError::TooLarge(limits.batch_bytes));
-    }
-    let header = BatchHeader::decode(bytes)?;
-    if length(bytes) != Some(bytes.len()) {
-        return Err(BatchError::Length);
-    }
-    if crc(bytes) != Some(header.crc) {
-        return Err(BatchError::Checksum);
-    }
-
+    let header = check_framing(bytes, limits)?;
     if header.attributes & !(CODEC_BITS | TRANSACTIONAL) != 0 {
         return Err(BatchError::Attributes(header.attributes));
     }
@@ -331,14 +321,7 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
             return Err(BatchError::Record);
         }
 
-        if tail.value.is_some_and(|value| value.len() > limits.message_bytes)
-            || record.tail.len() > limits.message_bytes.saturating_add(RECORD_METADATA_BYTES)
-        {
-            return Err(BatchError::TooLarge(limits.message_bytes));
-        }
-        if tail.header_count > limits.headers {
-            return Err(BatchError::TooManyHeaders(limits.headers));
-        }
+        check_record_limits(&tail, record.tail.len(), limits)?;
         let headers_bytes = tail.header_count.saturating_mul(DECODED_HEADER_BYTES);
         memory_left = memory_left.checked_sub(headers_bytes).ok_or(too_large)?;
         // Parsing the headers validates them.
@@ -351,6 +334,40 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
         checked.max_timestamp_ms = checked.max_timestamp_ms.max(record.timestamp_ms);
     }
     if rest.is_empty() { Ok(checked) } else { Err(BatchError::Count) }
+}
+
+/// Checks the size, the length field and the checksum of a batch, and returns its header.
+#[inline]
+fn check_framing(bytes: &Bytes, limits: &CheckLimits) -> Result<BatchHeader, BatchError> {
+    if bytes.len() > limits.batch_bytes {
+        return Err(BatchError::TooLarge(limits.batch_bytes));
+    }
+    let header = BatchHeader::decode(bytes)?;
+    if length(bytes) != Some(bytes.len()) {
+        return Err(BatchError::Length);
+    }
+    if crc(bytes) != Some(header.crc) {
+        return Err(BatchError::Checksum);
+    }
+    Ok(header)
+}
+
+/// Checks the size of a record and the number of its headers.
+#[inline]
+fn check_record_limits(
+    tail: &iter::RawTail<'_>,
+    tail_bytes: usize,
+    limits: &CheckLimits,
+) -> Result<(), BatchError> {
+    if tail.value.is_some_and(|value| value.len() > limits.message_bytes)
+        || tail_bytes > limits.message_bytes.saturating_add(RECORD_METADATA_BYTES)
+    {
+        return Err(BatchError::TooLarge(limits.message_bytes));
+    }
+    if tail.header_count > limits.headers {
+        return Err(BatchError::TooManyHeaders(limits.headers));
+    }
+    Ok(())
 }
 
 /// Returns the batch with the highest timestamp of its records in its header, which searches by
@@ -367,6 +384,23 @@ pub fn with_max_timestamp(bytes: Bytes, max_timestamp_ms: i64) -> Bytes {
     copy.get_mut(field).unwrap_or_default().copy_from_slice(&wanted);
     reseal(&mut copy);
     copy.freeze()
+}
+
+/// The origin of a batch, which decides whether its `robust.` headers are trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BuiltBy {
+    /// The broker encoded the records, and the reserved headers hold their properties.
+    Broker,
+    /// The batch is a client's, or is treated as one. No header is reserved.
+    Client,
+}
+
+impl BuiltBy {
+    /// Reads the origin from the header of a batch.
+    #[inline]
+    pub fn of(batch: &[u8]) -> Self {
+        if is_broker_built(batch) { Self::Broker } else { Self::Client }
+    }
 }
 
 /// Returns `true` if the broker built the batch, so that its `robust.` headers can be trusted.

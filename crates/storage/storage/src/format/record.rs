@@ -20,7 +20,7 @@ use model::record::{
 use model::render;
 use model::subject::Subject;
 
-use crate::format::batch::{self, BatchError, BatchHeader, RecordView};
+use crate::format::batch::{self, BatchError, BatchHeader, BuiltBy, RecordView};
 
 /// Names of the reserved headers.
 mod name {
@@ -83,7 +83,8 @@ pub fn encode_in(
     block.split().freeze()
 }
 
-/// Encodes a tail into the empty buffer `out`. [`encode_in`] describes the other parameters.
+/// Encodes a tail into the empty buffer `out`. If the tail does not fit, `out` is replaced by a
+/// buffer of at least `block_bytes`. `dotted` is the subject in dotted form, if the caller has it.
 fn put_tail(
     out: &mut BytesMut,
     block_bytes: usize,
@@ -91,6 +92,7 @@ fn put_tail(
     address: &Address,
     record: &Record,
 ) {
+    // A record without a key is stored with its queue name or subject as the key.
     let key = match (&record.key, address) {
         (Some(key), _) | (None, Address::Queue(key)) => Key::Given(key),
         (None, Address::Subject(_, subject)) => dotted.map_or(Key::Dotted(subject), Key::Given),
@@ -158,6 +160,7 @@ impl Key<'_> {
 }
 
 /// Calls `each` with the name and the two-part value of every reserved header of a record.
+/// The stored value is the concatenation of the parts, which saves joining them in a buffer.
 fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8], [&[u8]; 2])) {
     if let Some(properties) = &record.properties {
         each_property(properties, &mut each);
@@ -187,9 +190,8 @@ fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8],
 
 /// Decodes the address and the record from a stored record of `subject`.
 ///
-/// `trusted` must be `true` only if the broker built the batch. Reserved headers are then
-/// interpreted.
-pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, Record) {
+/// Reserved headers are interpreted only if the broker built the batch.
+pub fn decode(subject: &Subject, view: &RecordView, built_by: BuiltBy) -> (Address, Record) {
     let mut record = Record {
         key: view.key.clone(),
         value: view.value.clone(),
@@ -199,24 +201,13 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         retain: false,
         properties: None,
     };
-    if !trusted {
+    if built_by == BuiltBy::Client {
         copy_client_headers(view, &mut record);
         return (Address::shared(subject.clone()), record);
     }
 
     let mut reader = ReservedHeaders::default();
-    for (name, value) in &view.headers {
-        if name.starts_with(name::ESCAPE) {
-            let name = name.slice(name::ESCAPE.len()..);
-            record.headers.push(Header { name, value: value.clone() });
-        } else if let Some(value) = value
-            && name.starts_with(name::PREFIX)
-        {
-            reader.take(name, value);
-        } else {
-            record.headers.push(Header { name: name.clone(), value: value.clone() });
-        }
-    }
+    split_headers(view, &mut reader, &mut record.headers);
 
     record.properties = reader.properties;
     if reader.flags & FLAG_OWN_KEY == 0 {
@@ -237,6 +228,23 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         None => Address::Subject(reader.exchange, subject.clone()),
     };
     (address, record)
+}
+
+/// Passes the reserved headers to `reserved`, and adds the others to `headers`, unescaped.
+#[inline]
+fn split_headers(view: &RecordView, reserved: &mut ReservedHeaders, headers: &mut Vec<Header>) {
+    for (name, value) in &view.headers {
+        if name.starts_with(name::ESCAPE) {
+            let name = name.slice(name::ESCAPE.len()..);
+            headers.push(Header { name, value: value.clone() });
+        } else if let Some(value) = value
+            && name.starts_with(name::PREFIX)
+        {
+            reserved.take(name, value);
+        } else {
+            headers.push(Header { name: name.clone(), value: value.clone() });
+        }
+    }
 }
 
 /// Copies all headers of a record in a client's batch. Two common ones also become properties.
@@ -277,8 +285,7 @@ pub fn with_published_subject(
     }
 
     let rewritten = batch::rewritten(sent, |view| {
-        let is_trusted = false;
-        let (address, mut record) = decode(subject, view, is_trusted);
+        let (address, mut record) = decode(subject, view, BuiltBy::Client);
         record.properties_mut().published_subject = Some(subject.clone());
 
         // The result is trusted, so no header of the client may look like a reserved one.
@@ -362,6 +369,7 @@ impl ReservedHeaders {
 }
 
 /// Calls `each` with the name and the two-part value of the header of every property that is set.
+/// The stored value is the concatenation of the parts, which saves joining them in a buffer.
 fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2])) {
     let mut put = |name, value: Option<&[u8]>| {
         if let Some(value) = value {

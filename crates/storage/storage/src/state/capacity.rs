@@ -83,7 +83,8 @@ impl<P: Location> Planner<'_, P> {
     ) -> Result<(), SubmitError> {
         let Some(policy) = self.policy(log) else { return Ok(()) };
         let records = (usage.records + added.records).saturating_sub(replaced.records);
-        // As in nats-server, a larger record must fit beside the one that it replaces.
+        // Check the size before the replaced bytes are subtracted. As in nats-server, a larger
+        // record must fit beside the one that it replaces.
         let bytes = usage.bytes + added.bytes;
 
         // A limit rejects only an append that makes the log grow.
@@ -137,8 +138,9 @@ impl<P: Location> Planner<'_, P> {
         let policy = self.policy(log).filter(|policy| !discards_new(policy));
         let Some(&RetentionPolicy { max_records, max_bytes, .. }) = policy else { return };
 
-        // Records that exceed the limit per subject must not displace others, so nothing is
-        // trimmed until that limit has counted the oldest record.
+        // A new limit per subject counts the existing records gradually, from the newest back. Trim
+        // nothing until it has reached the oldest, because the records that it will delete can make
+        // the trim unnecessary.
         let first = self.offset_bounds(log).first;
         let counted_from = self.subject_limit(log).map_or(0, |(_, from)| from);
         let is_oldest_uncounted = counted_from > first && self.skip_records(log, 1) <= counted_from;
@@ -146,18 +148,20 @@ impl<P: Location> Planner<'_, P> {
             return;
         }
 
+        // For each limit, find the start offset at which the log would fit.
         let by_records =
             max_records.map(|max| self.skip_records(log, self.records(log).saturating_sub(max)));
         let by_bytes =
             max_bytes.map(|max| self.skip_bytes(log, self.bytes(log).saturating_sub(max)));
-        if let Some(first) = by_records {
-            // A log without capacity only holds the records that queues pin, so it discards nothing.
+        if let Some(new_first) = by_records {
+            // Report no removals for a limit of 0. Such a log only holds the records that queues
+            // pin, so a trim loses nothing.
             let reason =
                 if max_records == Some(0) { None } else { Some(RemovalReason::MaxRecords) };
-            self.trim(log, first, reason);
+            self.trim(log, new_first, reason);
         }
-        if let Some(first) = by_bytes {
-            self.trim(log, first, Some(RemovalReason::MaxBytes));
+        if let Some(new_first) = by_bytes {
+            self.trim(log, new_first, Some(RemovalReason::MaxBytes));
         }
     }
 
@@ -211,8 +215,8 @@ impl<P: Location> Planner<'_, P> {
         (self.committed_sizes(id).bytes + self.bytes_in(id, applied..next)).saturating_sub(removed)
     }
 
-    /// Returns the offset after the fewest visible records that have `excess` bytes. It is neither
-    /// inside a client's batch nor beyond the newest record.
+    /// Returns the log start that removes at least `excess` bytes with the fewest records. It never
+    /// splits a client's batch or removes the newest record.
     fn skip_bytes(&self, id: LogId, mut excess: u64) -> Offset {
         let OffsetBounds { first, next, .. } = self.offset_bounds(id);
         if excess == 0 {
@@ -285,14 +289,15 @@ impl<P: Location> Planner<'_, P> {
 
     /// Returns the offset after the first `excess` visible records.
     fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
-        let OffsetBounds { first, applied, next } = self.offset_bounds(id);
+        let OffsetBounds { first, applied: committed_end, next } = self.offset_bounds(id);
         if excess == 0 {
             return first;
         }
 
         let deleted = self.deleted(id);
         let mut from = first;
-        // Visit the part before each planned delete. An empty range ends the last part.
+        // Count the records in the parts between the planned deletes. The extra range `next..next`
+        // makes the loop visit the part after the last delete too.
         for gap in deleted.iter().cloned().chain(std::iter::once(next..next)) {
             let part = from..gap.start.max(from);
             let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
@@ -303,30 +308,41 @@ impl<P: Location> Planner<'_, P> {
             }
 
             // The result is in this part, whose committed records precede the planned ones.
-            let stored = part.start..part.end.min(applied);
+            let committed_part = part.start..part.end.min(committed_end);
             if let Some(log) = self.state.existing(id)
-                && !stored.is_empty()
+                && !committed_part.is_empty()
             {
-                let committed = log.live_in(&stored);
-                if committed >= excess {
-                    return log.skip_records(stored.start, excess);
+                let committed_records = log.live_in(&committed_part);
+                if committed_records >= excess {
+                    return log.skip_records(committed_part.start, excess);
                 }
-                excess -= committed;
+                excess -= committed_records;
             }
 
-            let uncommitted = part.start.max(applied)..part.end;
-            let mut appended: Vec<_> = self.appended(id).collect();
-            appended.sort_unstable();
-            for (base, last) in appended {
-                let start = base.max(uncommitted.start);
-                let end = (last + 1).min(uncommitted.end);
-                let planned = end.saturating_sub(start);
-                if planned >= excess {
-                    return start + excess;
-                }
-                excess -= planned;
+            if let Some(offset) =
+                self.skip_planned(id, part.start.max(committed_end)..part.end, &mut excess)
+            {
+                return offset;
             }
         }
         next
+    }
+
+    /// Returns the offset after the first `excess` planned records in `range`. If there are fewer,
+    /// it subtracts their number from `excess` and returns `None`.
+    #[inline]
+    fn skip_planned(&self, id: LogId, range: Range<Offset>, excess: &mut u64) -> Option<Offset> {
+        let mut appended: Vec<_> = self.appended(id).collect();
+        appended.sort_unstable();
+        for (base, last) in appended {
+            let start = base.max(range.start);
+            let end = (last + 1).min(range.end);
+            let planned = end.saturating_sub(start);
+            if planned >= *excess {
+                return Some(start + *excess);
+            }
+            *excess -= planned;
+        }
+        None
     }
 }

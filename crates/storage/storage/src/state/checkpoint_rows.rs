@@ -124,7 +124,8 @@ impl<P: Location> State<P> {
         let mut rows = Vec::with_capacity(keys.len());
         let mut optimized_log = None;
         for key in keys {
-            // The keys are sorted, so adjacent blocks of one log share one optimization.
+            // Compress the bitmaps of a log whose offset sets have changed. The sorted keys of its
+            // blocks are adjacent, so do that only for the first of them.
             if let RowKey::Deleted(log, _) | RowKey::Unpinned(log, _) = key
                 && optimized_log != Some(log)
             {

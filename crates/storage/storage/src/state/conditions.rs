@@ -37,6 +37,7 @@ pub(super) struct SubjectHistory {
 impl<P: Location> Planner<'_, P> {
     /// Checks the conditions of an append of `count` records. `earlier` has the effects of the
     /// earlier appends of the same write.
+    /// This append is added to it if needed. Returns its effect on the size of the log.
     pub(super) fn check_rules(
         &self,
         append: &Append,
@@ -86,31 +87,32 @@ impl<P: Location> Planner<'_, P> {
         };
         let added = Usage::of_append(append, count);
         let Some(average_size) = added.bytes.checked_div(added.records) else {
-            // All records of the append are unwanted.
+            // All records of the append expire in their own commit, so no limit counts them.
             return Ok(Growth::Exempt);
         };
 
-        let history = earlier.entry((log, subject.clone())).or_default();
-        let counted = self.counted_offsets(log, subject);
-        let present = counted.len() - history.replaced;
-        history.added.extend(std::iter::repeat_n(average_size, count as usize));
+        let this_write = earlier.entry((log, subject.clone())).or_default();
+        let older_offsets = self.counted_offsets(log, subject);
+        let remaining_older = older_offsets.len() - this_write.replaced;
+        this_write.added.extend(std::iter::repeat_n(average_size, count as usize));
 
-        // A rollup keeps only its own records.
+        // The subject keeps its `limit` newest records. An append that supersedes the earlier
+        // records (a rollup) keeps only its own, and this limit never rejects it.
         let kept = if rules.supersedes.is_some() { count.min(limit) } else { limit };
-        let excess = (present + history.added.len()).saturating_sub(kept as usize);
+        let excess = (remaining_older + this_write.added.len()).saturating_sub(kept as usize);
         if excess > 0 && rules.reject_at_subject_limit && rules.supersedes.is_none() {
             return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
         }
 
         // The oldest records are replaced: first those from before the write, then its own.
-        let older = excess.min(present);
-        let mut bytes = 0;
-        for offset in counted.iter().skip(history.replaced).take(older) {
-            bytes += self.bytes_in(log, offset..offset + 1);
+        let replaced_older = excess.min(remaining_older);
+        let mut replaced_bytes = 0;
+        for offset in older_offsets.iter().skip(this_write.replaced).take(replaced_older) {
+            replaced_bytes += self.bytes_in(log, offset..offset + 1);
         }
-        history.replaced += older;
-        bytes += history.added.drain(..excess - older).sum::<u64>();
-        Ok(Growth::Replaces(Usage { records: excess as u64, bytes }))
+        this_write.replaced += replaced_older;
+        replaced_bytes += this_write.added.drain(..excess - replaced_older).sum::<u64>();
+        Ok(Growth::Replaces(Usage { records: excess as u64, bytes: replaced_bytes }))
     }
 
     /// Checks the end of the subject, the end of the log and the last message id that an append
@@ -149,19 +151,21 @@ impl<P: Location> Planner<'_, P> {
         let first = self.offset_bounds(log).first;
         let literal = filter.as_literal();
 
-        // A planned record is newer than all committed ones.
+        // Try the planned records first, because they are newer than all committed ones.
         let planned = self.last_planned(log, filter, literal.as_ref())?;
-        let Some(stored) = self.state.existing(log) else {
+        let Some(committed) = self.state.existing(log) else {
             return Ok(planned.filter(|offset| *offset >= first));
         };
-        let hidden = stored.hidden();
+        let hidden = committed.hidden();
         let is_visible = |offset: &Offset| *offset >= first && !hidden.hides(*offset);
         if let Some(offset) = planned.filter(is_visible) {
             return Ok(Some(offset));
         }
 
-        // With a limit per subject that counts all records, the history has the previous record.
-        let is_counted = self.subject_limit(log).is_some_and(|(_, from)| from <= first);
+        // Otherwise take the highest last offset of the matching subjects. If a subject's last
+        // record is deleted, the one before it is known only under a limit per subject that counts
+        // all records. Without such a limit, the subject is unresolved.
+        let knows_all_offsets = self.subject_limit(log).is_some_and(|(_, from)| from <= first);
         let mut last_visible = None;
         // The highest deleted offset below which a visible record might exist.
         let mut last_unresolved = None;
@@ -169,7 +173,7 @@ impl<P: Location> Planner<'_, P> {
             Some(offset) if is_visible(&offset) => last_visible = last_visible.max(Some(offset)),
             // All records of the subject are trimmed.
             Some(offset) if offset < first => {}
-            Some(_) if is_counted => {
+            Some(_) if knows_all_offsets => {
                 last_visible = last_visible.max(self.counted_offsets(log, subject).iter().last());
             }
             Some(offset) => last_unresolved = last_unresolved.max(Some(offset)),
@@ -177,10 +181,11 @@ impl<P: Location> Planner<'_, P> {
         };
 
         if let Some(subject) = &literal {
-            let slot = stored.subjects.find(subject).and_then(|slot| stored.subjects.get(slot));
+            let slot =
+                committed.subjects.find(subject).and_then(|slot| committed.subjects.get(slot));
             visit(subject, slot.and_then(|slot| slot.last));
         } else {
-            for (index, (_, slot)) in stored.subjects.matching(filter, None).enumerate() {
+            for (index, (_, slot)) in committed.subjects.matching(filter, None).enumerate() {
                 if index >= CONDITION_SUBJECTS_MAX {
                     return Err(SubmitError::Bound("a condition matches more than 4,096 subjects"));
                 }
@@ -188,7 +193,8 @@ impl<P: Location> Planner<'_, P> {
             }
         }
 
-        // Only a search of the log could tell, and it would delay all other writes.
+        // Fail if an unresolved subject might have a later record than the one found (`None`
+        // compares lowest). Only a search of the log could tell, which would delay all writes.
         if last_unresolved > last_visible {
             return Err(SubmitError::Condition(FailedCondition::Unresolved));
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use model::packed::{PackedMap, put_varint, take_varint};
 
-use crate::engine::{CursorState, LogId};
+use crate::engine::{CursorState, LogId, StoredCursor};
 
 /// Returns the key of a cursor.
 pub(super) fn cursor_key(name: &[u8], log: LogId) -> Vec<u8> {
@@ -87,15 +87,13 @@ impl Cursors {
     }
 
     /// Iterates in order over the cursors from a name on.
-    pub(super) fn scan(
-        &self,
-        from: &[u8],
-    ) -> impl Iterator<Item = (Bytes, LogId, CursorState)> + use<'_> {
+    pub(super) fn scan(&self, from: &[u8]) -> impl Iterator<Item = StoredCursor> + use<'_> {
         let mut cursor = self.floors.seek(&cursor_key(from, LogId(0)));
         std::iter::from_fn(move || {
             let (key, value) = cursor.advance()?;
             let (name, log) = parse_cursor_key(key);
-            Some((name, log, self.detailed.get(key).cloned().unwrap_or_else(|| floor_only(value))))
+            let state = self.detailed.get(key).cloned().unwrap_or_else(|| floor_only(value));
+            Some(StoredCursor { name, log, state })
         })
     }
 
@@ -140,7 +138,11 @@ mod tests {
             assert_eq!(cursors.set(&key.0, key.1, state.as_ref()), before);
             if step % 100 == 0 {
                 let later = expected.range((key.0.clone(), LogId(0))..);
-                let later = later.map(|((name, log), state)| (name.clone(), *log, state.clone()));
+                let later = later.map(|((name, log), state)| StoredCursor {
+                    name: name.clone(),
+                    log: *log,
+                    state: state.clone(),
+                });
                 assert!(cursors.scan(&key.0).eq(later));
                 let own = expected.iter().filter(|((_, log), _)| *log == key.1);
                 assert!(cursors.of_log(key.1).eq(own.map(|(at, it)| (it.floor, at.0.clone()))));

@@ -261,8 +261,8 @@ const DEDUP_IDS_MAX: usize = 1 << 20;
 const DEDUP_IDS_MAX_OVER_BUDGET: usize = 1024;
 
 impl DedupWindow {
-    /// Adds an id and returns the evicted ones. While `over_budget` is set, each insertion evicts
-    /// two ids.
+    /// Adds a message id, and returns those evicted for their age or number. `over_budget` means
+    /// that all logs together have too many; a large window then evicts two ids for each new one.
     pub(super) fn push(
         &mut self,
         id: u128,
@@ -540,19 +540,20 @@ impl<P: Location> Log<P> {
 
         let bytes = location.bytes();
         let times = (meta.max_timestamp_ms, meta.appended_ms);
-        let column = self.subjects.intern(&meta.subjects, meta.count());
-        let mut batch = WalBatch::new((meta.base, meta.last), times, column, location);
-        // The checkpoint can also include a later removal of the records.
+        let subject_slots = self.subjects.intern(&meta.subjects, meta.count());
+        let mut batch = WalBatch::new((meta.base, meta.last), times, subject_slots, location);
+        // A batch from before the checkpoint starts hidden if its records have since been removed.
         let is_in_checkpoint = accounting == BatchAccounting::InCheckpoint;
         batch.hidden = is_in_checkpoint && !self.any_visible(meta.base, meta.last);
 
-        let column = batch.column.clone();
+        let subject_slots = batch.column.clone();
         let is_new = self.index.push(batch);
         if !is_new {
-            self.subjects.release(&column, meta.last - meta.base + 1);
+            self.subjects.release(&subject_slots, meta.last - meta.base + 1);
             return false;
         }
         if is_in_checkpoint {
+            // The counters from the checkpoint already include this batch.
             return true;
         }
 
@@ -575,15 +576,17 @@ impl<P: Location> Log<P> {
             debug_assert!(false, "the caller has just inserted the batch");
             return dirty;
         };
-        let column = batch.column.into_owned();
+        let subject_slots = batch.column.into_owned();
         let from = meta.base.max(self.row.first);
         if from > meta.last {
+            // The whole batch is below the log start.
             return dirty;
         }
 
-        // Subjects have histories only under a limit above 1.
+        // A limit per subject above 1 needs a history: the offsets of each subject, except the
+        // `hidden` ones. A `limit` of 0 means that the log has no such limit.
         let hidden = if limit > 1 { self.uncounted() } else { DeletedOffsets::default() };
-        match &column {
+        match &subject_slots {
             Column::One(slot) if limit <= 1 => {
                 // Without a history, only the first and last offset matter.
                 for offset in [from, meta.last] {
@@ -596,7 +599,7 @@ impl<P: Location> Log<P> {
             Column::One(_) | Column::Each(_) => {
                 for offset in from..=meta.last {
                     let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
-                    let slot = column.of(index);
+                    let slot = subject_slots.of(index);
                     let became_dirty = self.subjects.add_record(slot, offset, limit, &hidden);
                     if became_dirty {
                         dirty.push(slot);
@@ -614,7 +617,8 @@ impl<P: Location> Log<P> {
         if range.is_empty() {
             return Vec::new();
         }
-        // A deleted marker or aborted record must not be subtracted from `visible` twice.
+        // `counted` has the markers and aborted records that `bounds` subtracts from `visible`.
+        // Remove the range from it, because the delete subtracts those records itself.
         if let Some(transactions) = self.own_extra().and_then(|extra| extra.transactions.as_mut()) {
             transactions.counted.remove(range.clone());
         }
@@ -622,7 +626,8 @@ impl<P: Location> Log<P> {
         let spans: Vec<_> =
             self.spans(range.start).take_while(|span| span.base < range.end).collect();
         if spans.is_empty() && range.end - range.start <= MARKED_GAP_MAX {
-            // Readers then know that the log is not contiguous, and one extent can span the gap.
+            // The range is a gap without records. Mark it as deleted anyway, so that readers know
+            // that the log is not contiguous, and one extent can span the gap.
             self.extra_mut().deleted.add(range.start..=range.end - 1);
         }
 
@@ -701,9 +706,9 @@ impl<P: Location> Log<P> {
             .map(|batch| (batch.base, batch.last))
             .collect();
         for (base, last) in unneeded_batches {
-            if let Some((location, column)) = self.index.remove(base) {
+            if let Some((location, subject_slots)) = self.index.remove(base) {
                 self.bytes = self.bytes.saturating_sub(location.bytes());
-                self.subjects.release(&column, last - base + 1);
+                self.subjects.release(&subject_slots, last - base + 1);
             }
         }
 
@@ -748,13 +753,13 @@ impl<P: Location> Log<P> {
         before: Option<Offset>,
         after: Option<Offset>,
     ) -> Option<(Offset, Offset)> {
-        let Extra { floors, readers, policy, .. } = self.extra_mut();
+        let Extra { floors, readers: cursor_index, policy, .. } = self.extra_mut();
         if policy.indexes_cursors {
             if let Some(before) = before {
-                readers.remove(&(before, name.clone()));
+                cursor_index.remove(&(before, name.clone()));
             }
             if let Some(after) = after {
-                readers.insert((after, Bytes::copy_from_slice(name)));
+                cursor_index.insert((after, Bytes::copy_from_slice(name)));
             }
         }
 
@@ -797,31 +802,32 @@ impl<P: Location> Log<P> {
         over_budget: bool,
     ) -> (&mut ProducerState, Vec<i64>) {
         let Extra { producers, transactions, .. } = self.extra_mut();
-        let mut removed = Vec::new();
+        let mut evicted = Vec::new();
         let max = if over_budget { PRODUCERS_MAX_OVER_BUDGET } else { PRODUCERS_MAX };
         if producers.len() >= max && !producers.contains_key(&id) {
             model::reached_limits::report("remembered idempotent producers");
 
             // Evict the least recently active producers until a quarter of the limit is free, so
             // that the next new producer needs no sort.
-            let last_offset =
-                |window: &ProducerState| window.batches.back().map_or(0, |batch| batch.base);
+            let last_offset = |producer_state: &ProducerState| {
+                producer_state.batches.back().map_or(0, |batch| batch.base)
+            };
             let mut last_offsets: Vec<_> = producers.values().map(last_offset).collect();
             last_offsets.sort_unstable();
             let excess = last_offsets.len().saturating_sub(max - max / 4);
             let cutoff = last_offsets.get(excess).copied().unwrap_or_default();
 
-            producers.retain(|id, window| {
+            producers.retain(|id, producer_state| {
                 let is_in_transaction =
                     transactions.as_ref().is_some_and(|state| state.open.contains_key(id));
-                let kept = is_in_transaction || last_offset(window) > cutoff;
+                let kept = is_in_transaction || last_offset(producer_state) > cutoff;
                 if !kept {
-                    removed.push(*id);
+                    evicted.push(*id);
                 }
                 kept
             });
         }
-        (producers.entry(id).or_default(), removed)
+        (producers.entry(id).or_default(), evicted)
     }
 
     /// Returns the first visible offset at or after `from`, or the log end.
@@ -834,15 +840,19 @@ impl<P: Location> Log<P> {
         first.unwrap_or(self.row.next.max(from))
     }
 
+    /// Returns the offsets and sizes of the log. Its `end` is Kafka's last stable offset, which an
+    /// open transaction keeps below `next`.
     pub(super) fn bounds(&self) -> Bounds {
         let first = self.first_visible(0);
         let next = self.row.next;
         let end = self.stable_limit().map_or(next, |limit| limit.max(first).min(next));
 
-        // `visible` also counts the records that transactions hide from readers.
+        // Subtract the records that transactions hide, because `visible` includes them: the
+        // unstable ones in `end..next`, and the markers and aborted records before `end`.
         let mut records = self.visible;
-        if let Some(transactions) = &self.extra().transactions {
-            // A lease gap is the only large part of the unstable range that has no records.
+        if self.extra().transactions.is_some() {
+            // Assume one record per unstable offset, which is cheap. If the range has more offsets
+            // than the log has records, it contains a gap, so count the records in the index.
             let unstable = match next - end {
                 0 => 0,
                 offsets if offsets <= records => offsets - self.deleted_in(end, next - 1),
@@ -872,24 +882,25 @@ impl<P: Location> Log<P> {
     /// Returns an offset from which the log has no known gap. `first` is the first visible offset.
     #[inline]
     fn contiguous_from(&self, first: Offset) -> Offset {
-        let Row { first: start, next, .. } = self.row;
+        let Row { first: log_start, next, .. } = self.row;
         let mut last_deleted = self.extra().deleted.last();
         if let Some(transactions) = &self.extra().transactions {
             last_deleted = last_deleted.max(transactions.excluded.last());
         }
-        let undeleted_from = start.max(last_deleted.map_or(0, |last| last + 1));
+        let undeleted_from = log_start.max(last_deleted.map_or(0, |last| last + 1));
 
-        // A skipped lease is not stored as a range, so only the number of records shows it.
-        // Counting the deleted ones takes time, so a log with recent deletions is spared that.
-        let undeleted = next.saturating_sub(undeleted_from);
-        let has_gap = undeleted > self.visible
-            || (undeleted > MARKED_GAP_MAX
-                && next - start > self.visible + self.deleted_in(start, next - 1));
+        // The offsets that a restart has skipped are not marked as deleted, so detect such a gap by
+        // the log having more offsets than records. The second test is exact but must count the
+        // deleted offsets, so it runs only if no offset near the log end is deleted.
+        let undeleted_offsets = next.saturating_sub(undeleted_from);
+        let has_gap = undeleted_offsets > self.visible
+            || (undeleted_offsets > MARKED_GAP_MAX
+                && next - log_start > self.visible + self.deleted_in(log_start, next - 1));
         if !has_gap {
             return undeleted_from;
         }
 
-        // Unless the gap precedes all records, its position is unknown.
+        // Unless the gap precedes all records, its position is unknown, so return the log end.
         let is_gap_before_first = next - first <= self.visible;
         if is_gap_before_first { first.max(undeleted_from) } else { next }
     }
@@ -923,12 +934,12 @@ impl<P: Location> Log<P> {
         for (base, last) in covered {
             let is_expired = last < self.row.first || self.row.dropped;
             let is_visible = !is_expired && self.index.at(base).is_some_and(|batch| !batch.hidden);
-            if let Some((location, column)) = self.index.remove(base) {
+            if let Some((location, subject_slots)) = self.index.remove(base) {
                 wal_bytes += location.bytes();
                 if is_visible {
                     visible_wal_bytes += location.bytes();
                 }
-                self.subjects.release(&column, last - base + 1);
+                self.subjects.release(&subject_slots, last - base + 1);
             }
         }
 

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 
 use super::table::{TableRows, row_bytes};
 use super::{Location, State};
-use crate::engine::{IndexMemory, LogId, Metric};
+use crate::engine::{IndexMemory, LogId, Metric, StoredCursor};
 use crate::namespace::{tenant_of_log, tenant_of_row};
 
 /// The approximate overhead of each kind of entry in bytes, including map slots, names and
@@ -169,7 +169,7 @@ impl<P: Location> State<P> {
             }
         }
 
-        for (_, log, _) in self.cursors.scan(&[]) {
+        for StoredCursor { log, .. } in self.cursors.scan(&[]) {
             usage.adjust(log, EntryKind::Cursor, 0, 1);
         }
 

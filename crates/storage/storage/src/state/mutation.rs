@@ -14,7 +14,7 @@ use crate::engine::{
     CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, SubjectOffsets, Subjects,
     WriteMode,
 };
-use crate::format::batch;
+use crate::format::batch::{self, BuiltBy, EncodedRecord};
 use crate::sizes::SizeRun;
 
 /// An idempotent change of the engine state.
@@ -203,8 +203,8 @@ pub struct BatchRef {
 pub enum Payload {
     /// A client's batch or a compressed one, whose base offset is not yet set.
     Client(Bytes),
-    /// Single records: offset, timestamp and tail.
-    Records(Vec<(Offset, i64, Bytes)>),
+    /// Single records.
+    Records(Vec<EncodedRecord>),
 }
 
 impl Payload {
@@ -214,11 +214,12 @@ impl Payload {
         match self {
             Self::Client(bytes) => out.put_slice(bytes),
             Self::Records(records) => {
-                batch::build_into(
-                    out,
-                    records.iter().map(|(at, time, tail)| (*at, *time, tail)),
-                    true,
-                );
+                let borrowed = records.iter().map(|record| EncodedRecord {
+                    offset: record.offset,
+                    timestamp_ms: record.timestamp_ms,
+                    tail: &record.tail,
+                });
+                batch::build_into(out, borrowed, BuiltBy::Broker);
             }
         }
         batch::patch(out.get_mut(start..).unwrap_or_default(), base);

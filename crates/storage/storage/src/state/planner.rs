@@ -22,12 +22,12 @@ use super::planned_subjects::{PlannedBatch, PlannedSubjects};
 use super::producers::{ProducerState, SequenceCheck};
 use super::retention::{Changes, RetentionState};
 use super::{Location, State};
-use crate::conditions::Superseded;
+use crate::conditions::{AppendRules, Superseded};
 use crate::engine::{
     Append, Appended, Body, Committed, LogId, Offset, Op, Producer, RefTarget, StoredRecord,
     Subjects, SubmitError, WriteBatch, WriteMode,
 };
-use crate::format::batch::{self, BatchHeader};
+use crate::format::batch::{self, BatchHeader, EncodedRecord};
 use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::{self, SizeRun};
 
@@ -98,7 +98,7 @@ pub struct Planner<'a, P> {
     pub(super) pending: PendingState,
     open_batches: HashMap<LogId, OpenBatch>,
     /// The expected number of single records for each log that has no open batch yet.
-    expected: HashMap<LogId, usize>,
+    expected_records: HashMap<LogId, usize>,
     /// Logs in the order in which their batches were opened. Some of them are already closed.
     opened: Vec<LogId>,
     /// The queues that reference records in open batches.
@@ -153,7 +153,7 @@ impl PendingLog {
 
 #[derive(Debug, Default)]
 struct OpenBatch {
-    records: Vec<(Offset, i64, Bytes)>,
+    records: Vec<EncodedRecord>,
     subjects: Vec<Subject>,
     targets: Vec<BatchRef>,
     dedup_ids: Vec<(u32, u128)>,
@@ -174,7 +174,7 @@ impl OpenBatch {
     }
 
     fn can_append(&self, next: Offset, bytes: usize) -> bool {
-        let follows = self.records.last().is_none_or(|(last, ..)| last + 1 == next);
+        let follows = self.records.last().is_none_or(|last| last.offset + 1 == next);
         let is_mixed_and_full =
             self.bytes >= MIXED_BATCH_BYTES_MAX && self.subjects.first() != self.subjects.last();
         follows && !is_mixed_and_full && self.bytes + bytes <= OPEN_BATCH_BYTES_MAX
@@ -193,7 +193,7 @@ impl<'a, P: Location> Planner<'a, P> {
             epoch_seed: None,
             pending: PendingState::default(),
             open_batches: HashMap::new(),
-            expected: HashMap::new(),
+            expected_records: HashMap::new(),
             opened: Vec::new(),
             referenced_queues: HashSet::new(),
             planned_subjects: HashMap::new(),
@@ -222,7 +222,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 Body::Records(records) => records.len(),
                 Body::Batch { .. } => continue,
             };
-            *self.expected.entry(append.log).or_default() += records;
+            *self.expected_records.entry(append.log).or_default() += records;
         }
     }
 
@@ -233,8 +233,8 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Returns [`SubmitError`] if the write is rejected. None of its operations are planned in that
     /// case.
     pub fn submit(&mut self, write: WriteBatch) -> Result<Committed, SubmitError> {
-        // Validation cannot change the planner, so the index that its conditions need is built
-        // first.
+        // Index the uncommitted subjects for the conditions that need them. `check` cannot do that
+        // itself, because it borrows the planner immutably.
         for op in &write.ops {
             if let Op::Append(Append { log, rules: Some(rules), .. }) = op
                 && rules.expected_subject_end.is_some()
@@ -254,7 +254,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
                 Op::SetSizes { log, runs } => self.set_sizes(log, runs),
-                Op::CountSubjects { log, older } => self.count_subjects(log, older),
+                Op::CountSubjects { log, older } => self.apply_limit_to_older(log, older),
                 Op::ExpireProducers { log, idle_since_ms } => {
                     self.expire_producers(log, idle_since_ms);
                 }
@@ -458,7 +458,7 @@ impl<'a, P: Location> Planner<'a, P> {
             index.add_batches(group.logs.get(&log).map_or(&[], |pending| &pending.batches));
         }
         if let Some(open) = self.open_batches.get(&log)
-            && let Some((base, ..)) = open.records.first()
+            && let Some(EncodedRecord { offset: base, .. }) = open.records.first()
         {
             index.add(*base, &open.subjects);
         }
@@ -472,7 +472,7 @@ impl<'a, P: Location> Planner<'a, P> {
         let compress = rules.compress;
         let unwanted = rules.unwanted.clone();
 
-        // The earlier records of the subject must be looked up before the append is planned.
+        // Look up the earlier records of the subject now, before the append becomes its last one.
         let needs_subject = supersedes.is_some() || rules.reports_previous;
         let subject = match &append.body {
             Body::Record(StoredRecord { subject, .. }) | Body::Batch { subject, .. } => {
@@ -480,16 +480,12 @@ impl<'a, P: Location> Planner<'a, P> {
             }
             Body::Records(_) => None,
         };
-        let mut previous = None;
-        let mut has_uncounted = false;
-        if let Some(subject) = &subject {
-            self.index_planned_subjects(log);
-            has_uncounted = supersedes.is_some() && self.has_uncounted(log, subject);
-            if rules.reports_previous {
-                // The previous record stays unknown if finding it would need a read.
-                previous = self.last_matching(log, &Filter::literal(subject)).unwrap_or_default();
-            }
-        }
+        // The planner tracks only the offsets that count toward the limit per subject, and can
+        // expire no others.
+        let (previous, has_untracked_records) = match &subject {
+            Some(subject) => self.look_up_earlier(log, subject, rules),
+            None => (None, false),
+        };
 
         let mut appended = Appended { previous, ..self.append(append, mode) };
         if let Some(open_batch) = self.open_batches.get_mut(&log) {
@@ -499,6 +495,8 @@ impl<'a, P: Location> Planner<'a, P> {
             return appended;
         }
 
+        // `unwanted` has the indexes of the records in which no consumer is interested. They get
+        // offsets like the others, but expire in the same group.
         if !unwanted.is_empty() {
             let offsets = unwanted.into_iter().flatten().map(|index| appended.base + index);
             let offsets = offsets.take_while(|offset| *offset <= appended.last);
@@ -511,23 +509,49 @@ impl<'a, P: Location> Planner<'a, P> {
                 self.trim(log, appended.base, Some(RemovalReason::Rollup));
             }
             (Some(Superseded::Subject), Some(subject)) => {
-                // Only the offsets that a limit per subject counts are known here. The caller must
-                // delete the others.
-                if self.subject_limit(log).is_some() {
-                    let counted = self.counted_offsets(log, &subject);
-                    let kept = counted.iter().filter(|offset| *offset >= appended.base).count();
-                    self.keep_newest(log, &subject, kept, RemovalReason::Rollup);
-                }
-                appended.has_superseded = has_uncounted;
+                self.expire_counted_below(log, &subject, appended.base);
+                // Tell the caller if superseded records can remain, which it must then delete.
+                appended.has_superseded = has_untracked_records;
             }
         }
         appended
+    }
+
+    /// Returns the last offset of a subject, and whether it can have records that the limit per
+    /// subject does not count. Each is looked up only if the rules need it.
+    #[inline]
+    fn look_up_earlier(
+        &mut self,
+        log: LogId,
+        subject: &Subject,
+        rules: &AppendRules,
+    ) -> (Option<Offset>, bool) {
+        self.index_planned_subjects(log);
+        let has_uncounted = rules.supersedes.is_some() && self.has_uncounted(log, subject);
+        if !rules.reports_previous {
+            return (None, has_uncounted);
+        }
+        // Report no previous record if finding it would need a read.
+        let previous = self.last_matching(log, &Filter::literal(subject)).unwrap_or_default();
+        (previous, has_uncounted)
+    }
+
+    /// Expires the records of a subject below `end` that its limit per subject counts. The planner
+    /// does not know the offsets of any others.
+    #[inline]
+    fn expire_counted_below(&mut self, log: LogId, subject: &Subject, end: Offset) {
+        if self.subject_limit(log).is_some() {
+            let counted = self.counted_offsets(log, subject);
+            let kept = counted.iter().filter(|offset| *offset >= end).count();
+            self.keep_newest(log, subject, kept, RemovalReason::Rollup);
+        }
     }
 
     /// Plans an append without its rules. `mode` is the effective mode of the write.
     fn append(&mut self, append: Append, mode: WriteMode) -> Appended {
         let Append { log, body, targets, dedup_id, .. } = append;
         let PendingLog { row, is_in_epoch, .. } = *self.pending_log_mut(log);
+        // The first append to a log after a start of the engine begins a new epoch (ADR 111).
         if !is_in_epoch {
             self.enter_epoch(log);
         }
@@ -539,7 +563,8 @@ impl<'a, P: Location> Planner<'a, P> {
             Body::Record(record) => {
                 self.append_record(log, record, dedup_id, targets, mode, volatile)
             }
-            // Appending them one by one keeps the batches within `VOLATILE_BATCH_BYTES_MAX`.
+            // Append a memory log's records one by one, so that its batches stay within
+            // `VOLATILE_BATCH_BYTES_MAX`.
             Body::Records(records) if targets.is_empty() && volatile => {
                 let base = row.next;
                 let count = records.len() as u64;
@@ -577,7 +602,8 @@ impl<'a, P: Location> Planner<'a, P> {
         let index = self.prepare_open_batch(log, bytes);
         let base = self.assign(log, 1, mode);
         let queue_offsets = self.assign_queue_offsets(&targets, mode);
-        if index == 0 {
+        let opens_batch = index == 0;
+        if opens_batch {
             self.opened.push(log);
         }
 
@@ -586,11 +612,11 @@ impl<'a, P: Location> Planner<'a, P> {
             self.note_dedup_id(log, id, base);
         }
 
-        let expected = &mut self.expected;
+        let expected_records = &mut self.expected_records;
         let open_batch = self.open_batches.entry(log).or_insert_with(|| {
             // Only the first batch of a log is preallocated. If it closes early, later ones grow
             // on demand.
-            let records = expected.remove(&log).unwrap_or_default();
+            let records = expected_records.remove(&log).unwrap_or_default();
             OpenBatch::new(records, if targets.is_empty() { 0 } else { records })
         });
         if let Some(id) = dedup_id {
@@ -598,7 +624,11 @@ impl<'a, P: Location> Planner<'a, P> {
         }
         open_batch.volatile = volatile;
         open_batch.bytes += bytes;
-        open_batch.records.push((base, record.timestamp_ms, record.tail));
+        open_batch.records.push(EncodedRecord {
+            offset: base,
+            timestamp_ms: record.timestamp_ms,
+            tail: record.tail,
+        });
         open_batch.subjects.push(record.subject);
 
         self.referenced_queues.extend(targets.iter().map(|target| target.queue));
@@ -682,7 +712,8 @@ impl<'a, P: Location> Planner<'a, P> {
         let count = records.len() as u64;
         let bytes = records.iter().map(planned_bytes).sum::<usize>() + TARGET_BYTES * targets.len();
         let first_index = self.prepare_open_batch(log, bytes);
-        if first_index == 0 {
+        let opens_batch = first_index == 0;
+        if opens_batch {
             self.opened.push(log);
         }
 
@@ -693,21 +724,24 @@ impl<'a, P: Location> Planner<'a, P> {
             .map(|(offset, record)| (SizeRun::record(offset, &record.tail), &record.subject));
         self.note_append(log, runs);
 
-        let expected = &mut self.expected;
-        let open_batch = self
-            .open_batches
-            .entry(log)
-            .or_insert_with(|| OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0));
+        let expected_records = &mut self.expected_records;
+        let open_batch = self.open_batches.entry(log).or_insert_with(|| {
+            OpenBatch::new(expected_records.remove(&log).unwrap_or_default(), 0)
+        });
         open_batch.volatile = volatile;
         open_batch.bytes += bytes;
         for (offset, record) in (base..).zip(records) {
-            open_batch.records.push((offset, record.timestamp_ms, record.tail));
+            open_batch.records.push(EncodedRecord {
+                offset,
+                timestamp_ms: record.timestamp_ms,
+                tail: record.tail,
+            });
             open_batch.subjects.push(record.subject);
         }
 
         let by_queue = targets.chunk_by(|one, next| one.queue == next.queue);
         self.referenced_queues.extend(by_queue.map(|run| run[0].queue));
-        // A target has the index of its record in the append, and needs that in the batch.
+        // Convert each target's record index from its position in the append to that in the batch.
         let in_batch =
             |target: RefTarget| RefTarget { record: first_index + target.record, ..target };
         open_batch.targets.extend(batch_refs(targets.into_iter().map(in_batch), &queue_offsets));
@@ -791,13 +825,15 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Turns an open batch into a step of the plan.
     fn close(&mut self, log: LogId, open_batch: OpenBatch) {
         let records = &open_batch.records;
-        let (Some(&(base, ..)), Some(&(last, ..))) = (records.first(), records.last()) else {
+        let (Some(first_record), Some(last_record)) = (records.first(), records.last()) else {
             debug_assert!(false, "a batch is opened with its first record");
             return;
         };
+        let base = first_record.offset;
+        let last = last_record.offset;
         debug_assert_eq!(last - base + 1, records.len() as u64, "a batch has no offset gaps");
 
-        let times = records.iter().map(|(_, time, _)| *time);
+        let times = records.iter().map(|record| record.timestamp_ms);
         let subjects = match open_batch.subjects.split_first() {
             Some((first, rest)) if rest.iter().all(|subject| subject == first) => {
                 Subjects::One(first.clone())
@@ -820,7 +856,8 @@ impl<'a, P: Location> Planner<'a, P> {
         self.note_batch(&meta);
 
         let mut payload = Payload::Records(open_batch.records);
-        // A single large record is left alone, because compressing it would delay all writes.
+        // Do not compress an oversized batch, because that would delay all writes. A compressed
+        // batch is already encoded, so it is stored like that of a client.
         if open_batch.compress && open_batch.bytes <= 2 * OPEN_BATCH_BYTES_MAX {
             payload = Payload::Client(batch::compressed(payload.to_bytes(meta.base)));
         }

@@ -311,6 +311,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     }
 
     /// Collects batches from the extents and then from the WAL, until the limits are reached.
+    /// `part` has the offsets that the caller wants, to which the batches are narrowed.
     fn read_page(
         &self,
         log: LogId,
@@ -323,15 +324,17 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut position = from;
         let mut attempts = 0;
         loop {
-            let log_part = self.state().readable(log, &mut position, from, &page)?;
-            let is_wal = matches!(log_part, LogPart::Wal(_));
-            let is_end = matches!(&log_part, LogPart::Wal((batches, _)) if batches.is_empty());
+            let extent_or_wal = self.state().next_part_to_read(log, &mut position, from, &page)?;
+            let is_wal = matches!(extent_or_wal, LogPart::Wal(_));
+            let is_end_of_log =
+                matches!(&extent_or_wal, LogPart::Wal((batches, _)) if batches.is_empty());
 
-            let result = match log_part {
+            let result = match extent_or_wal {
                 LogPart::Extent(extent, hidden) => {
                     let max_bytes = page.remaining_bytes();
-                    if !page.batches.is_empty() && self.source.exceeds(&extent, position, max_bytes)
-                    {
+                    let needs_large_download = !page.batches.is_empty()
+                        && self.source.exceeds(&extent, position, max_bytes);
+                    if needs_large_download {
                         return Ok(page.batches);
                     }
                     let read =
@@ -347,20 +350,23 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 
             match result {
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
-                // The next read reports the failure, so the records before it stay readable.
+                // Return the batches before the failure. The next read starts there and reports it.
                 Err(FetchError::Failed(_)) if !page.batches.is_empty() => {
                     return Ok(page.batches);
                 }
                 Err(error) => return Err(failed(error)),
                 Ok(()) if page.is_full() => return Ok(page.batches),
-                // An empty result means the end of the log, so continue after lost batches.
-                Ok(()) if is_end || (is_wal && !page.batches.is_empty()) => return Ok(page.batches),
+                Ok(()) if is_end_of_log || (is_wal && !page.batches.is_empty()) => {
+                    return Ok(page.batches);
+                }
+                // Continue after an extent. Also continue if all WAL batches were lost or hidden,
+                // because the caller would take an empty result for the end of the log.
                 Ok(()) => {}
             }
         }
     }
 
-    /// See [`Engine::next`](crate::Engine::next).
+    /// Returns the offset of the first visible record at or after `from` that matches `filter`.
     ///
     /// # Errors
     ///
@@ -419,7 +425,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 Ok(LogPart::Extent(extent, hidden)) => {
                     match self.source.next(&extent, filter, from, &hidden) {
                         Ok(Some(found)) => return Ok(Some(found)),
-                        // Records that are not stable must not be skipped.
+                        // Stop at an open transaction, because its records can still become
+                        // visible.
                         Ok(None) if hidden.is_unstable(extent.last) => return Ok(None),
                         Ok(None) => from = extent.last + 1,
                         Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
@@ -450,8 +457,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
     }
 
-    /// Scans backward for the last visible matching record in `range`. No such record must precede
-    /// the range.
+    /// Scans backward for the last visible matching record in `range`. The caller guarantees that
+    /// there is no such record before the range.
     fn last_within(
         &self,
         log: LogId,
@@ -486,7 +493,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
     }
 
-    /// See [`Engine::offsets`](crate::Engine::offsets).
+    /// Returns up to `search.limit` ascending offsets of the visible records that match `search`.
     ///
     /// # Errors
     ///
@@ -520,7 +527,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(offsets)
     }
 
-    /// See [`Engine::count`](crate::Engine::count).
+    /// Returns the exact number of visible records in the range of `search` that match its filter.
     ///
     /// # Errors
     ///
@@ -546,7 +553,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                     log.matching_in_wal(search.filter, &search.range).count() as u64
                 }
             };
-            Ok(true)
+            let needs_more = true;
+            Ok(needs_more)
         })?;
         Ok(count)
     }
@@ -589,8 +597,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
     }
 
-    /// See [`Engine::seek_isolated`](crate::Engine::seek_isolated). For a batch that cannot be
-    /// decoded, the result is its base offset, which can be early but never late.
+    /// Returns the offset and timestamp of the first record at or after `timestamp_ms` that is
+    /// visible with `isolation`. For a batch that cannot be decoded, the result is its base offset,
+    /// which can be early but never late.
     ///
     /// # Errors
     ///
@@ -628,16 +637,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             match candidate {
                 Ok(None) | Err(FetchError::Lost) => from = part_last + 1,
                 Ok(Some(batch)) if hidden.is_unstable(batch.base) => return Ok(None),
-                Ok(Some(StoredBatch { base, last, max_timestamp_ms, bytes, .. })) => {
-                    let Ok(records) = batch::records(&bytes) else {
-                        return Ok(Some((base.max(hidden.first), max_timestamp_ms)));
-                    };
-                    let mut shown = records.iter().filter(|record| !hidden.hides(record.offset));
-                    if let Some(hit) = shown.find(|record| record.timestamp_ms >= timestamp_ms) {
-                        return Ok(Some((hit.offset, hit.timestamp_ms)));
+                Ok(Some(batch)) => {
+                    if let Some(hit) = Self::seek_in_batch(&batch, timestamp_ms, &hidden) {
+                        return Ok(Some(hit));
                     }
                     // All records of the batch that are late enough are hidden.
-                    from = last + 1;
+                    from = batch.last + 1;
                 }
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
                 Err(error) => return Err(failed(error)),
@@ -645,7 +650,23 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
     }
 
-    /// See [`Engine::appended_since`](crate::Engine::appended_since).
+    /// Returns the offset and the time of the first visible record at or after `timestamp_ms`. A
+    /// batch that cannot be decoded matches at its start.
+    fn seek_in_batch(
+        stored: &StoredBatch,
+        timestamp_ms: i64,
+        hidden: &DeletedOffsets,
+    ) -> Option<(Offset, i64)> {
+        let Ok(records) = batch::records(&stored.bytes) else {
+            return Some((stored.base.max(hidden.first), stored.max_timestamp_ms));
+        };
+        let mut shown = records.iter().filter(|record| !hidden.hides(record.offset));
+        let hit = shown.find(|record| record.timestamp_ms >= timestamp_ms)?;
+        Some((hit.offset, hit.timestamp_ms))
+    }
+
+    /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on
+    /// the engine clock, or the log end if there is none.
     ///
     /// # Errors
     ///
@@ -719,12 +740,14 @@ impl Page {
         extent_last: Offset,
     ) -> Result<(), FetchError> {
         if batches.is_empty() {
+            // The extent has no batch from `position` on, so continue after it.
             *position = extent_last + 1;
         }
 
         for batch in batches {
             if hidden.is_unstable(batch.base) {
-                // The next lookup ends the read, unless the transaction has ended meanwhile.
+                // Stop at an open transaction. The caller's next lookup then ends the read, unless
+                // the transaction has ended meanwhile.
                 *position = batch.base;
                 return Ok(());
             }
@@ -768,7 +791,8 @@ impl Page {
             };
             self.bytes += bytes.len();
 
-            // The subjects are narrowed already, but the source needed the whole batch's offsets.
+            // Narrow the offsets to the wanted part only now, because the fetch needed those of the
+            // whole batch. `locate_wal_batches` has already narrowed the subjects.
             let (base, last) = part.narrow(located.base, located.last);
             *position = last + 1;
             let LocatedBatch { max_timestamp_ms, subjects, .. } = located;
@@ -809,9 +833,9 @@ fn without_deleted(
 }
 
 impl<P: Location> State<P> {
-    /// Returns the next part of a read that started at `start` and has reached `position`, which
-    /// skips a long range of aborted records. An empty list of WAL batches ends the read.
-    fn readable(
+    /// Returns the extent or the WAL batches at `position`, for a read that began at `start`. An
+    /// empty list of WAL batches ends the read. It can advance `position` over aborted records.
+    fn next_part_to_read(
         &self,
         log: LogId,
         position: &mut Offset,
@@ -819,7 +843,7 @@ impl<P: Location> State<P> {
         page: &Page,
     ) -> Result<LogPart<WalBatches<P>>, ReadError> {
         let include_pinned = page.limits.include_pinned;
-        // Queues can pin the records of a dropped log.
+        // A read of pinned records also accepts a dropped log, because queues can pin its records.
         let log = self.logs.get(log).filter(|log| log.exists() || include_pinned);
         let log = log.ok_or(ReadError::NoLog)?;
         if start > log.row.next || (start < log.row.first && !include_pinned) {
@@ -829,7 +853,8 @@ impl<P: Location> State<P> {
 
         let expired = if include_pinned { DeletedOffsets::default() } else { log.hidden() };
         let hidden = log.isolated(expired, page.isolation);
-        // The last offset of an aborted range is read, because it is usually its marker.
+        // Skip a long range of aborted records without reading it. Stop at its last offset, because
+        // that is usually the transaction marker, which some readers want.
         let excluded_end = hidden.excluded.next_absent(*position);
         if excluded_end - *position > SKIPPED_MIN {
             *position = excluded_end - 1;
@@ -847,7 +872,8 @@ impl<P: Location> State<P> {
 }
 
 impl<P: Location> Log<P> {
-    /// Returns the stable WAL batches from `from` on that fit the rest of a page.
+    /// Returns the WAL batches from `from` on that fit the rest of a page. It stops at the first
+    /// open transaction that `hidden` has.
     #[inline]
     fn locate_wal_batches(
         &self,
@@ -855,7 +881,7 @@ impl<P: Location> Log<P> {
         hidden: &DeletedOffsets,
         page: &Page,
     ) -> Vec<LocatedBatch<P>> {
-        let part = page.part_from(from);
+        let wanted_offsets = page.part_from(from);
         let mut located: Vec<LocatedBatch<P>> = Vec::new();
         let mut bytes = 0;
         let mut previous_column = None;
@@ -871,14 +897,10 @@ impl<P: Location> Log<P> {
                 break;
             }
             if located.is_empty() {
-                // The following batches probably resemble the first one.
-                let records_per_batch = batch.last - batch.base + 1;
-                let stored = self.row.next.saturating_sub(batch.base) / records_per_batch;
-                let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
-                located.reserve(fitting.min(usize::try_from(stored).unwrap_or(usize::MAX)));
+                located.reserve(self.estimate_batches(batch.base, batch.last, bytes, page));
             }
 
-            let (base, last) = part.narrow(batch.base, batch.last);
+            let (base, last) = wanted_offsets.narrow(batch.base, batch.last);
             let is_whole = base == batch.base && last == batch.last;
             let subjects = if !is_whole {
                 let indexes = batch.index(base)..batch.index(last) + 1;
@@ -886,18 +908,29 @@ impl<P: Location> Log<P> {
             } else if let Some(previous) = located.last()
                 && previous_column.as_ref() == Some(&batch.column)
             {
-                // The batches of a Kafka partition all have one subject, which is copied once.
+                // Share the subjects of the previous batch instead of copying them again. This is
+                // the usual case in a Kafka partition, whose batches all have one subject.
                 previous.subjects.clone()
             } else {
                 self.subjects.subjects(&batch.column)
             };
             located.push(LocatedBatch::new(&batch, subjects));
 
-            if part.ends_by(last) {
+            if wanted_offsets.ends_by(last) {
                 break;
             }
             previous_column = is_whole.then_some(batch.column);
         }
         located
+    }
+
+    /// Estimates how many batches a page will get, assuming that all resemble the first one, which
+    /// has the offsets `base..=last` and a size of `bytes`.
+    #[inline]
+    fn estimate_batches(&self, base: Offset, last: Offset, bytes: usize, page: &Page) -> usize {
+        let records_per_batch = last - base + 1;
+        let stored = self.row.next.saturating_sub(base) / records_per_batch;
+        let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
+        fitting.min(usize::try_from(stored).unwrap_or(usize::MAX))
     }
 }

@@ -85,26 +85,19 @@ impl Block {
         *word = if state == DELIVERED_ONCE { *word | bit } else { *word & !bit };
     }
 
-    /// Fills a vacant slot.
+    /// Stores a reference in a vacant slot. Its log, priority and a base offset are in a [`Source`]
+    /// that several slots share. The slot has the number of that source and the distance from its
+    /// base.
     fn insert(&mut self, index: usize, reference: &StoredRef) {
         let StoredRef { log, offset, priority, .. } = *reference;
-        // Reuse a source from which the offset is within reach. The newest is the most likely.
-        let existing = self.sources.iter().enumerate().rev().find_map(|(number, source)| {
-            let distance = u16::try_from(offset.checked_sub(source.base)?).ok()?;
-            let fits = source.log == log && source.priority == priority && distance < u16::MAX;
-            fits.then_some((number, distance))
-        });
+        // Without a source that is close enough, the reference needs a new one, at distance 0.
+        let existing = self.find_source(reference);
         let (number, distance) = existing.unwrap_or((self.sources.len(), 0));
 
         let Ok(source) = u8::try_from(number) else {
-            // A block has 256 slots, so more sources are needed only if a slot was filled twice.
-            // Rebuilding the block drops the sources that are no longer used.
-            let old = std::mem::take(self);
-            for old_index in 0..1 << BLOCK_SHIFT {
-                if let Some(kept) = old.get(old_index) {
-                    self.insert(old_index, &kept);
-                }
-            }
+            // All 256 source numbers are taken. The block has fewer references than that, so some
+            // sources are unused. Rebuild the block without them, and insert again.
+            self.rebuild();
             self.insert(index, reference);
             return;
         };
@@ -113,7 +106,40 @@ impl Block {
             self.sources.push(Source { log, base: offset, priority });
         }
 
-        // The list covers only the indexes from the lowest to the highest that was filled.
+        let slot = self.ensure_slot(index);
+        let [low, high] = distance.to_le_bytes();
+        debug_assert_eq!(self.slots[slot], VACANT, "a reference never replaces another");
+        self.slots[slot] = [source, low, high];
+        self.set_delivered(index, (reference.deliveries, reference.expires_ms));
+        self.occupied += 1;
+    }
+
+    /// Returns the number of the newest source that fits a reference, and the distance from it. A
+    /// slot stores its offset as this 16-bit distance.
+    #[inline]
+    fn find_source(&self, reference: &StoredRef) -> Option<(usize, u16)> {
+        let StoredRef { log, offset, priority, .. } = *reference;
+        self.sources.iter().enumerate().rev().find_map(|(number, source)| {
+            let distance = u16::try_from(offset.checked_sub(source.base)?).ok()?;
+            let fits = source.log == log && source.priority == priority && distance < u16::MAX;
+            fits.then_some((number, distance))
+        })
+    }
+
+    /// Inserts all references anew, which drops the unused sources.
+    fn rebuild(&mut self) {
+        let old = std::mem::take(self);
+        for index in 0..1 << BLOCK_SHIFT {
+            if let Some(kept) = old.get(index) {
+                self.insert(index, &kept);
+            }
+        }
+    }
+
+    /// Extends `slots` to cover `index`, and returns its position there. `slots` spans only the
+    /// lowest to the highest index filled.
+    #[inline]
+    fn ensure_slot(&mut self, index: usize) -> usize {
         if self.slots.is_empty() {
             self.start = index;
         } else if index < self.start {
@@ -122,12 +148,8 @@ impl Block {
         }
 
         let slot = index - self.start;
-        let [low, high] = distance.to_le_bytes();
         self.slots.resize(self.slots.len().max(slot + 1), VACANT);
-        debug_assert_eq!(self.slots[slot], VACANT, "a reference never replaces another");
-        self.slots[slot] = [source, low, high];
-        self.set_delivered(index, (reference.deliveries, reference.expires_ms));
-        self.occupied += 1;
+        slot
     }
 }
 

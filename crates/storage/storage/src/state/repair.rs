@@ -95,12 +95,14 @@ impl<P: Location> State<P> {
         self.apply_row(unknown_gaps::TABLE, unknown_gaps::ROWS_KEY, Some(&value));
     }
 
-    /// Returns the write that stores the skipped leases, and the number of logs that can have lost
-    /// records. See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
+    /// Returns the write that records the offset gaps after a crash, and the number of logs that
+    /// can have lost records. A lease is a range of offsets that a log may assign without an fsync.
+    /// After a crash, the log skips to the end of its lease, and its [`GapRow`] stores that end.
     pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         let table = unknown_gaps::TABLE;
         let last_boot_id = self.get(table, &BOOT_KEY);
-        // The page cache outlives the process, so a crash of that alone loses nothing.
+        // Unsynced records are lost only in a reboot, because the page cache outlives a crash of
+        // the process. Assume a reboot if the boot id is unknown.
         let has_rebooted = boot_id.is_none() || boot_id != last_boot_id;
 
         let mut ops = Vec::new();
@@ -108,11 +110,12 @@ impl<P: Location> State<P> {
         for &(log, lease_end) in &self.interrupted_logs {
             let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
             let mut row = GapRow::decode(self.get(table, &key));
-            // If the row has this lease, an earlier start has already examined it.
+            // Skip a log whose row already has this lease end: an earlier start has handled it.
             if row.lease_end != lease_end
                 && let Some(mode) = self.row(log).map(|row| row.mode)
             {
                 if has_rebooted && mode == WriteMode::Async {
+                    // A changed gap mark tells readers that the log can have lost its last records.
                     row.mark += self.gap_step(&key);
                     affected_logs += 1;
                 }
@@ -205,7 +208,7 @@ impl<P: Location> State<P> {
         }
 
         let cursors = self.cursors.scan(&[]);
-        self.dirty.extend(cursors.map(|(name, log, _)| RowKey::Cursor(name, log)));
+        self.dirty.extend(cursors.map(|cursor| RowKey::Cursor(cursor.name, cursor.log)));
         for (table, rows) in &self.tables {
             let table: Arc<str> = Arc::from(&**table);
             self.dirty.extend(rows.scan(&[]).map(|(key, _)| RowKey::Row(table.clone(), key)));
@@ -244,11 +247,13 @@ impl<P: Location> State<P> {
     /// ordinary logs, and the record and byte counters are recomputed from the index.
     pub fn reconcile(&mut self) {
         for id in self.logs.ids().collect::<Vec<_>>() {
-            // The sizes and histories can include lost records, so the log is measured again.
+            // Clear the subject histories and the record sizes, because they can include lost
+            // records. The log is measured again later.
             if self.retention(id).is_some_and(|policy| policy.max_per_subject.is_some()) {
                 self.restart_counting(id);
             }
             self.trim_sizes(id, Offset::MAX);
+            // This frees only the batches whose records are neither visible nor pinned.
             self.free(id, 0, Offset::MAX);
 
             let Some(log) = self.logs.get_mut(id) else {

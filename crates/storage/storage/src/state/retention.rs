@@ -102,7 +102,8 @@ impl<P: Location> Planner<'_, P> {
         self.push_mutation(Mutation::SetRetention { log, policy });
     }
 
-    /// Records the parts of an append for the purpose of retention.
+    /// Adds appended records to the pending changes of their log, and applies the limit per
+    /// subject. Each run has the offsets and the size of consecutive records with one subject.
     pub(super) fn note_append<'s>(
         &mut self,
         log: LogId,
@@ -121,6 +122,7 @@ impl<P: Location> Planner<'_, P> {
             bytes += run.bytes;
             changes.note_appended(run.base, run.end() - 1);
             if keeps_sizes {
+                // With a threshold of 0 bytes, runs are joined only if all sizes stay the same.
                 sizes::push(&mut changes.sizes, run, 0);
             }
         }

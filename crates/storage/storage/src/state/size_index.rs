@@ -118,8 +118,9 @@ impl SizeIndex {
         }
     }
 
-    /// Removes the records in `range`. A trim cuts only one run, but deletes could take the largest
-    /// records of every run, so the rest of a run with an average size then becomes unknown.
+    /// Removes the records in `range`. If a delete takes part of a run that has only an average
+    /// size, the size of the rest becomes unknown, because deletes could take the largest records
+    /// of every run. A trim cuts only one run, so it keeps the average.
     fn remove(&mut self, range: &Range<Offset>, removal: Removal) {
         let keys: Vec<_> = self.pages_in(range.clone()).map(|(key, _)| key).collect();
         if keys.is_empty() || range.is_empty() {

@@ -68,7 +68,7 @@ impl<'a> CountedOffsets<'a> {
         self.parts.iter().flat_map(|part| part.iter().copied())
     }
 
-    fn skip_to(&mut self, offset: Offset) {
+    fn reject_further_below(&mut self, offset: Offset) {
         self.from = self.from.max(offset);
     }
 
@@ -109,25 +109,27 @@ impl<P: Location> Planner<'_, P> {
         }
     }
 
-    /// Returns the visible offsets of a subject that count toward its limit, after the pending
-    /// groups.
+    /// Returns the visible offsets of a subject that count toward its limit, as they will be after
+    /// the pending groups: the commit group being planned and, if still uncommitted, the previous
+    /// one.
     pub(super) fn counted_offsets(&self, log: LogId, subject: &Subject) -> CountedOffsets<'_> {
         let OffsetBounds { first, applied, .. } = self.offset_bounds(log);
         let mut counted = CountedOffsets { from: first, ..CountedOffsets::default() };
 
-        // The oldest offsets are those that the pending groups start to count. Counting proceeds
-        // backward through the log, so those of this group precede those of the previous one.
+        // Collect the offsets in ascending order from three sources. First come the old records
+        // that the pending groups start to count. Counting proceeds backward through the log, so
+        // those of this group (index 0) precede those of the previous one (index 1).
         let mut appended: [&[Offset]; 2] = Default::default();
         for (index, group) in self.pending_logs(log).enumerate() {
             counted.deleted[index] = &group.changes.deleted;
-            // The log has no policy in this group.
+            // Skip a group in which the log has no retention policy.
             let Some(limits) = &group.limits else { continue };
             if let Some(history) = limits.histories.subjects.get(subject) {
-                counted.skip_to(history.start);
+                counted.reject_further_below(history.start);
                 counted.extend(&history.older);
                 appended[index] = &history.appended;
             }
-            counted.skip_to(limits.histories.valid_from);
+            counted.reject_further_below(limits.histories.valid_from);
         }
 
         // The committed offsets follow. Without a history, at most the last record counts.
@@ -144,7 +146,7 @@ impl<P: Location> Planner<'_, P> {
         }
 
         // The newest offsets are the appends of the previous group, and then of this one.
-        counted.skip_to(applied);
+        counted.reject_further_below(applied);
         for offsets in appended.into_iter().rev() {
             counted.extend(offsets);
         }
@@ -179,8 +181,10 @@ impl<P: Location> Planner<'_, P> {
         }
     }
 
-    /// Plans [`Op::CountSubjects`](crate::Op::CountSubjects).
-    pub(super) fn count_subjects(&mut self, log: LogId, mut older: SubjectOffsets) {
+    /// Plans [`Op::CountSubjects`](crate::Op::CountSubjects): applies the limit per subject to the
+    /// `older` records, which were appended before the limit was set. Those within the limit join
+    /// the history of their subject, and the rest are deleted.
+    pub(super) fn apply_limit_to_older(&mut self, log: LogId, mut older: SubjectOffsets) {
         // The offsets were read before this write. They are obsolete if the log or its limit is
         // gone, or if they no longer end where the counted records begin.
         let Some((limit, counted_from)) = self.subject_limit(log) else { return };
@@ -188,21 +192,26 @@ impl<P: Location> Planner<'_, P> {
         if counted_from != older.range.end {
             return;
         }
+        // Plan the deletes that this group has collected, so that `planned_removals` has them.
         self.delete_expired(log);
 
-        let hidden = stored.hidden();
-        let mut removed = self.deleted(log);
-        ranges::add(&mut removed, 0..self.offset_bounds(log).first);
+        let committed_removals = stored.hidden();
+        let mut planned_removals = self.deleted(log);
+        ranges::add(&mut planned_removals, 0..self.offset_bounds(log).first);
 
         // Each subject keeps as many of its newest visible records as its limit has room for.
         let mut excess = Vec::new();
         for (subject, offsets) in &mut older.subjects {
-            let room = (limit as usize).saturating_sub(self.counted_offsets(log, subject).len());
+            let keep_count =
+                (limit as usize).saturating_sub(self.counted_offsets(log, subject).len());
             let history = self.history_mut(log, subject);
-            // If this group has superseded a newer record, all older ones are superseded too.
-            let room = if history.start > 0 { 0 } else { room };
-            offsets.retain(|offset| !hidden.hides(*offset) && !ranges::contains(&removed, *offset));
-            excess.extend(offsets.drain(..offsets.len().saturating_sub(room)));
+            // If this group has already dropped a newer record of the subject, no older one stays.
+            let has_dropped_newer = history.start > 0;
+            let keep_count = if has_dropped_newer { 0 } else { keep_count };
+            offsets.retain(|offset| {
+                !committed_removals.hides(*offset) && !ranges::contains(&planned_removals, *offset)
+            });
+            excess.extend(offsets.drain(..offsets.len().saturating_sub(keep_count)));
             history.older.splice(..0, offsets.iter().copied());
         }
 

@@ -103,15 +103,17 @@ impl<P: Location> State<P> {
         let Some(slot) = log.subjects.get(index).filter(is_stale) else { return };
 
         let known = log.known_offsets(&slot).map(|mut offsets| offsets.next_back());
-        let counted = slot
+        let last_in_history = slot
             .history
             .and_then(|history| history.iter().rfind(|offset| !log.is_removed(**offset)).copied());
         if let Some(last) = known {
+            // All remaining records are known. `last` is `None` if the subject has none left.
             self.set_last(id, index, last);
-        } else if counted.is_some() {
-            // A history that lacks older records still has the newest ones.
-            self.set_last(id, index, counted);
+        } else if last_in_history.is_some() {
+            // An incomplete history lacks only older records, so its last one is the subject's.
+            self.set_last(id, index, last_in_history);
         } else if log.subjects.mark_unresolved(index) {
+            // The log now has enough unresolved subjects to justify a search.
             self.unresolved_logs.insert(id);
         }
     }

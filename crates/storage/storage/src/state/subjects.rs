@@ -99,6 +99,8 @@ enum Repr {
 }
 
 impl Repr {
+    /// Converts the table to the form for several subjects, and keeps an inline subject with its
+    /// state.
     fn into_map(self) -> Box<SubjectMap> {
         let mut map = Box::<SubjectMap>::default();
         match self {
@@ -196,7 +198,8 @@ impl SubjectTable {
                 let none = Subject::NONE;
                 let subject_at = |index| subjects.get(index).unwrap_or(&none);
 
-                // The records of one publisher are usually adjacent and have the same subject.
+                // Look up a slot once per run of equal subjects. Runs are common, because the
+                // records of one publisher are usually adjacent.
                 let mut slots = Vec::with_capacity(count);
                 while slots.len() < count {
                     let start = slots.len();
@@ -314,7 +317,9 @@ impl SubjectTable {
         changed.into_iter().flatten().filter_map(move |(slot, end)| self.page_key(log, slot, end))
     }
 
-    /// Adds the ascending offsets of older visible records to the front of a subject's history.
+    /// Adds the ascending offsets of older visible records to the front of a subject's history,
+    /// which lists the records that count toward the limit per subject. `uncounted` hides the
+    /// records that did not count so far.
     pub(super) fn add_older(
         &mut self,
         subject: &Subject,
@@ -326,7 +331,8 @@ impl SubjectTable {
         let last = self.get(slot).and_then(|slot| slot.last);
         let counted_last = last.filter(|last| !uncounted.hides(*last));
 
-        // A single counted record needs no history, so a new history must start with it.
+        // A subject has a history only from its second counted record on. If this call creates the
+        // history, first add the last record, which was counted without one.
         if counted_last.is_some() || offsets.len() > 1 {
             let histories = &mut self.map_mut().histories;
             if let Some(last) = counted_last
@@ -339,7 +345,8 @@ impl SubjectTable {
             }
         }
 
-        // This also resolves a subject whose last record was removed.
+        // If the last record does not count, the newest added offset becomes the last one. This
+        // resolves a subject whose last record was removed.
         self.set_last(slot, counted_last.or(offsets.last().copied()));
     }
 

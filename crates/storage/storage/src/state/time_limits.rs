@@ -72,32 +72,34 @@ impl<P: Location> Log<P> {
         }
         let deleted = &self.extra().deleted;
         let unpinned = &self.extra().unpinned;
-        let first = if self.row.dropped { end } else { self.row.first.clamp(base, end) };
+        let log_start = if self.row.dropped { end } else { self.row.first.clamp(base, end) };
+        // Cursors pin the records from `floor` on, except those in `unpinned`.
         let floor = self.floor().map_or(end, |floor| floor.clamp(base, end));
 
-        // First ignore the queues. An offset is expired if it is below `first` or deleted, and no
+        // First ignore the queues. An offset is expired if it is below `log_start` or deleted, and no
         // cursor pins it if it is below `floor` or unpinned. Below both bounds, that holds for all
         // offsets. Between them, one of the sets decides. Above them, an offset must be in both.
-        let low = first.min(floor);
-        let high = first.max(floor);
-        let deciding_set = if first < floor { deleted } else { unpinned };
+        let low = log_start.min(floor);
+        let high = log_start.max(floor);
+        let deciding_set = if log_start < floor { deleted } else { unpinned };
         let below = low - base;
         let between = if low < high { deciding_set.count(low, high - 1) } else { 0 };
         let above = std::iter::successors(unpinned.next(high), |offset| unpinned.next(offset + 1))
             .take_while(|offset| *offset < end)
             .filter(|offset| deleted.contains(*offset))
             .count() as u64;
-        let candidates = below + between + above;
-        if candidates == 0 {
+        let dead_unless_queued = below + between + above;
+        if dead_unless_queued == 0 {
             return 0;
         }
 
         // Then subtract those that a queue references.
         let is_candidate = |offset: &Offset| {
-            let is_expired = *offset < first || deleted.contains(*offset);
+            let is_expired = *offset < log_start || deleted.contains(*offset);
             is_expired && (*offset < floor || unpinned.contains(*offset))
         };
-        candidates - self.referenced_offsets(base, end - 1).filter(is_candidate).count() as u64
+        dead_unless_queued
+            - self.referenced_offsets(base, end - 1).filter(is_candidate).count() as u64
     }
 }
 

@@ -82,7 +82,8 @@ impl<P: Location> State<P> {
             return;
         }
 
-        // The marker itself is always excluded, and the records of its transaction after an abort.
+        // The batch is a marker, which ends the transaction. Hide the marker from readers, and
+        // after an abort also the records of the transaction.
         let mut excluded = transactions.end(producer.id);
         if producer.kind == BatchKind::Commit {
             excluded.clear();
@@ -101,7 +102,8 @@ impl<P: Location> State<P> {
             transactions.excluded.add(range.start..=last);
             transactions.counted.add(range.start..=last);
 
-            // The log has already stopped counting its deleted records as visible.
+            // Keep deleted records out of `counted`. That set is subtracted from the log's number
+            // of visible records, which already omits them.
             let mut from = range.start;
             while let Some(deleted) = extra.deleted.next(from).filter(|offset| *offset <= last) {
                 from = extra.deleted.next_absent(deleted);

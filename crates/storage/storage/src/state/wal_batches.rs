@@ -111,6 +111,7 @@ impl<P> WalBatches<P> {
     pub(super) fn remove(&mut self, base: Offset) -> Option<(P, Column)> {
         let at = self.search(base);
         let batch = self.batches.get_mut(at).filter(|batch| batch.base == base)?;
+        // Turn the entry into a gap: it has no location, and its column is a placeholder.
         let location = batch.location.take()?;
         let column = std::mem::replace(&mut batch.column, Column::One(u32::MAX));
         self.gaps += 1;

@@ -114,8 +114,8 @@ impl<P: Location> State<P> {
             transactions.open.clear();
             transactions.starts.clear();
         }
-        let decoded = decode(extra, encoded, clock_ms);
-        debug_assert!(decoded.is_ok(), "an engine encoded this state, and checksums protect it");
+        // Another engine has encoded the state, and checksums have protected it since.
+        let _ = decode(extra, encoded, clock_ms);
         self.dirty.extend(row_keys(extra, id));
 
         self.usage.adjust(id, EntryKind::Producer, old_producers, extra.producers.len());

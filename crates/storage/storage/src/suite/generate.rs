@@ -10,7 +10,7 @@ use crate::engine::{
     Append, Body, CursorState, DiscardPolicy, LogId, Op, PendingRecord, Producer, RefState,
     RefTarget, RetentionPolicy, StoredRecord, Table, WriteBatch, WriteMode,
 };
-use crate::format::batch;
+use crate::format::batch::{self, BuiltBy, EncodedRecord};
 
 /// A seeded source of writes.
 #[derive(Clone, Debug)]
@@ -40,7 +40,14 @@ pub(super) fn subject(text: &str) -> Subject {
 /// Builds a client batch with these values. Each record's timestamp is its index.
 pub(super) fn client_batch(values: &[&[u8]]) -> Bytes {
     let records = values.iter().zip(0_u64..);
-    batch::build(records.map(|(value, at)| (at, at.cast_signed(), tail(value))), false)
+    batch::build(
+        records.map(|(value, at)| EncodedRecord {
+            offset: at,
+            timestamp_ms: at.cast_signed(),
+            tail: tail(value),
+        }),
+        BuiltBy::Client,
+    )
 }
 
 /// Returns `true` if a log has a byte limit. It has one from its creation on, because the estimates
@@ -119,16 +126,16 @@ impl Generator {
 
         // An offset of the log, or one just beyond its end.
         let (first, end) = model.range(log);
-        let between = first + self.below(end - first + 2);
+        let random_offset = first + self.below(end - first + 2);
 
         // The length of each range is the share of its operation in percent.
         match self.below(100) {
             0..45 => self.append(log, &logs, end),
-            45..53 => Op::Trim { log, first: between },
-            53..63 => Op::Delete { log, ranges: self.ranges(between) },
+            45..53 => Op::Trim { log, first: random_offset },
+            53..63 => Op::Delete { log, ranges: self.ranges(random_offset) },
             63..73 => {
                 let name = self.pick(&["c", "d", "e"]).unwrap_or_default();
-                let floor = between;
+                let floor = random_offset;
                 let acked = vec![floor + 2..floor + 4, floor + 6..floor + 7];
                 let pending = vec![PendingRecord {
                     offset: floor + self.below(3),
@@ -153,7 +160,7 @@ impl Generator {
                 Op::UpdateRefs { queue: log, states: vec![state] }
             }
             83 => Op::SetRetention { log, policy: self.policy(log) },
-            84..86 => Op::Unpin { log, ranges: self.ranges(between) },
+            84..86 => Op::Unpin { log, ranges: self.ranges(random_offset) },
             86..92 => {
                 let value = self.value();
                 Op::Put { table: self.table(), key: self.key(), value }
@@ -177,16 +184,21 @@ impl Generator {
         (self.below(100) < percent).then(|| 1 + self.below(max))
     }
 
+    /// Returns `true` in `percent` of the calls.
+    fn chance(&mut self, percent: u64) -> bool {
+        self.maybe(percent, 1).is_some()
+    }
+
     fn policy(&mut self, log: LogId) -> RetentionPolicy {
         let max_records = self.maybe(50, 12);
         let byte_limit = self.maybe(100, 600);
         let max_bytes = if has_byte_limit(log) { byte_limit } else { None };
         let max_per_subject = self.maybe(40, 3).and_then(|max| u32::try_from(max).ok());
 
-        let indexes_cursors = self.maybe(30, 1).is_some();
+        let indexes_cursors = self.chance(30);
         // The model has no clock, so the window must never end.
-        let dedup_window_ms = if self.maybe(30, 1).is_some() { u64::MAX >> 2 } else { 0 };
-        let rejects = self.maybe(30, 1).is_some();
+        let dedup_window_ms = if self.chance(30) { u64::MAX >> 2 } else { 0 };
+        let rejects = self.chance(30);
         let discard = if rejects { DiscardPolicy::New } else { DiscardPolicy::Old };
 
         RetentionPolicy {

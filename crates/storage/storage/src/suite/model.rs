@@ -9,10 +9,10 @@ use model::subject::Subject;
 
 use crate::engine::{
     Append, Appended, Body, Bounds, Committed, CursorState, DiscardPolicy, Engine, LogId, Offset,
-    Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
-    Table, WriteBatch, WriteMode,
+    Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredCursor, SubjectSpan,
+    SubmitError, Table, WriteBatch, WriteMode,
 };
-use crate::format::batch::{self, BatchHeader};
+use crate::format::batch::{self, BatchHeader, BuiltBy, EncodedRecord};
 use crate::sizes::record_size;
 use crate::state::producers::{ProducerState, SequenceCheck};
 
@@ -63,7 +63,7 @@ struct Record {
     deleted: bool,
     /// `true` if the record was once expired and pinned only by memory queues, so a restart can
     /// lose it.
-    volatile: bool,
+    lost_on_restart: bool,
 }
 
 const ALL: ReadLimits = ReadLimits { max_bytes: 10_000, include_pinned: false };
@@ -76,7 +76,7 @@ impl Log {
     }
 
     /// Counts new records toward the per-subject limit.
-    fn count(&mut self, subject: &Subject, base: Offset, last: Offset) {
+    fn apply_subject_limit(&mut self, subject: &Subject, base: Offset, last: Offset) {
         let Some(limit) = self.policy.max_per_subject else {
             self.counted.remove(subject.bytes());
             return;
@@ -178,6 +178,7 @@ impl Model {
             && log.policy.dedup_window_ms > 0
             && append.dedup_id.is_some_and(|id| log.dedup_ids.contains_key(&id))
         {
+            // A duplicate stores nothing, so no limit applies to it.
             return Ok(());
         }
 
@@ -341,7 +342,7 @@ impl Model {
                 let pinned_by_cursor = *offset >= floor && !log.unpinned.contains(offset);
                 let survives_restart =
                     visible || pinned_by_cursor || durably_referenced.contains(&(*id, *offset));
-                record.volatile |= !survives_restart;
+                record.lost_on_restart |= !survives_restart;
                 survives_restart || referenced.contains(&(*id, *offset))
             });
         }
@@ -390,7 +391,7 @@ impl Model {
             |base, last| Appended { base, last, duplicate: true, ..Appended::default() };
 
         // Unless it is a duplicate, turn the body into an encoded batch at `base`.
-        let mut window = None;
+        let mut updated_producer = None;
         let (bytes, subject) = match &append.body {
             Body::Record(record) => {
                 if let Some(id) = append.dedup_id
@@ -401,8 +402,12 @@ impl Model {
                     }
                     log.dedup_ids.insert(id, base);
                 }
-                let one = [(base, record.timestamp_ms, &record.tail)];
-                (batch::build(one, true), &record.subject)
+                let one = [EncodedRecord {
+                    offset: base,
+                    timestamp_ms: record.timestamp_ms,
+                    tail: &record.tail,
+                }];
+                (batch::build(one, BuiltBy::Broker), &record.subject)
             }
             Body::Records(records) => {
                 for record in records {
@@ -421,7 +426,7 @@ impl Model {
                             let entry = log.windows.get(&producer.id).cloned();
                             let mut pushed = entry.unwrap_or_default();
                             pushed.push(producer, base, last);
-                            window = Some((producer.id, pushed));
+                            updated_producer = Some((producer.id, pushed));
                         }
                         SequenceCheck::Duplicate(base, last) => return Ok(duplicate(base, last)),
                         SequenceCheck::Fenced => return Err(SubmitError::Fenced),
@@ -432,7 +437,24 @@ impl Model {
             }
         };
 
-        let records = batch::records(&bytes).map_err(|_| SubmitError::Bound("unreadable"))?;
+        Self::store_records(log, &bytes, subject)?;
+        if let Some((producer_id, state)) = updated_producer {
+            log.windows.insert(producer_id, state);
+        }
+        let last = log.next - 1;
+
+        if log.policy.max_bytes.is_some() {
+            Self::store_sizes(log, base, size_of_body(&append.body));
+        }
+
+        log.apply_subject_limit(subject, base, last);
+        let queue_offsets = self.add_references(append, base);
+        Ok(Appended { base, last, queue_offsets, ..Appended::default() })
+    }
+
+    /// Adds the records of an encoded batch to a log, and advances its end.
+    fn store_records(log: &mut Log, bytes: &Bytes, subject: &Subject) -> Result<(), SubmitError> {
+        let records = batch::records(bytes).map_err(|_| SubmitError::Bound("unreadable"))?;
         for record in records {
             log.next = record.offset + 1;
             let stored = Record {
@@ -440,26 +462,19 @@ impl Model {
                 timestamp_ms: record.timestamp_ms,
                 value: record.value,
                 deleted: false,
-                volatile: false,
+                lost_on_restart: false,
             };
             log.records.insert(record.offset, stored);
         }
-        if let Some((producer_id, state)) = window {
-            log.windows.insert(producer_id, state);
-        }
-        let last = log.next - 1;
+        Ok(())
+    }
 
-        if log.policy.max_bytes.is_some() {
-            let bytes = size_of_body(&append.body);
-            let count = log.next - base;
-            // The records share the size equally, and the first ones get the remainder.
-            let share = |index| bytes / count + u64::from(index < bytes % count);
-            log.sizes.extend((0..count).map(|index| (base + index, (share(index), base))));
-        }
-
-        log.count(subject, base, last);
-        let queue_offsets = self.add_references(append, base);
-        Ok(Appended { base, last, queue_offsets, ..Appended::default() })
+    /// Divides `bytes` among the records from `base` to the end of the log.
+    fn store_sizes(log: &mut Log, base: Offset, bytes: u64) {
+        let count = log.next - base;
+        // The records share the size equally, and the first ones get the remainder.
+        let share = |index| bytes / count + u64::from(index < bytes % count);
+        log.sizes.extend((0..count).map(|index| (base + index, (share(index), base))));
     }
 
     /// Adds the references of an append whose first record has the offset `base`, and returns their
@@ -553,7 +568,7 @@ impl Model {
     /// Applies a restart, which empties the memory logs. After an unclean stop a log can resume
     /// after an offset gap, so its end is taken from `engine`.
     pub fn stop(&mut self, engine: &dyn Engine, shutdown: Shutdown) {
-        let volatile: Vec<_> = self
+        let memory_logs: Vec<_> = self
             .logs
             .iter()
             .filter(|(_, log)| log.mode == WriteMode::Memory)
@@ -566,7 +581,7 @@ impl Model {
             {
                 log.next = log.next.max(bounds.end);
             }
-            if volatile.contains(id) {
+            if memory_logs.contains(id) {
                 log.first = log.next;
                 log.records.clear();
                 log.refs.clear();
@@ -574,8 +589,8 @@ impl Model {
                 log.dedup_ids.clear();
                 log.counted.clear();
             }
-            log.refs.retain(|_, reference| !volatile.contains(&reference.log));
-            log.records.retain(|_, record| !record.volatile);
+            log.refs.retain(|_, reference| !memory_logs.contains(&reference.log));
+            log.records.retain(|_, record| !record.lost_on_restart);
         }
         self.release();
     }
@@ -584,6 +599,7 @@ impl Model {
     /// agree.
     pub fn difference(&self, engine: &dyn Engine) -> Option<String> {
         let mut result = self.rows_difference(engine);
+        // Check that the engine has no other logs, also among the next 32 unused ids.
         for id in (1..self.fresh_id() + 32).map(LogId).filter(|id| !self.logs.contains_key(id)) {
             let bounds = engine.bounds(id);
             result =
@@ -632,7 +648,11 @@ impl Model {
         let cursors: Vec<_> = self
             .cursors
             .iter()
-            .map(|((name, log), state)| (name.clone(), *log, state.clone()))
+            .map(|((name, log), state)| StoredCursor {
+                name: name.clone(),
+                log: *log,
+                state: state.clone(),
+            })
             .collect();
         differ("cursors", &engine.cursors(b"", usize::MAX), &cursors)
     }
@@ -642,14 +662,15 @@ impl Model {
         let first = log.visible().next().map_or(log.next, |(at, _)| at);
         let records = log.visible().count() as u64;
 
-        // An engine can report any `contiguous_from` that no expired record follows.
+        // The model cannot predict `contiguous_from`, so take the engine's value and check only
+        // that no expired record follows it.
         let bounds = engine.bounds(id);
         let contiguous_from = bounds.map_or(0, |bounds| bounds.contiguous_from);
         let mut contiguous = log.records.range(contiguous_from..);
         let hidden = contiguous.find(|(offset, record)| record.deleted || **offset < log.first);
 
-        // The values that the model cannot predict are compared as 0. Without a byte limit, they
-        // include the size, unless the log is empty.
+        // Set the other values that the model cannot predict to 0 on both sides. It can predict the
+        // size only if the log has a byte limit or is empty.
         let is_size_exact = log.policy.max_bytes.is_some() || log.records.is_empty();
         let bounds = bounds.map(|bounds| Bounds {
             bytes: if is_size_exact { bounds.bytes } else { 0 },
@@ -771,7 +792,7 @@ fn records_of(batch: &StoredBatch, from: Offset) -> Result<Vec<(Offset, Record)>
     records.retain(|record| (from..=batch.last).contains(&record.offset));
     let convert = |batch::RecordView { offset, timestamp_ms, value, .. }| {
         let subject = subject_of(batch, offset);
-        (offset, Record { subject, timestamp_ms, value, deleted: false, volatile: false })
+        (offset, Record { subject, timestamp_ms, value, deleted: false, lost_on_restart: false })
     };
     Ok(records.into_iter().map(convert).collect())
 }
@@ -826,26 +847,39 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
         if result.is_some() {
             return result.map(|result| format!("{filter:?} {result}"));
         }
-        let result = values_difference(engine, id, &filter, log);
+        let result = last_offsets_difference(engine, id, &filter, log);
         if result.is_some() {
             return result;
         }
 
-        if let Some(subject) = filter.as_literal() {
-            let got = match engine.subject(id, &subject) {
-                Ok(got) => got,
-                Err(error) => return Some(format!("span of {subject}: {error}")),
-            };
-            let first = matching.first().copied();
-            // The first offset of a span is only a lower bound.
-            let is_lower_bound = got.is_none_or(|span| Some(span.first) <= first);
-            let expected = matching
-                .last()
-                .map(|last| SubjectSpan { first: got.map_or(0, |span| span.first), last: *last });
-            if got != expected || !is_lower_bound {
-                return Some(format!("span of {subject}: got {got:?}, expected {expected:?}"));
-            }
+        if let Some(subject) = filter.as_literal()
+            && let Some(difference) = span_difference(engine, id, &subject, &matching)
+        {
+            return Some(difference);
         }
+    }
+    None
+}
+
+/// Compares the span of a subject with `matching`, the offsets of its visible records.
+fn span_difference(
+    engine: &dyn Engine,
+    id: LogId,
+    subject: &Subject,
+    matching: &[Offset],
+) -> Option<String> {
+    let got = match engine.subject(id, subject) {
+        Ok(got) => got,
+        Err(error) => return Some(format!("span of {subject}: {error}")),
+    };
+    let first = matching.first().copied();
+    // The first offset of a span is only a lower bound.
+    let is_lower_bound = got.is_none_or(|span| Some(span.first) <= first);
+    let expected = matching
+        .last()
+        .map(|last| SubjectSpan { first: got.map_or(0, |span| span.first), last: *last });
+    if got != expected || !is_lower_bound {
+        return Some(format!("span of {subject}: got {got:?}, expected {expected:?}"));
     }
     None
 }
@@ -871,7 +905,12 @@ fn count_difference(
 }
 
 /// Compares the last offset of each matching subject.
-fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log) -> Option<String> {
+fn last_offsets_difference(
+    engine: &dyn Engine,
+    id: LogId,
+    filter: &Filter,
+    log: &Log,
+) -> Option<String> {
     let mut expected = BTreeMap::new();
     for (at, record) in log.visible().filter(|(_, record)| filter.matches(&record.subject)) {
         expected.insert(record.subject.bytes().clone(), at);

@@ -29,7 +29,7 @@ fn reference(queue_offset: u64, offset: u64) -> Reference {
 }
 
 /// Returns the append of a record that each of these queues references.
-fn to(queues: &[LogId], value: &str) -> Op {
+fn enqueue(queues: &[LogId], value: &str) -> Op {
     let mut append = record(LOG, "a", value);
     append.targets =
         queues.iter().map(|queue| RefTarget { record: 0, queue: *queue, priority: 0 }).collect();
@@ -46,12 +46,12 @@ fn read_pinned(engine: &dyn Engine, offset: u64) -> Option<Bytes> {
 
 fn references_pin_records_until_settled(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), create(QUEUE), create(OTHER)]);
-    let committed = commit_ok(engine, [to(&[QUEUE, OTHER], "zero")]);
+    let committed = commit_ok(engine, [enqueue(&[QUEUE, OTHER], "zero")]);
     assert_eq!(
         committed.appended.first().map(|one| one.queue_offsets.clone()),
         Some(vec![Some(0), Some(0)])
     );
-    commit_ok(engine, [to(&[QUEUE], "one")]);
+    commit_ok(engine, [enqueue(&[QUEUE], "one")]);
     commit_ok(engine, [Op::Append(record(LOG, "a", "two"))]);
     assert_eq!(engine.refs(QUEUE, 0, 10), [reference(0, 0), reference(1, 1)]);
     assert_eq!(engine.refs(QUEUE, 1, 10), [reference(1, 1)]);
@@ -77,9 +77,9 @@ fn references_pin_records_until_settled(engine: &dyn Engine) {
 
 fn queue_offsets_are_never_reused(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), create(QUEUE)]);
-    commit_ok(engine, [to(&[QUEUE], "x"), to(&[QUEUE], "y")]);
+    commit_ok(engine, [enqueue(&[QUEUE], "x"), enqueue(&[QUEUE], "y")]);
     commit_ok(engine, [Op::Settle { queue: QUEUE, queue_offsets: vec![0, 1] }]);
-    let committed = commit_ok(engine, [to(&[QUEUE], "z")]);
+    let committed = commit_ok(engine, [enqueue(&[QUEUE], "z")]);
     assert_eq!(
         committed.appended.first().map(|one| one.queue_offsets.clone()),
         Some(vec![Some(2)])
@@ -89,7 +89,7 @@ fn queue_offsets_are_never_reused(engine: &dyn Engine) {
 
 fn references_pin_records_of_dropped_log(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), create(QUEUE)]);
-    commit_ok(engine, [to(&[QUEUE], "x"), Op::Append(record(LOG, "a", "y"))]);
+    commit_ok(engine, [enqueue(&[QUEUE], "x"), Op::Append(record(LOG, "a", "y"))]);
     commit_ok(engine, [Op::DropLog(LOG)]);
     assert_eq!(engine.bounds(LOG), None);
     assert_eq!(engine.read(LOG, 0, READ).map(|batches| batches.len()), Err(ReadError::NoLog));
@@ -100,7 +100,7 @@ fn references_pin_records_of_dropped_log(engine: &dyn Engine) {
 
 fn dropped_queue_unpins_its_records(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), create(QUEUE)]);
-    commit_ok(engine, [to(&[QUEUE], "x")]);
+    commit_ok(engine, [enqueue(&[QUEUE], "x")]);
     commit_ok(engine, [Op::Trim { log: LOG, first: 1 }]);
     assert_eq!(read_pinned(engine, 0), Some(Bytes::from("x")));
     commit_ok(engine, [Op::DropLog(QUEUE)]);
@@ -111,7 +111,7 @@ fn dropped_queue_unpins_its_records(engine: &dyn Engine) {
 fn append_skips_dropped_queue(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), create(QUEUE), create(OTHER)]);
     commit_ok(engine, [Op::DropLog(QUEUE)]);
-    let committed = commit_ok(engine, [to(&[QUEUE, OTHER], "x")]);
+    let committed = commit_ok(engine, [enqueue(&[QUEUE, OTHER], "x")]);
     assert_eq!(
         committed.appended.first().map(|one| one.queue_offsets.clone()),
         Some(vec![None, Some(0)])
@@ -152,7 +152,7 @@ fn cursor_pins_records_from_its_floor(engine: &dyn Engine) {
 fn cursor_does_not_pin_unpinned_records(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG), cursor("c", LOG, Some(1)), create(QUEUE)]);
     for value in ["zero", "one", "two", "three", "four"] {
-        commit_ok(engine, [to(if value == "two" { &[QUEUE] } else { &[] }, value)]);
+        commit_ok(engine, [enqueue(if value == "two" { &[QUEUE] } else { &[] }, value)]);
     }
     let kept = || (0..6).filter(|at| read_pinned(engine, *at).is_some()).collect::<Vec<_>>();
 
@@ -180,7 +180,10 @@ fn cursors_are_listed_by_name_and_log(engine: &dyn Engine) {
 
     let listed = |from: &[u8], limit| {
         let cursors = engine.cursors(from, limit);
-        cursors.into_iter().map(|(name, log, state)| (name, log, state.floor)).collect::<Vec<_>>()
+        cursors
+            .into_iter()
+            .map(|cursor| (cursor.name, cursor.log, cursor.state.floor))
+            .collect::<Vec<_>>()
     };
     let a = Bytes::from("a");
     let b = Bytes::from("b");
@@ -197,7 +200,7 @@ fn memory_log_supports_references(engine: &dyn Engine) {
         engine,
         [Op::CreateLog { log: LOG, mode: WriteMode::Memory, first: 0 }, create(QUEUE)],
     );
-    commit_ok(engine, [to(&[QUEUE], "x"), Op::Trim { log: LOG, first: 1 }]);
+    commit_ok(engine, [enqueue(&[QUEUE], "x"), Op::Trim { log: LOG, first: 1 }]);
     assert_eq!(engine.refs(QUEUE, 0, 10), [reference(0, 0)]);
     assert_eq!(read_pinned(engine, 0), Some(Bytes::from("x")));
     commit_ok(engine, [Op::Settle { queue: QUEUE, queue_offsets: vec![0] }]);

@@ -8,7 +8,7 @@ use super::cases::{Case, LOG, READ, READ_PINNED, commit_ok, create, record, writ
 use super::commit;
 use super::generate::{client_batch, subject};
 use crate::engine::{Append, Body, Engine, Op, Producer, ReadLimits, SubmitError};
-use crate::format::batch;
+use crate::format::batch::{self, TransactionOutcome};
 use crate::transaction::{BatchKind, Isolation};
 
 pub(super) const ALL: &[Case] = &[
@@ -34,7 +34,12 @@ fn data(id: i64, epoch: i16, first_sequence: i32) -> Op {
 }
 
 fn marker(id: i64, epoch: i16, kind: BatchKind) -> Op {
-    let bytes = batch::marker(id, epoch, kind == BatchKind::Commit, 1_000);
+    let outcome = if kind == BatchKind::Commit {
+        TransactionOutcome::Commit
+    } else {
+        TransactionOutcome::Abort
+    };
+    let bytes = batch::marker(id, epoch, outcome, 1_000);
     append(bytes, Producer { id, epoch, first_sequence: -1, count: 1, kind })
 }
 

@@ -70,6 +70,7 @@ fn simulate(options: &Options) -> io::Result<usize> {
     let mut out = io::stdout();
     let mut failed = Vec::new();
     let mut totals = BTreeMap::<_, u64>::new();
+
     for seed in options.seeds.clone() {
         let run = || match options.scenario {
             Scenario::Standby => simulation::run_promotion(seed),
@@ -81,17 +82,22 @@ fn simulate(options: &Options) -> io::Result<usize> {
         if options.replays {
             let second = run();
             let difference = report.history.iter().zip(&second.history).find(|(a, b)| a != b);
-            findings
-                .extend((report != second).then(|| format!("the replay differs: {difference:?}")));
+            if report != second {
+                findings.push(format!("the replay differs: {difference:?}"));
+            }
         }
+
         for finding in findings.iter().take(3) {
             writeln!(out, "seed {seed}: {finding}")?;
         }
-        failed.extend((!findings.is_empty()).then_some(seed));
+        if !findings.is_empty() {
+            failed.push(seed);
+        }
         for (name, count) in report.counts {
             *totals.entry(name).or_default() += count;
         }
     }
+
     for (name, count) in totals {
         writeln!(out, "{count:>10} {name}")?;
     }

@@ -328,6 +328,7 @@ async fn observe_once(client: &Client, socket: &mut Socket) -> Option<()> {
     let world = &client.world;
     let topic = LOG.encode();
     client.think(4_000).await;
+
     let is_healed = world.state().is_healed;
     match if is_healed { 0 } else { world.below(4) } {
         0 => {

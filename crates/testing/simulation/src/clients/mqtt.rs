@@ -135,6 +135,7 @@ impl DurableSession {
         for (&id, &number) in &self.outgoing {
             self.transmit(&socket, id, number, DUP);
         }
+
         let mut next_message = elapsed();
         let mut heard = elapsed();
         socket.read_timeout += Duration::from_secs(2);
@@ -151,6 +152,7 @@ impl DurableSession {
                 heard = elapsed();
                 continue;
             }
+
             next_message = elapsed() + self.client.world.millis(1_000..5_000);
             // A burst keeps several messages and several commit groups in flight.
             for _ in 0..self.client.world.choose(&[1, 1, 3]) {
@@ -178,6 +180,7 @@ impl DurableSession {
         }
         let id = body.get_u16();
         let answer = |kind| send(socket, kind, &[&id.to_be_bytes()]);
+
         match first {
             SUBACK if body[0] < 0x80 => {
                 self.is_subscribed = true;

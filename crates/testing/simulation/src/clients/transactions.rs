@@ -81,12 +81,14 @@ impl<'a> Instance<'a> {
         let world = &self.client.world;
         let producer = || client.name.clone();
         world.record(Event::Begin { producer: producer() });
+
         let kernels = world.kernels();
         let count = |[single, sharded, interrupted]: [&'static str; 3]| match world.data_shards {
             1 => world.count(single),
             _ if world.kernels() == kernels => world.count(sharded),
             _ => world.count(interrupted),
         };
+
         let numbers = SUBJECTS.map(|_| client.send_to_one_of(&SUBJECTS, None));
         self.complete(Step::AddPartitions).await?;
         for number in numbers {
@@ -95,6 +97,7 @@ impl<'a> Instance<'a> {
             self.complete(Step::Produce(partition, &batch)).await?;
         }
         self.producer.sequence += 1;
+
         let is_healed = world.state().is_healed;
         match if is_healed { 2 } else { world.below(8) } {
             0 => {

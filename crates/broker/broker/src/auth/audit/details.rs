@@ -71,7 +71,8 @@ fn dotted(filters: &[Filter]) -> BTreeSet<String> {
     filters.iter().map(|filter| spelled(filter, filter.to_nats().ok())).collect()
 }
 
-/// Compares a stream with its earlier version, or with the defaults if it is new.
+/// Describes the changed settings of a stream for its audit event. A new stream has no `old`
+/// version, and is compared with the defaults.
 pub(crate) fn of_stream(old: Option<&Stream>, new: &Stream) -> String {
     let mut changes = Differences::default();
     if old.is_none() {

@@ -129,19 +129,24 @@ impl AuthState {
         self.connections.get(&conn).map_or(Membership::CLIENT, |auth| auth.membership)
     }
 
+    /// Checks a login against the policy and the connection quotas, and then gives the connection
+    /// its identity, permissions and quota. The result tells whether the caller must authorize the
+    /// connection's existing activity again.
     fn log_in(&mut self, conn: ConnId, login: NewLogin) -> Result<LoginEffect, RequestError> {
         let NewLogin { identity, client, address, origin } = login;
         if !self.policy.is_active(&identity) {
             return Err(RequestError::PermissionDenied);
         }
 
+        // `intern` shares equal values with the user's other connections, to save memory.
         let known = self.users.get(&identity.user);
         let identity = intern(known.map(|user| &user.identity), identity);
-        // The client id must not keep a read buffer alive.
+        // Copy the client id, so that it does not keep a read buffer alive.
         let principal = Principal { identity, client: Bytes::copy_from_slice(&client), address };
         let identity = &*principal.identity;
         let quota = self.policy.quota(identity).or(self.connection_quota);
 
+        // The checks depend on the origin. An adopted login has passed them on another shard.
         let membership = match origin {
             LoginOrigin::Credentials { former } => {
                 self.check_renewal(conn, &principal)?;
@@ -161,8 +166,8 @@ impl AuthState {
         let permissions = intern(known.map(|user| &user.permissions), permissions);
         let quota = intern(known.map(|user| &user.quota), quota);
 
-        // What a client did anonymously needs no new check, because it could also do that on
-        // another connection.
+        // Report changed permissions only if the connection had a user. What it did anonymously
+        // needs no new check, because it could also do that on another connection.
         let before = self.connections.get(&conn);
         let effect = match before {
             Some(auth) if auth.user().is_some() && auth.permissions != permissions => {
@@ -185,7 +190,7 @@ impl AuthState {
             return Ok(());
         }
 
-        // An identity provider can give one user name to different tenants, and so can NATS accounts.
+        // Compare the tenant and the NATS account too, because each can have a user of this name.
         let own_tenant = self.policy.tenant(&renewed.identity);
         let is_same_user = first.identity.user == renewed.identity.user
             && self.policy.tenant(&first.identity) == own_tenant
@@ -212,7 +217,9 @@ impl AuthState {
         let is_reached = |limit: Option<u64>, count: u64| limit.is_some_and(|limit| count >= limit);
         let counted_user = |conn: ConnId| self.connections.get(&conn)?.counted_user();
 
-        // Neither a connection that logs in again nor the one that it replaces counts against it.
+        // Do not count the connections that this login replaces. One is `conn` itself, if it is
+        // already logged in. The other is `former`, the previous owner of the client's session, if
+        // it belongs to the same user.
         let current_user = counted_user(conn);
         let former_user = former.filter(|former| *former != conn).and_then(counted_user);
         let replaced = u64::from(former_user.as_ref() == Some(&identity.user));
@@ -225,16 +232,7 @@ impl AuthState {
             return Err(RequestError::Limit(Limit::ConnectionsPerTenant));
         }
 
-        if let Some(user) = &identity.account_user {
-            let kind = usize::from(user.is_leaf_node);
-            let mut in_account = self.account_connections[kind];
-            if self.connections.get(&conn).and_then(ConnectionAuth::account_kind) == Some(kind) {
-                in_account -= 1;
-            }
-            if is_reached(user.max_connections, in_account) {
-                return Err(RequestError::Limit(Limit::ConnectionsPerAccount));
-            }
-        }
+        self.check_account_quota(conn, identity)?;
 
         let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
         let mut of_user = connected - replaced;
@@ -243,6 +241,22 @@ impl AuthState {
         }
         if is_reached(quota.connections, of_user) {
             return Err(RequestError::Limit(Limit::ConnectionsPerUser));
+        }
+        Ok(())
+    }
+
+    /// Checks the connection quota of the user's NATS account, if any, without counting `conn`.
+    fn check_account_quota(&self, conn: ConnId, identity: &Identity) -> Result<(), RequestError> {
+        let Some(user) = &identity.account_user else { return Ok(()) };
+
+        // An account counts its clients (index 0) and leaf nodes (index 1) separately.
+        let kind = usize::from(user.is_leaf_node);
+        let mut in_account = self.account_connections[kind];
+        if self.connections.get(&conn).and_then(ConnectionAuth::account_kind) == Some(kind) {
+            in_account -= 1;
+        }
+        if user.max_connections.is_some_and(|limit| in_account >= limit) {
+            return Err(RequestError::Limit(Limit::ConnectionsPerAccount));
         }
         Ok(())
     }

@@ -46,8 +46,9 @@ impl AuthState {
         affected
     }
 
-    /// Gives each connection its permissions and its quota under `policy`. The state still has the
-    /// previous policy and the previous default quota of connections.
+    /// Gives each connection its permissions and its quota under the new `policy`, and returns the
+    /// connections to authorize again or to kick. `self` still has the previous policy and the
+    /// previous default quota, with which the new ones are compared.
     fn update_connections(
         &mut self,
         policy: &AccessPolicy,
@@ -67,7 +68,8 @@ impl AuthState {
             // A client that has yet to log in has no permissions.
             let Some(principal) = auth.principal.as_deref() else { continue };
             let Principal { identity, client, address } = principal;
-            // The admin API serves anonymous clients only until the first user exists.
+            // Kick anonymous clients of the admin API, whose connections are not counted, because
+            // it serves them only until the first user exists.
             if !auth.membership.is_counted && identity.is_anonymous() && policy.has_users() {
                 affected.to_kick.push(*conn);
             }
@@ -75,14 +77,16 @@ impl AuthState {
             // Skip unaffected users quickly: most changes affect few, and all workers wait for this
             // lock.
             let has_new_quota = connection_quota != self.connection_quota;
+            // A deny for a stream applies to the subjects that it captures, which can change.
             let has_new_denies = cause == ChangeCause::Captures
                 && auth.permissions.has_any_deny(ResourceKind::Stream);
             if !has_new_quota && !has_new_denies && is_unchanged(identity) {
                 continue;
             }
 
-            // A replaced secret is revoked like a token. Any other new password closes only the
-            // links, which reconnect whenever they are affected.
+            // A new password kicks the connection only if the old one was a generated secret, which
+            // is revoked like a token. Otherwise the connection is just marked as affected: a leaf
+            // link then reconnects, and an ordinary client stays.
             let has_new_password =
                 policy.password_id(identity) != self.policy.password_id(identity);
             if has_new_password {

@@ -10,8 +10,10 @@ impl Authorizer {
     pub(crate) fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
         self.read(|state| {
             let auth = state.connections.get(&conn);
-            // A client that has yet to log in must not use up the rate of its port's tenant.
-            if auth.is_some_and(|auth| auth.principal.is_none()) {
+            // Return no limits before a required login, so that such a client cannot use up the
+            // tenant's rate. A connection without an entry is anonymous, and needs no login.
+            let awaits_login = auth.is_some_and(|auth| auth.principal.is_none());
+            if awaits_login {
                 return Vec::new();
             }
             let principal = auth.and_then(|auth| auth.principal.as_deref());
@@ -19,12 +21,14 @@ impl Authorizer {
             let mut limits = Vec::new();
             let quota = auth.map_or(state.anonymous_quota, |auth| *auth.quota);
             if quota.has_rate() {
+                // The connections of a user share one rate, which `owner` names. Anonymous clients
+                // and services get no owner, so each of their connections has its own rate.
                 let owner = match principal.map(|principal| &*principal.identity) {
                     Some(identity)
                         if !identity.is_anonymous() && !is_service_name(&identity.user) =>
                     {
-                        // External users of different tenants can have one name. No tenant has a
-                        // line break in its name.
+                        // Prefix the tenant, because users of different tenants can have one name.
+                        // The separator is safe, because no tenant name has a line break.
                         Some(format!("{}\n{}", state.policy.tenant(identity), identity.user).into())
                     }
                     Some(_) | None => None,

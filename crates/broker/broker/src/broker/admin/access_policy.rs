@@ -9,12 +9,12 @@ use storage::Op;
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind, details};
 use crate::auth::policy_store::grantee_rows;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::handlers::access::authenticate::login_action;
 use crate::context::tables::change_error;
 use crate::limits::memory;
 
-impl Broker {
+impl TenantBroker {
     /// Returns a snapshot of the users and roles.
     pub fn policy(&self) -> AccessPolicy {
         self.shared.authorizer.policy()
@@ -120,11 +120,14 @@ impl Broker {
         let mut events = Vec::with_capacity(changes.len());
         for (action, grantee) in changes {
             let mut event = AuditEvent::done(actor, unix_ms, action);
+            // An actor of the default tenant (the empty name) can change any tenant, so its event
+            // belongs to the tenant of the grantee.
             event.tenant = match before.tenant(&actor.identity) {
                 "" => tenant_of(&grantee, [after, before]),
                 actor_tenant => actor_tenant.to_owned(),
             };
-            // The first event of a user or role has the result of all its changes.
+            // Attach the details only to the first event of each user or role, because they
+            // describe the combined result of all its changes.
             if described.insert(grantee.id()) {
                 event.details = details::of_grantee(before, after, &grantee);
             }

@@ -15,9 +15,9 @@ use security::{Action, Permissions, ResourceKind};
 use super::lag::{Committed, POSITIONS_MAX};
 use super::listing::Page;
 use crate::auth::permissions::listing_steps;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::handlers::access::authorize::check_describe;
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::consumers::progress::Progress;
 use crate::consumers::receivers::ReceiverLookup;
 use crate::lag::{Lag, LagCounter};
@@ -36,7 +36,7 @@ const SESSIONS_MAX: usize = 200_000;
 /// The time for which that list waits for the other shards.
 const HOST_WAIT: Duration = Duration::from_secs(3);
 /// The number of queues, sessions or shared consumers that are examined while the broker's lock is held.
-const STEP: usize = 256;
+const PAGE_ITEMS: usize = 256;
 /// The bytes of a shared consumer's metadata that [`broker_api::Coordinator::owner_of`] gets.
 const METADATA_BYTES: usize = 64;
 
@@ -186,7 +186,7 @@ pub(super) fn can_see_positions(catalog: &Catalog, permissions: &Permissions, na
     can_access_stream(catalog, permissions, action, name)
 }
 
-impl BrokerState {
+impl TenantState {
     /// Returns the key of a shared consumer, which is that of its group if it belongs to one.
     pub(crate) fn key_of(&self, consumer: &ConsumerName, metadata: &[u8]) -> ConsumerKey {
         let owner = self.coordinators.owner_of(consumer, metadata);
@@ -215,7 +215,7 @@ impl BrokerState {
     }
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns `true` if a connection can describe a consumer. No grant applies to a session.
     pub fn can_describe_consumer(&self, conn: ConnId, key: &ConsumerKey) -> bool {
         let permissions = self.shared.authorizer.permissions(conn);
@@ -245,14 +245,16 @@ impl Broker {
         visit_all().is_continue() && is_complete
     }
 
-    /// Returns the selected groups and shared consumers, and whether none is missing.
+    /// Returns the backlogs of the selected groups and shared consumers, and `true` if the list is
+    /// complete. A group's backlog adds up the lag of its committed offsets, of its shared
+    /// consumers, and of the assigned partitions for which it has not committed yet.
     fn group_backlogs(
         &self,
         scope: &BacklogScope,
         permissions: Option<&Permissions>,
         counter: &mut LagCounter,
     ) -> (BTreeMap<ConsumerKey, Backlog>, bool) {
-        let can_describe = |state: &BrokerState, key: &ConsumerKey| {
+        let can_describe = |state: &TenantState, key: &ConsumerKey| {
             scope.selects(key.kind, &key.name)
                 && permissions.is_none_or(|permissions| state.can_describe(permissions, key))
         };
@@ -265,20 +267,7 @@ impl Broker {
             })
         };
 
-        let groups: Vec<_> = {
-            let state = self.lock();
-            let groups = state.coordinators.groups();
-            let selected = groups.filter(|group| scope.selects(group.kind, group.name));
-            selected
-                .map(|group| (ConsumerKey::new(group.kind, group.name), group.members))
-                .collect()
-        };
-        // The lock is released between the checks, which costly grants make slow.
-        let groups = groups.into_iter().filter(|(key, _)| can_describe(&self.lock(), key));
-        let mut backlogs: BTreeMap<_, _> = groups
-            .take(CONSUMERS_MAX)
-            .map(|(key, members)| (key.clone(), Backlog::new(key, members)))
-            .collect();
+        let mut backlogs = self.empty_group_backlogs(scope, can_describe);
 
         let offsets = self.committed_offsets(|kind, name| scope.selects(kind, name));
         let has_all_groups = backlogs.len() < CONSUMERS_MAX && offsets.len() < POSITIONS_MAX;
@@ -299,6 +288,7 @@ impl Broker {
             if !can_see(&figures.name.stream) {
                 continue;
             }
+            // A standalone consumer gets its own backlog. Any other adds to that of its group.
             let is_standalone = key.partition.is_some();
             if is_standalone && can_describe(&self.lock(), &key) {
                 backlogs.insert(key.clone(), Backlog::new(key.clone(), figures.member_count));
@@ -308,11 +298,35 @@ impl Broker {
             }
         }
 
-        let groups = backlogs.values_mut().filter(|backlog| backlog.key.partition.is_none());
+        let is_group = |key: &ConsumerKey| key.partition.is_none();
+        let groups = backlogs.values_mut().filter(|backlog| is_group(&backlog.key));
         for group in groups.filter(|group| group.members > 0).take(ACTIVE_GROUPS_MAX) {
             self.add_uncommitted(group, &mut can_see, counter);
         }
         (backlogs, has_all_groups && has_all_consumers)
+    }
+
+    /// Returns an empty backlog for each selected group that the caller can describe, up to
+    /// `CONSUMERS_MAX`.
+    fn empty_group_backlogs(
+        &self,
+        scope: &BacklogScope,
+        can_describe: impl Fn(&TenantState, &ConsumerKey) -> bool,
+    ) -> BTreeMap<ConsumerKey, Backlog> {
+        let groups: Vec<_> = {
+            let state = self.lock();
+            let groups = state.coordinators.groups();
+            let selected = groups.filter(|group| scope.selects(group.kind, group.name));
+            selected
+                .map(|group| (ConsumerKey::new(group.kind, group.name), group.members))
+                .collect()
+        };
+        // The lock is released between the checks, which costly grants make slow.
+        let groups = groups.into_iter().filter(|(key, _)| can_describe(&self.lock(), key));
+        groups
+            .take(CONSUMERS_MAX)
+            .map(|(key, members)| (key.clone(), Backlog::new(key, members)))
+            .collect()
     }
 
     /// Adds the assigned partitions in which a group has no position. Only its members know where they
@@ -340,7 +354,8 @@ impl Broker {
         }
     }
 
-    /// Visits the queues. A stream queue has no backlog: only its consumers know their positions.
+    /// Calls `visit` with the backlog of each selected queue, releasing the lock between pages. It
+    /// skips stream queues, because only their consumers know how far they have read.
     fn queue_backlogs(
         &self,
         scope: &BacklogScope,
@@ -352,9 +367,9 @@ impl Broker {
             return ControlFlow::Continue(());
         }
 
-        let selected_backlog = |state: &BrokerState, queue: &Queue| {
+        let selected_backlog = |state: &TenantState, queue: &Queue| {
             let backlog = Backlog::of_queue(queue);
-            // A viewer who asks for one queue knows its name.
+            // A viewer who names the queue needs no right to see that name in listings.
             let is_listed = |viewer| {
                 scope.name.is_some() || self.can_list_queue(state, viewer, &queue.declaration.name)
             };
@@ -366,8 +381,8 @@ impl Broker {
             is_selected.then_some(backlog)
         };
 
-        let mut after = Some(Bytes::new());
-        while let Some(from) = after.take() {
+        let mut next_page = Some(Bytes::new());
+        while let Some(from) = next_page.take() {
             let state = self.lock();
             let queues: Vec<&Queue> = match &scope.name {
                 Some(name) => {
@@ -375,29 +390,30 @@ impl Broker {
                     id.and_then(|id| state.queues.get(id)).into_iter().collect()
                 }
                 // The additional queue shows whether another page follows.
-                None => state.queues.after(&from).take(STEP + 1).collect(),
+                None => state.queues.after(&from).take(PAGE_ITEMS + 1).collect(),
             };
             let page = Page::collect(
                 queues.into_iter(),
-                STEP,
-                |queue| permissions.map_or(0, |it| listing_steps(it, &queue.declaration.name, &[])),
+                PAGE_ITEMS,
+                |queue| {
+                    permissions
+                        .map_or(0, |granted| listing_steps(granted, &queue.declaration.name, &[]))
+                },
                 |queue| queue.declaration.name.clone(),
                 |queue| selected_backlog(&state, queue),
             );
             drop(state);
 
-            after = page.next;
+            next_page = page.next;
             page.items.into_iter().try_for_each(&mut *visit)?;
         }
         ControlFlow::Continue(())
     }
 
-    /// Visits the shared subscriptions that have no queue, and then the sessions. It also returns
-    /// `Break` if there are too many sessions to visit.
-    fn session_backlogs(
+    /// Visits the shared subscriptions that have no queue.
+    fn live_share_backlogs(
         &self,
         scope: &BacklogScope,
-        counter: &mut LagCounter,
         visit: &mut dyn FnMut(Backlog) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         if scope.has_sessions && scope.has_kind(ConsumerKey::SHARED_SUBSCRIPTION) {
@@ -414,10 +430,23 @@ impl Broker {
                 }
             }
         }
+        ControlFlow::Continue(())
+    }
+
+    /// Visits the shared subscriptions that have no queue, and then the sessions. It also returns
+    /// `Break` if there are too many sessions to visit.
+    fn session_backlogs(
+        &self,
+        scope: &BacklogScope,
+        counter: &mut LagCounter,
+        visit: &mut dyn FnMut(Backlog) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        self.live_share_backlogs(scope, visit)?;
 
         if !scope.has_sessions || !scope.has_kind(ConsumerKey::SESSION) {
             return ControlFlow::Continue(());
         }
+        // If the caller has supplied sessions with their lag, use those instead of counting again.
         if let Some(counted) = &scope.sessions {
             return counted
                 .iter()
@@ -428,7 +457,7 @@ impl Broker {
             Some(name) => self.lock().sessions.id_of(name).into_iter().collect(),
             None => self.lock().sessions.ids(SESSIONS_MAX + 1),
         };
-        for batch in ids.chunks(STEP) {
+        for batch in ids.chunks(PAGE_ITEMS) {
             let sessions = self.session_statuses(batch);
             for session in sessions.iter().filter(|session| session.subscriptions > 0) {
                 visit(Backlog::of_session(session, counter.session(session)))?;
@@ -463,7 +492,7 @@ impl Broker {
         let queries: Vec<_> = self.hosts().into_iter().filter_map(query).collect();
         let mut asked: Vec<_> = queries.iter().map(|(host, _)| *host).collect();
         let (sender, receiver) = mpsc::channel();
-        // The receiver is gone if the answers come too late.
+        // Ignore a failed send, which means that the wait below has timed out.
         shards.query_all(queries, move |answers| drop(sender.send(answers)));
 
         // This shard counts its consumers while the hosts count theirs.
@@ -502,14 +531,15 @@ impl Broker {
         counter: &mut LagCounter,
     ) -> (Vec<ConsumerFigures>, bool) {
         let mut consumers = Vec::new();
-        let mut after = Some(ConsumerName::default());
+        // This is the name after which the next page starts. It stays `None` after an empty page.
+        let mut next_page = Some(ConsumerName::default());
         while consumers.len() < CONSUMERS_MAX
-            && let Some(from) = after.take()
+            && let Some(from) = next_page.take()
         {
             let state = self.lock();
             let mut page = Vec::new();
-            for (name, id) in state.consumers.after(&from).take(STEP) {
-                after = Some(name.clone());
+            for (name, id) in state.consumers.after(&from).take(PAGE_ITEMS) {
+                next_page = Some(name.clone());
                 if query.name.as_ref().is_some_and(|wanted| *wanted != name.name) {
                     continue;
                 }
@@ -519,7 +549,8 @@ impl Broker {
                 {
                     page.push((figures, progress));
                     if query.lists_members {
-                        // Counting the members' records is enough work for one hold of the lock.
+                        // End the page after one consumer, because counting its members' records is
+                        // slow and holds the lock.
                         break;
                     }
                 }
@@ -536,14 +567,15 @@ impl Broker {
                 consumers.push(figures);
             }
         }
-        (consumers, after.is_none())
+        let is_complete = next_page.is_none();
+        (consumers, is_complete)
     }
 
     /// Returns the figures of a shared consumer, without its undelivered records. Returns `None` if
     /// the query lists members and selects none of this consumer.
     fn consumer_figures(
         &self,
-        state: &BrokerState,
+        state: &TenantState,
         query: &ConsumerQuery,
         name: &ConsumerName,
         progress: &Progress,
@@ -563,8 +595,10 @@ impl Broker {
             members
         };
 
-        // The unacknowledged records of the members are counted only if these are listed.
-        let member_count = selected_members(false).len();
+        // Count the members first without their unacknowledged records. Those take long to count,
+        // and only a query that lists the members needs them.
+        let counts_unacked = false;
+        let member_count = selected_members(counts_unacked).len();
         if query.lists_members && member_count == 0 {
             return None;
         }

@@ -10,11 +10,11 @@ use storage::Op;
 use crate::auth::AuthEvent;
 use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::bans::{EXPIRED_MAX, ban_key, remove_ban_op};
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::tables::table;
 
-impl Broker {
+impl TenantBroker {
     /// Returns the current bans, including expired ones that are not yet removed.
     pub fn bans(&self) -> Bans {
         self.shared.authorizer.bans()
@@ -91,7 +91,7 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns `true` unless the address is banned.
     pub fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
         !self.broker.shared.authorizer.is_banned(|bans| bans.has_address(address, unix_ms))

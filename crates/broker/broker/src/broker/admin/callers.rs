@@ -10,9 +10,9 @@ use security::Identity;
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
 use crate::auth::caller::CallerInfo;
 use crate::auth::principal::Principal;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 
-impl Broker {
+impl TenantBroker {
     /// Returns the caller for an identity and a client id, with its current permissions.
     pub fn caller_for(&self, identity: Arc<Identity>, client: Bytes) -> CallerInfo {
         let permissions = Arc::new(self.shared.authorizer.compile(&identity, &client));

@@ -16,8 +16,8 @@ use crate::auth::authorizer::login::{LoginOrigin, Membership, NewLogin};
 use crate::auth::denies::{check_queue, check_queue_sources};
 use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
 use crate::auth::principal::{Principal, user_name};
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::connections::ActiveSubscription;
 use crate::context::ids::SessionId;
 use crate::context::sink::ConnectionSink;
@@ -39,7 +39,7 @@ pub struct ClientInfo {
     pub client: String,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the user and client id of each of the given connections.
     pub fn client_infos(&self, conns: &[ConnId]) -> Vec<ClientInfo> {
         let state = self.lock();
@@ -121,7 +121,7 @@ impl Broker {
         };
         let mut statuses: Vec<_> = held.iter().map(status).collect();
 
-        // A shared subscription can also be the consumer of a queue.
+        // Add the shared subscriptions that consume from a queue, which the list above lacks.
         let session = state.connections.session_of(conn);
         for (number, queue_id) in state.queues.consumers_of(conn) {
             // Durable subscriptions are listed with the session instead.
@@ -147,7 +147,7 @@ impl Broker {
 
     /// Returns a handle for a thread that is not an I/O worker. It handles no log commits and no
     /// timers. `worker` must be greater than the index of every I/O worker.
-    pub fn admin_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
+    pub fn admin_handle(self: &Arc<Self>, worker: u16) -> TenantHandle {
         self.shared.handles.fetch_max(worker + 1, Ordering::Relaxed);
         self.new_handle(worker)
     }
@@ -163,38 +163,40 @@ impl Broker {
         name: &str,
     ) -> Explanation {
         let permissions = self.shared.authorizer.compile(identity, client);
-        let explained = permissions.explain(action, kind, name.as_bytes());
+        let direct = permissions.explain(action, kind, name.as_bytes());
 
         let state = self.lock();
-        if explained.decision != Decision::Denied
+        if direct.decision != Decision::Denied
             && let Some(reason) = indirect_deny(&state.catalog, &permissions, action, kind, name)
         {
             return Explanation { decision: Decision::Denied, reason };
         }
-        if kind != ResourceKind::Stream || explained.decision != Decision::NoMatch {
-            return explained;
+        if kind != ResourceKind::Stream || direct.decision != Decision::NoMatch {
+            return direct;
         }
 
         // No grant names this action on the stream, but other grants can imply it.
-        let can = |action| can_access_stream(&state.catalog, &permissions, action, name.as_bytes());
-        if !can(action) {
-            let more = match action == Action::Consume {
+        let is_allowed =
+            |action| can_access_stream(&state.catalog, &permissions, action, name.as_bytes());
+        if !is_allowed(action) {
+            let reason_suffix = match action == Action::Consume {
                 true => ", and the grants on subjects do not cover all subjects of the stream",
                 false => "",
             };
-            return Explanation { reason: explained.reason + more, ..explained };
+            return Explanation { reason: direct.reason + reason_suffix, ..direct };
         }
 
-        // Each of the `STREAM_ACTIONS` implies `describe`.
-        let granted = match action == Action::Describe {
-            true => STREAM_ACTIONS.into_iter().find(|other| can(*other)).unwrap_or(action),
+        // The action is allowed indirectly, so find the action whose grant explains that. For
+        // `describe`, it can be any of the `STREAM_ACTIONS`, because each implies it.
+        let implying_action = match action == Action::Describe {
+            true => STREAM_ACTIONS.into_iter().find(|other| is_allowed(*other)).unwrap_or(action),
             false => action,
         };
-        let of_stream = permissions.explain(granted, kind, name.as_bytes());
+        let of_stream = permissions.explain(implying_action, kind, name.as_bytes());
         match subject_of_stream(name.as_bytes(), state.catalog.stream(name.as_bytes())) {
             // The grants on the stream's subjects decide, so explain one of those subjects.
             Some(subject) if of_stream.decision != Decision::Allowed => {
-                permissions.explain(granted, ResourceKind::Subject, subject.as_bytes())
+                permissions.explain(implying_action, ResourceKind::Subject, subject.as_bytes())
             }
             Some(_) | None => of_stream,
         }
@@ -235,7 +237,7 @@ enum TenantChoice {
     SelectedByClient,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Marks a connection as authenticated with an identity that the I/O layer has verified.
     /// Returns `false` if the identity is banned, removed or over its connection quota.
     pub fn set_authenticated(
@@ -321,7 +323,7 @@ impl BrokerHandle {
         area: &str,
         sink: &mut dyn ConnectionSink,
     ) -> RequestError {
-        let denied_action = describe_permission((action, ResourceKind::Admin, area.as_bytes()));
+        let denied_action = describe_permission(action, ResourceKind::Admin, area.as_bytes());
         RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, denied_action);
         RequestError::PermissionDenied
     }

@@ -12,7 +12,7 @@ use model::generated_names::is_generated_queue;
 use storage::{LogId, NonBlocking};
 
 use super::listing::QueueSummary;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::handlers::stream::fetch::resolve_partition;
 use crate::context::loader::Lookup;
 use crate::context::tables::SPOOL;
@@ -98,7 +98,7 @@ pub struct LogBounds {
     pub end_offset: u64,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the queue totals and the `limit` queues with the most messages.
     pub fn queue_depths(&self, limit: usize) -> QueueDepths {
         let state = self.lock();
@@ -187,12 +187,14 @@ impl Broker {
         self.time_at(log, bounds.first.max(offset))
     }
 
-    /// Returns the total lag of the sessions. If one call cannot examine them all, the total is that
-    /// of the last complete pass. It does not wait.
+    /// Returns the total lag of the sessions, without waiting. Each call examines at most
+    /// `SESSIONS_MAX` of them, so a pass over all can take several calls. The result is the total
+    /// of the last complete pass.
     pub fn session_lag(&self) -> Lag {
         let _scope = NonBlocking::enter();
         let mut counter = self.lag_counter();
         let mut scan = self.session_lag.lock().unwrap_or_else(PoisonError::into_inner);
+        // `left` has the sessions that this pass has yet to examine. Without any, begin a new pass.
         if scan.left.is_empty() {
             scan.left = self.lock().sessions.ids(usize::MAX);
         }
@@ -205,7 +207,8 @@ impl Broker {
             }
         }
 
-        if postponed == 0 {
+        let is_pass_complete = postponed == 0;
+        if is_pass_complete {
             *scan = SessionLagScan { total: scan.partial, ..SessionLagScan::default() };
         }
         scan.total

@@ -19,10 +19,10 @@ use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 use storage::{Bounds, LogId};
 
 use crate::auth::permissions::listing_steps;
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_describe;
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::context::turn_steps::TurnSteps;
 use crate::limits::owners::OwnedKind;
@@ -117,7 +117,7 @@ pub struct QueueSummary {
     pub meter: broker_api::MessageMeter,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns a page of the streams and views whose names sort after `after`.
     pub fn streams_after(
         &mut self,
@@ -178,6 +178,8 @@ impl BrokerHandle {
             && self.broker.lock().catalog.stream(name).is_none_or(|stream| stream.internal)
     }
 
+    /// Describes an entry of a stream listing. There are two kinds of views: a filter view is
+    /// cataloged as a `Stream`, and a `View` shows a single subject as one partition.
     fn stream_summary(&self, permissions: &Permissions, found: StreamOrView) -> StreamSummary {
         let engine = &*self.broker.shared.engine;
         let shards = &self.broker.shared.shards;
@@ -185,7 +187,8 @@ impl BrokerHandle {
             StreamOrView::Stream(stream) => {
                 let state = self.broker.lock();
                 let is_view = state.catalog.filter_view(&stream.name).is_some();
-                // The figures of a named view are those of the streams that store its records.
+                // Hide the figures of a view from a caller who cannot consume it, because they are
+                // those of the streams that store its records.
                 let is_hidden = is_view
                     && !can_access_stream(
                         &state.catalog,
@@ -295,7 +298,7 @@ impl BrokerHandle {
             .take_while(|binding| target.as_ref().is_none_or(|target| binding.target == *target));
 
         let is_listed = |binding: &Binding| match &binding.target {
-            // A caller who asks for one queue knows its name.
+            // A caller who names the queue needs no right to see that name in listings.
             BindTarget::Queue(name) => {
                 queue.is_some() || self.broker.can_list_queue(&state, conn, name)
             }
@@ -390,13 +393,13 @@ impl BrokerHandle {
     }
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns `true` if a list may reveal the name of a queue that the viewer can describe.
     ///
     /// A grant for generated names covers the reply queues of all users, and only their names keep
     /// them apart. Such a name is therefore shown to its creator, and to those with a `describe`
     /// grant for all queues.
-    pub(super) fn can_list_queue(&self, state: &BrokerState, viewer: ConnId, name: &[u8]) -> bool {
+    pub(super) fn can_list_queue(&self, state: &TenantState, viewer: ConnId, name: &[u8]) -> bool {
         if !is_generated_queue(name) {
             return true;
         }

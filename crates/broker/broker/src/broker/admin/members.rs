@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::backlogs::{
     Backlog, BacklogScope, ConsumerKey, ReportedConsumer, can_see_positions, has_positions,
 };
-use crate::broker::Broker;
-use crate::broker::state::BrokerState;
+use crate::broker::TenantBroker;
+use crate::broker::state::TenantState;
 use crate::context::ids::QueueId;
 use crate::lag::Lag;
 use crate::queues::members::EXAMINED_MAX;
@@ -62,7 +62,7 @@ pub struct Membership {
     pub lag: Option<Lag>,
 }
 
-/// The result of [`Broker::members`].
+/// The result of [`TenantBroker::members`].
 #[derive(Clone, Debug, Default)]
 pub struct Memberships {
     /// The members.
@@ -71,7 +71,7 @@ pub struct Memberships {
     pub is_complete: bool,
 }
 
-impl BrokerState {
+impl TenantState {
     fn group_members(&self, filter: MemberFilter<'_>) -> Vec<(ConsumerKey, Member)> {
         let members = self.coordinators.members(filter).into_iter();
         members.map(|(group, member)| (ConsumerKey::new(group.kind, group.name), member)).collect()
@@ -107,7 +107,7 @@ impl BrokerState {
     }
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the selected members of the consumers that `viewer` can describe. It can wait for the
     /// disk and for other shards.
     pub fn members(&self, viewer: ConnId, scope: &MemberScope) -> Memberships {
@@ -123,7 +123,8 @@ impl Broker {
         consumers.retain(|consumer| can_see(&consumer.figures.name.stream));
         members.extend(merge_receivers(consumers));
 
-        // The lookups above go by name, which different consumers can share.
+        // Keep only the members of the requested consumer. The lookups above go by name, so they
+        // can also find other consumers with that name.
         if let MemberScope::Of(key) = scope {
             members.retain(|membership| membership.key == *key);
         }
@@ -179,6 +180,7 @@ impl Broker {
             MemberScope::Of(key) if key.kind == ConsumerKey::SESSION => {
                 Vec::from_iter(self.session_member(key.clone()))
             }
+            // Any other key names a queue, or a shared subscription that has no queue.
             MemberScope::Of(key) => {
                 let state = self.lock();
                 let name = queue_key(&key.name);

@@ -7,7 +7,7 @@ use model::generated_names::{QUEUE_PREFIX, is_generated_queue};
 use model::record::Exchange;
 use model::subject::Subject;
 
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::routing::groups::group_label;
 use crate::routing::router::RouteTarget;
 
@@ -49,7 +49,7 @@ pub struct MessageReceivers {
     pub has_more: bool,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the stream and up to `limit` receivers that a message to a subject would have now.
     /// Bindings that depend on the headers of a message are not followed.
     pub fn receivers(
@@ -59,8 +59,8 @@ impl Broker {
         limit: usize,
     ) -> MessageReceivers {
         let route = self.shared.fresh_route(exchange, subject);
-        // A large route has its subscriptions and sessions in slices, of which only the first is
-        // read.
+        // A route with very many subscriptions and sessions returns them in slices. Read only the
+        // first slice, because at most `limit` receivers are listed.
         let slice = route.large.as_ref().map(|large| large.slice(None, limit));
         let has_further_slices = slice.as_ref().is_some_and(|(_, last)| last.is_some());
         let subscribers = slice.as_ref().map_or(&route, |(first, _)| first);
@@ -94,7 +94,7 @@ impl Broker {
         });
         let queues = route.queues.iter().filter_map(|id| {
             let name = &state.queues.get(*id)?.declaration.name;
-            // Any publisher can ask for a trace, and must not learn the reply addresses of users.
+            // Mask generated names: they are reply addresses, and any publisher can get a trace.
             Some(MessageReceiver::Queue(match is_generated_queue(name) {
                 true => Bytes::from(format!("{QUEUE_PREFIX}*")),
                 false => name.clone(),

@@ -1,6 +1,9 @@
 //! Finds out which consumers of all protocols have consumed a stored record (ADR 136).
 //!
 //! The answer follows from their positions and unsettled records. Nothing is kept for it.
+//!
+//! Queues and sessions are on the tenant's home shard. The relay copies records from other shards
+//! to a relay log there, in which they have different offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +23,12 @@ use storage::batch::{self, IndexedRecords};
 use storage::{LogId, ReadLimits};
 
 use super::backlogs::{ACTIVE_GROUPS_MAX, ConsumerKey, can_see_positions};
-use crate::broker::Broker;
-use crate::broker::handlers::publish::route::resolve_header_bindings;
+use crate::broker::TenantBroker;
 use crate::broker::handlers::stream::fetch::resolve_partition;
 use crate::context::ids::QueueId;
 use crate::context::message::{matched_in, message_of};
 use crate::queues::record_status::WantedMessage;
+use crate::routing::conditional::resolve_header_bindings;
 use crate::sharding::shards::message::{Answer, ConsumerStatuses, Query, RecordLookup};
 use crate::streams::gate::{self, Access, Permit};
 use crate::streams::source::OPTIONAL_READ_WAIT;
@@ -75,12 +78,12 @@ pub struct RecordConsumers {
 enum HomeOffset {
     At(u64),
     /// The record has no offset, and this is its state in a receiver that does not hold it.
-    Nowhere(RecordState),
+    Missing(RecordState),
 }
 
 /// A lookup in progress.
 struct RecordSearch<'a> {
-    broker: &'a Broker,
+    broker: &'a TenantBroker,
     query: &'a RecordQuery,
     log: LogId,
     message: &'a Message,
@@ -92,7 +95,7 @@ struct RecordSearch<'a> {
     is_truncated: bool,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns a record with its status in each consumer whose subscription matches it. It can wait
     /// for the disk and for other shards.
     ///
@@ -146,7 +149,8 @@ impl Broker {
         let allows = |access: Access<'_>| {
             gate::authorize(&self.lock().catalog, permissions, stream, access).is_ok()
         };
-        // A caller who can read only some subjects does not learn which other records exist.
+        // Report a missing record as denied to a caller who cannot read the whole stream, so that
+        // the error does not reveal which records exist.
         let whole_stream = Access::Read(&[]);
         let (access, missing) = if allows(whole_stream) {
             (whole_stream, RequestError::NotFound)
@@ -193,15 +197,19 @@ impl RecordSearch<'_> {
         drop(state);
         let awaits_relay = self.add_shared_consumers(consumer)?;
 
-        // A stream that captures nothing has only copies, and copies are not routed.
+        // Skip queues and sessions if the stream captures no subject. Its records are copies that
+        // were never routed, so they have reached neither.
         if no_capture {
             return Ok(());
         }
-        let place =
-            if awaits_relay { HomeOffset::Nowhere(RecordState::Pending) } else { self.place() };
-        self.add_queues(place);
+        let home_offset = if awaits_relay {
+            HomeOffset::Missing(RecordState::Pending)
+        } else {
+            self.find_home_offset()
+        };
+        self.add_queues(home_offset);
         if self.query.has_sessions {
-            self.add_sessions(place);
+            self.add_sessions(home_offset);
         }
         Ok(())
     }
@@ -219,7 +227,7 @@ impl RecordSearch<'_> {
     }
 
     /// Returns the names under which a group can read the record, each with its partition.
-    fn names(&self, catalog: &Catalog) -> BTreeMap<Bytes, u32> {
+    fn partitions_by_name(&self, catalog: &Catalog) -> BTreeMap<Bytes, u32> {
         let subject = self.stored_subject;
         let is_in = |view: &&Stream| view.filters.iter().any(|filter| filter.matches(subject));
         let streams = catalog.streams().chain(catalog.filter_views().filter(is_in));
@@ -239,28 +247,30 @@ impl RecordSearch<'_> {
         names
     }
 
-    /// Adds the groups that read under one of the record's names.
+    /// Adds the consumer groups that read the record, through its stream or through a view.
+    /// `record_partitions` maps each such stream or view to its partition with the record.
     fn add_groups(&mut self, permissions: &Permissions) {
         let state = self.broker.lock();
-        let mut names = self.names(&state.catalog);
-        names.retain(|name, _| can_see_positions(&state.catalog, permissions, name));
+        let mut record_partitions = self.partitions_by_name(&state.catalog);
+        record_partitions.retain(|name, _| can_see_positions(&state.catalog, permissions, name));
 
         for (examined, committed) in state.coordinators.group_offsets().enumerate() {
             if examined == OFFSETS_MAX || self.found.len() == EXAMINED_MAX {
                 self.is_truncated = true;
                 break;
             }
-            if let Some(partition) = names.get(committed.stream)
+            if let Some(partition) = record_partitions.get(committed.stream)
                 && self.is_wanted(committed.group)
             {
                 let is_past =
                     committed.partition == *partition && committed.offset > self.query.offset;
-                let found = if is_past { RecordState::Consumed } else { RecordState::Pending };
-                self.add(ConsumerKey::new(committed.kind, committed.group), found.into());
+                let record_state =
+                    if is_past { RecordState::Consumed } else { RecordState::Pending };
+                self.add(ConsumerKey::new(committed.kind, committed.group), record_state.into());
             }
         }
 
-        // A group that is stuck at its first record has no offset yet.
+        // Also add groups that are assigned the partition but have not committed an offset yet.
         let active = state.coordinators.groups().filter(|group| group.members > 0);
         for group in active.take(ACTIVE_GROUPS_MAX) {
             let key = ConsumerKey::new(group.kind, group.name);
@@ -270,7 +280,7 @@ impl RecordSearch<'_> {
             let is_assigned = |(info, member): &(GroupInfo<'_>, Member)| {
                 let mut partitions = member.assignment.iter();
                 info.kind == group.kind
-                    && partitions.any(|(name, index)| names.get(name) == Some(index))
+                    && partitions.any(|(name, index)| record_partitions.get(name) == Some(index))
             };
             let members = state.coordinators.members(MemberFilter::Group(group.name));
             if members.iter().any(is_assigned) {
@@ -322,39 +332,41 @@ impl RecordSearch<'_> {
             })
     }
 
-    fn place(&self) -> HomeOffset {
+    fn find_home_offset(&self) -> HomeOffset {
         if self.broker.shared.shards.is_local(self.log) {
             return HomeOffset::At(self.query.offset);
         }
         match storage::limit_remote_wait(OPTIONAL_READ_WAIT, || self.relay_offsets()).as_deref() {
             Some([offset]) => HomeOffset::At(*offset),
-            Some([]) => HomeOffset::Nowhere(RecordState::NotQueued),
-            Some(_) | None => HomeOffset::Nowhere(RecordState::Unknown),
+            Some([]) => HomeOffset::Missing(RecordState::NotQueued),
+            Some(_) | None => HomeOffset::Missing(RecordState::Unknown),
         }
     }
 
-    /// Finds the record in the relay log by its content. Returns `None` if the log is too long.
+    /// Searches the relay log, the home's copy of a partition on another shard, for records with
+    /// the same content. Returns their offsets, or `None` if the log is unreadable or too long.
     fn relay_offsets(&self) -> Option<Vec<u64>> {
         let mut from = 0;
         let mut offsets = Vec::new();
         let timestamp_ms = self.message.record.timestamp_ms;
         for _ in 0..RELAY_READS_MAX {
             let batches = self.broker.shared.engine.read(self.log, from, RELAY_READ).ok()?;
-            let found_before = offsets.len();
+            let earlier_read_matched = !offsets.is_empty();
             for stored in batches.iter().filter(|stored| stored.max_timestamp_ms >= timestamp_ms) {
                 let records = IndexedRecords::new(&stored.bytes).ok()?;
-                let trusted = batch::is_broker_built(&stored.bytes);
+                let built_by = batch::BuiltBy::of(&stored.bytes);
                 let equal = records.starting_at(from).filter(|(_, view)| {
                     view.timestamp_ms == timestamp_ms
-                        && message_of(stored, view, trusted).is_some_and(|it| self.is_same(&it))
+                        && message_of(stored, view, built_by).is_some_and(|it| self.is_same(&it))
                 });
                 // Two matches are enough to show that the offset is ambiguous.
                 offsets.extend(equal.map(|(_, view)| view.offset).take(2));
             }
 
-            // Equal messages are close to each other, so one further read finds a second one.
+            // Stop one read after the first match. Equal messages are close to each other, so
+            // that read finds a second one if it exists.
             match batches.last() {
-                Some(last_batch) if found_before == 0 => from = last_batch.last + 1,
+                Some(last_batch) if !earlier_read_matched => from = last_batch.last + 1,
                 Some(_) | None => return Some(offsets),
             }
         }
@@ -388,7 +400,7 @@ impl RecordSearch<'_> {
     }
 
     /// Adds the queues to which the record is routed.
-    fn add_queues(&mut self, place: HomeOffset) {
+    fn add_queues(&mut self, home_offset: HomeOffset) {
         let broker = self.broker;
         let log = self.log;
         let mut ids = self.routed_queues();
@@ -401,9 +413,10 @@ impl RecordSearch<'_> {
         self.is_truncated |= ids.len() > EXAMINED_MAX;
         ids.truncate(EXAMINED_MAX);
 
-        let offset = if let HomeOffset::At(offset) = place { Some(offset) } else { None };
+        let offset = if let HomeOffset::At(offset) = home_offset { Some(offset) } else { None };
         let spools = &broker.shared.spools[..];
-        // A copy in a spool has its own position, so only its content identifies it.
+        // Compare positions if both are known, and otherwise contents. A copy in the spool, the
+        // internal stream of queues, has its own position, so it is compared by content too.
         let is_same = |other: &Message| {
             if let Some(position) = other.position.get()
                 && let Some(offset) = offset
@@ -416,13 +429,14 @@ impl RecordSearch<'_> {
         let wanted = WantedMessage { log, offset, spools, is_same: &is_same };
 
         for (id, status) in state.queues.record_statuses(&*broker.shared.engine, &ids, &wanted) {
-            // If the home has no offset for the record, `place` tells why a queue lacks it.
-            let status = match (status.state, place) {
-                (RecordState::NotQueued, HomeOffset::Nowhere(state))
-                | (RecordState::Skipped, HomeOffset::Nowhere(state @ RecordState::Pending)) => {
+            // Without an offset, the queue's "not queued" is not conclusive, so report the state in
+            // `home_offset`. Do the same for "skipped" if the record has yet to reach the home.
+            let status = match (status.state, home_offset) {
+                (RecordState::NotQueued, HomeOffset::Missing(state))
+                | (RecordState::Skipped, HomeOffset::Missing(state @ RecordState::Pending)) => {
                     state.into()
                 }
-                (_, HomeOffset::At(_) | HomeOffset::Nowhere(_)) => status,
+                (_, HomeOffset::At(_) | HomeOffset::Missing(_)) => status,
             };
             if let Some(key) = key_of(id) {
                 self.found.insert(key, status);
@@ -431,7 +445,7 @@ impl RecordSearch<'_> {
     }
 
     /// Adds the sessions with a subscription that matches either subject of the record.
-    fn add_sessions(&mut self, place: HomeOffset) {
+    fn add_sessions(&mut self, home_offset: HomeOffset) {
         let broker = self.broker;
         let log = self.log;
         let subjects = [self.stored_subject, self.published_subject];
@@ -456,15 +470,16 @@ impl RecordSearch<'_> {
             let sessions = &state.sessions;
             let processed = state.commits.get(log);
             for id in step {
-                let mut record_state = match place {
-                    // Only connected sessions get such a message, and they do not acknowledge it.
+                let mut record_state = match home_offset {
+                    // The state of a non-persistent message is unknown, because only connected
+                    // sessions get it, and they do not acknowledge it.
                     _ if !self.message.record.is_persistent() => Some(RecordState::Unknown),
                     HomeOffset::At(offset) => {
                         sessions.record_state(*id, (&exchange, &subjects), log, offset, processed)
                     }
-                    HomeOffset::Nowhere(state) => Some(state),
+                    HomeOffset::Missing(state) => Some(state),
                 };
-                // A session also passes an expired message, without a delivery.
+                // Do not report an expired message as consumed: the session may have skipped it.
                 if has_expired && record_state == Some(RecordState::Consumed) {
                     record_state = Some(RecordState::Unknown);
                 }

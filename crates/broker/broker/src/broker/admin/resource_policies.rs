@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError, mpsc};
 
-use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyValue, ResourcePolicy};
+use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyKind, PolicyValue, ResourcePolicy};
 use bytes::Bytes;
 use model::reached_limits::exceeds;
 use security::{Action, ChangeError, FilterCoverage, ResourceKind, Symbol, UserError};
@@ -11,10 +11,11 @@ use storage::{Op, SubmitError, WriteBatch, WriteMode};
 use crate::auth::caller::CallerInfo;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::permissions::describe_permission;
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_permission;
 use crate::context::Context;
+use crate::context::ids::QueueId;
 use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
 use crate::queues::consumers::ConsumedQueue;
@@ -25,7 +26,7 @@ use crate::resource_policies::{MATCH_COST_KIB_MAX, MEMORY_MIB_MAX, ResourcePolic
 /// The number of queues or exchanges that are changed while the broker's lock is held.
 const SLICE: usize = 256;
 
-impl Broker {
+impl TenantBroker {
     /// Returns the policies and operator policies, by descending priority.
     pub fn resource_policies(&self) -> Vec<Arc<ResourcePolicy>> {
         self.lock().policies.all().to_vec()
@@ -47,13 +48,13 @@ impl Broker {
     /// Nothing changes then, unless only the retention of a stream queue was not stored.
     pub fn change_resource_policy(
         &self,
-        id: (&str, bool),
+        id: (&str, PolicyKind),
         policy: Option<ResourcePolicy>,
         author: &CallerInfo,
         now: Now,
     ) -> Result<(), ChangeError> {
         let _guard = self.policies_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (name, is_operator) = id;
+        let (name, _) = id;
         let is_removal = policy.is_none();
         let before = self.lock().policies.clone();
         let (after, op) = before.with(id, policy);
@@ -62,22 +63,7 @@ impl Broker {
         }
         self.check_policy_limits(&before, &after, is_removal)?;
 
-        let engine = &*self.shared.engine;
-        let mut ops = vec![op];
-        // The author's entry in memory changes only after the write has succeeded.
-        if is_operator {
-            // An operator policy defines no routes, so its author is not recorded.
-            write_blocking(engine, ops).map_err(change_error)?;
-        } else if is_removal {
-            ops.push(RouteKey::policy(name).remove_op());
-            write_blocking(engine, ops).map_err(change_error)?;
-            self.lock().creators.remove(RouteKey::policy(name), &mut Vec::new());
-        } else {
-            // The temporary table only produces the row.
-            self.record_policy_author(&mut Creators::default(), name, author, &mut ops);
-            write_blocking(engine, ops).map_err(change_error)?;
-            self.record_policy_author(&mut self.lock().creators, name, author, &mut Vec::new());
-        }
+        self.store_resource_policy(id, op, is_removal, author)?;
 
         // From here on, new queues and exchanges get the new options when they are declared.
         self.lock().policies = after.clone();
@@ -89,6 +75,34 @@ impl Broker {
         stored.map_err(change_error)
     }
 
+    /// Writes the change `op` of a policy with the row of its author. The author's entry in memory
+    /// changes only after the write has succeeded.
+    fn store_resource_policy(
+        &self,
+        (name, kind): (&str, PolicyKind),
+        op: Op,
+        is_removal: bool,
+        author: &CallerInfo,
+    ) -> Result<(), ChangeError> {
+        let engine = &*self.shared.engine;
+        let mut ops = vec![op];
+        if kind == PolicyKind::Operator {
+            // An operator policy defines no routes, so its author is not recorded.
+            write_blocking(engine, ops).map_err(change_error)?;
+        } else if is_removal {
+            ops.push(RouteKey::policy(name).remove_op());
+            write_blocking(engine, ops).map_err(change_error)?;
+            self.lock().creators.remove(RouteKey::policy(name), &mut Vec::new());
+        } else {
+            // Record the author twice: in a temporary table to get its row, and after the write in
+            // the real table, where the row is discarded.
+            self.record_policy_author(&mut Creators::default(), name, author, &mut ops);
+            write_blocking(engine, ops).map_err(change_error)?;
+            self.record_policy_author(&mut self.lock().creators, name, author, &mut Vec::new());
+        }
+        Ok(())
+    }
+
     /// Checks the number of policies, and the matching cost and the memory of their patterns.
     fn check_policy_limits(
         &self,
@@ -96,7 +110,7 @@ impl Broker {
         after: &ResourcePolicies,
         is_removal: bool,
     ) -> Result<(), ChangeError> {
-        /// Each started block of this many permitted policies can use `MEMORY_MIB_MAX`.
+        /// The memory limit is `MEMORY_MIB_MAX` for every this many permitted policies, rounded up.
         const POLICIES_PER_BLOCK: usize = 1024;
 
         let max = self.shared.node.get().limits.max_policies;
@@ -157,11 +171,8 @@ impl Broker {
             let effective = |(id, queue)| (id, policies.queue(&self.shared.protocols.0, &queue));
             let slice: Vec<_> = slice.into_iter().map(effective).collect();
             for (id, queue) in &slice {
-                // A limit on bytes needs the sizes of the messages, which a restored queue can
-                // lack.
-                if queue.options().max_bytes.is_some() && self.lock().queues.lacks_sizes(*id) {
-                    let sizes = read_sizes(&*self.shared.engine, *id);
-                    self.lock().queues.set_sizes(*id, &sizes);
+                if queue.options().max_bytes.is_some() {
+                    self.load_missing_sizes(*id);
                 }
             }
 
@@ -172,7 +183,8 @@ impl Broker {
             let ops = changes.collect::<Vec<_>>();
             let sender = sender.clone();
             if !ops.is_empty() {
-                // The lock keeps this write in order with later changes of the catalog.
+                // Submit under the lock, so that no later change of the catalog overtakes this
+                // write.
                 let batch = WriteBatch { ops, mode: WriteMode::Durable };
                 self.shared.engine.submit(batch, Box::new(move |result| drop(sender.send(result))));
             }
@@ -181,6 +193,15 @@ impl Broker {
         // The iteration ends when every write has completed and dropped its sender.
         drop(sender);
         results.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    /// Reads the sizes of a queue's messages, without holding the lock. A limit on bytes needs
+    /// them, and a restored queue can lack them.
+    fn load_missing_sizes(&self, id: QueueId) {
+        if self.lock().queues.lacks_sizes(id) {
+            let sizes = read_sizes(&*self.shared.engine, id);
+            self.lock().queues.set_sizes(id, &sizes);
+        }
     }
 
     /// Gives all exchanges the options that follow from the new policies.
@@ -200,8 +221,10 @@ impl Broker {
 
             for declared in &slice {
                 let effective = new.exchange(protocols, declared);
-                // An unchanged policy can have a new author.
-                if effective != *declared || effective != old.exchange(protocols, declared) {
+                // Update an exchange that a policy affects even if its options stay the same,
+                // because the policy can have a new author.
+                let has_policy = effective != *declared;
+                if has_policy || effective != old.exchange(protocols, declared) {
                     let mut state = self.lock();
                     // The exchange can have been deleted or replaced while the lock was released.
                     if state.catalog.exchange(&declared.name) == Some(declared) {
@@ -228,12 +251,12 @@ impl Broker {
     pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), String> {
         let prefix = literal_prefix(policy.pattern.as_str());
 
-        let check_all = |action, kind, prefix: &str| {
+        let check_names_with_prefix = |action, kind, prefix: &str| {
             let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
             match author.permissions.coverage(action, kind, &names) {
                 FilterCoverage::Full => Ok(()),
                 FilterCoverage::Partial | FilterCoverage::None => {
-                    Err(describe_permission((action, kind, format!("{prefix}**").as_bytes())))
+                    Err(describe_permission(action, kind, format!("{prefix}**").as_bytes()))
                 }
             }
         };
@@ -244,24 +267,29 @@ impl Broker {
                 "alternate-exchange" => ResourceKind::Exchange,
                 _ => continue,
             };
-            check_all(Action::Consume, source, &prefix)?;
+            check_names_with_prefix(Action::Consume, source, &prefix)?;
 
             if key.ends_with("exchange")
                 && let PolicyValue::Text(exchange) = value
             {
                 // The default exchange leads to all queues, and `amq.topic` to all subjects.
                 match exchange.as_str() {
-                    "" => check_all(Action::Publish, ResourceKind::Queue, "")?,
-                    "amq.topic" => check_all(Action::Publish, ResourceKind::Subject, "")?,
+                    "" => check_names_with_prefix(Action::Publish, ResourceKind::Queue, "")?,
+                    "amq.topic" => {
+                        check_names_with_prefix(Action::Publish, ResourceKind::Subject, "")?
+                    }
                     name => check_permission(
                         &author.permissions,
-                        (Action::Publish, ResourceKind::Exchange, name.as_bytes()),
+                        Action::Publish,
+                        ResourceKind::Exchange,
+                        name.as_bytes(),
                     )?,
                 }
             } else {
-                // A queue's own exchange overrides that of the policy, so the key can lead anywhere.
+                // A routing key needs the permission to publish everywhere, because a queue can
+                // combine it with any dead-letter exchange of its own.
                 for kind in [ResourceKind::Exchange, ResourceKind::Queue, ResourceKind::Subject] {
-                    check_all(Action::Publish, kind, "")?;
+                    check_names_with_prefix(Action::Publish, kind, "")?;
                 }
             }
         }
@@ -278,7 +306,7 @@ fn literal_prefix(pattern: &str) -> String {
     if is_literal { prefix.replace("\\.", ".") } else { String::new() }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns `true` if a connection can perform an action on an admin area of policies in this
     /// tenant. It also needs some permission for the tenant's queues. For a change, the permission to
     /// describe them is not enough, because monitoring users have it in every tenant.

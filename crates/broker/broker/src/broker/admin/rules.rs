@@ -13,8 +13,8 @@ use security::{Action, ChangeError};
 use storage::Op;
 
 use crate::auth::denies;
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_publish_filter;
 use crate::context::tables::{RULE_SECRETS, TableScanner, change_error, table, write_blocking};
 use crate::streams::gate::{self, Access};
@@ -33,7 +33,7 @@ fn secrets_key(name: &[u8]) -> Bytes {
     [RULE_SECRETS, name].concat().into()
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the stored rules of the tenant.
     pub fn rules(&self) -> Vec<StoredRule> {
         let engine = &*self.shared.engine;
@@ -64,7 +64,7 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Checks that a client can read every record of a stream that matches a filter.
     ///
     /// # Errors

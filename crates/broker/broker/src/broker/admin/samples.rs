@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use storage::{Bounds, LogId};
 
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::admin::listing::QueueSummary;
 use crate::context::tables::SPOOL;
 use crate::queues::Queue;
@@ -32,7 +32,7 @@ pub struct QueueSample {
     pub summary: QueueSummary,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the names of the queues that were restored without the sizes of their messages.
     pub fn unmeasured_queues(&self) -> Vec<Bytes> {
         let queues = &self.lock().queues;
@@ -59,6 +59,7 @@ impl Broker {
         // The engine has locks of its own, so it is queried without the broker lock.
         let engine = &*self.shared.engine;
         let shards = &self.shared.shards;
+        // A partition whose shard has not reported yet gets `None` instead of bounds of zero.
         let bounds = |log| {
             let bounds = shards.bounds(engine, LogId(log))?;
             shards.knows(LogId(log)).then_some(bounds)

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use storage::LogId;
 
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::turn_steps::TurnSteps;
 use crate::queues::search::QueuePage;
 use crate::streams::gate::{self, Access};
@@ -18,7 +18,7 @@ fn access(subject: Option<&Filter>) -> Access<'_> {
     Access::Read(subject.map_or(&[][..], std::slice::from_ref))
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the approximate number of offsets in each partition of a stream or view.
     ///
     /// # Errors

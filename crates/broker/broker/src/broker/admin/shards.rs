@@ -13,14 +13,14 @@ use crate::auth::authenticator::LoginStatus;
 use crate::auth::authorizer::login::{LoginEffect, LoginOrigin, Membership, NewLogin};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::{refresh_policy, restore_policy};
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ConnectionSink;
 use crate::context::tables::{OpenError, table};
 use crate::request_context::RequestContext;
 use crate::sharding::shards::message::{CopiedTable, Query};
 
-impl Broker {
+impl TenantBroker {
     /// Returns the shard that has the tenant's catalog, sessions and queues.
     pub fn home(&self) -> ShardId {
         self.shared.shards.home()
@@ -94,12 +94,24 @@ impl Broker {
             self.for_all_tenants(|broker| broker.apply_policy(policy.clone()));
         }
 
+        self.apply_copied_bans(keys_in(CopiedTable::Bans))
+    }
+
+    /// Applies the ban rows with these keys, and kicks the clients that they match.
+    fn apply_copied_bans<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), OpenError> {
+        let engine = &*self.shared.engine;
+        // `None` stands for a ban that was removed, or whose row cannot be decoded.
         let stored = |key: &Bytes| Ban::decode(&engine.get(table::BANS, key)?).ok();
-        let changed: Vec<Option<Ban>> = keys_in(CopiedTable::Bans).map(stored).collect();
+        let changed: Vec<Option<Ban>> = keys.map(stored).collect();
         if changed.is_empty() {
             return Ok(());
         }
-        // New bans are added one by one. After a removal or a failure, the table is loaded again.
+
+        // Add the changed bans to the current ones. If one was removed or cannot be added, the fold
+        // returns `None`, and all bans are loaded from the table instead.
         let add = |mut bans: Bans, ban: &Option<Ban>| {
             bans.put(ban.clone()?).ok()?;
             Some(bans)
@@ -121,7 +133,7 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Gives a connection the identity with which it has logged in on another shard.
     pub(crate) fn adopt(
         &mut self,
@@ -136,7 +148,7 @@ impl BrokerHandle {
             if login.must_authenticate {
                 shared.authorizer.require_authentication(conn, Quota::default());
             } else {
-                // A connection without an entry is anonymous.
+                // Make the connection anonymous by removing its entry. It stays connected.
                 shared.authorizer.on_disconnect(conn);
             }
             return Ok(());

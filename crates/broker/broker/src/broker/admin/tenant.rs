@@ -8,8 +8,8 @@ use security::{Action, ChangeError, ResourceKind, Symbol};
 use storage::LogId;
 
 use crate::auth::permissions::resource_of;
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::tables::{change_error, write_blocking};
 use crate::queues::traffic::UnroutableKey;
 use crate::routing::bindings::exchange_named;
@@ -24,7 +24,7 @@ pub struct TenantMeters {
     pub direct: MessageMeter,
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the settings of the tenant.
     pub fn settings(&self) -> TenantSettings {
         self.lock().settings.clone()
@@ -67,7 +67,7 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the recent unroutable keys whose messages a connection could consume, the latest first.
     pub fn unroutable_keys(&mut self, conn: ConnId) -> Vec<UnroutableKey> {
         let permissions = self.permissions.get(&self.broker.shared.authorizer, conn);

@@ -6,7 +6,7 @@ use broker_api::{ConsumerName, Durability};
 use bytes::Bytes;
 use storage::{Bounds, LogId, NonBlocking};
 
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::context::tables::SPOOL;
 
 /// The size of the records that one kernel stores for a tenant, in bytes.
@@ -47,7 +47,7 @@ impl ConsumerLoad {
     }
 }
 
-impl Broker {
+impl TenantBroker {
     /// Returns the totals of the shared consumers, and the `limit` with the most outstanding
     /// records. It reads no record, and does not wait.
     pub fn consumer_loads(&self, limit: usize) -> ConsumerLoads {
@@ -87,7 +87,8 @@ impl Broker {
         summary
     }
 
-    /// Divides the tenant's bytes on the local disk. Evicted records are deducted from the streams.
+    /// Attributes the tenant's `local_bytes` on disk to streams, queues and pinned records. The
+    /// records of queues are those pinned in the spool, which is their internal stream.
     pub(crate) fn record_bytes(&self, local_bytes: u64) -> RecordBytes {
         let streams: Vec<_> = {
             let state = self.lock();
@@ -100,7 +101,8 @@ impl Broker {
             for log in logs.into_iter().map(LogId) {
                 // The log can be on another shard, or deleted by now.
                 let Some(bounds) = self.shared.engine.bounds(log) else { continue };
-                // A relay log has copies that wait for their shard or for consumers.
+                // Held bytes are those kept for a receiver: normally the pinned ones. A relay log
+                // is held entirely, because all its records wait for a shard or for consumers.
                 let is_relay = self.shared.shards.is_relay_log(log);
                 let held = if is_relay { bounds.stored_bytes } else { bounds.pinned_bytes };
                 if is_spool {
@@ -112,6 +114,8 @@ impl Broker {
             }
         }
 
+        // Limit the streams to the local bytes that queues and pins leave over, because
+        // `stored_bytes` also counts records that were evicted from the local disk.
         sum.streams = sum.streams.min(local_bytes.saturating_sub(sum.queues + sum.pinned));
         sum
     }

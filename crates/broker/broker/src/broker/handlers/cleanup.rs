@@ -8,7 +8,7 @@ use hashbrown::HashSet;
 use storage::{Op, WriteMode};
 
 use crate::broker::borrow::{QueueHandler, SessionHandler};
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::cleanup::{CleanupTask, QueueDeletion, RESOURCE_STEPS};
 use crate::connections::ActiveSubscription;
 use crate::context::Context;
@@ -34,7 +34,7 @@ const FULL_STORAGE_INTERVAL: Duration = Duration::from_millis(100);
 /// counted, because they can be what fills the disk.
 const FULL_STORAGE_WAIT: Duration = Duration::from_secs(30);
 
-impl BrokerState {
+impl TenantState {
     /// Continues the waiting tasks until the work budget is used up.
     pub(crate) fn continue_cleanup(&mut self, cx: &mut RequestContext<'_>) {
         while cx.work.spend(1)
@@ -88,8 +88,9 @@ impl QueueHandler<'_> {
         cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
 
         let (count, mut ops) = self.take_queue(cx, name);
+        // Keep the log for now. `finish_deletions` drops it after the dead letters are written.
         ops.retain(|op| !matches!(op, Op::DropLog(_)));
-        // A deletion must be possible while the disk is full.
+        // Use the disk's reserve, because a deletion must be possible while the disk is full.
         ops.splice(0..0, [Op::UseReserve, row]);
         cx.reply_after(ops, reply_to, Reply::Deleted(count));
         self.postpone(cx, QueueDeletion::new(id, last_dead_letter));
@@ -119,14 +120,15 @@ impl QueueHandler<'_> {
         self.cleanup.deletions.push(deletion);
     }
 
-    /// Removes the deleted queues from storage whose dead letters are written. While storage is
-    /// full, the others release their remaining messages, because the dead letters need that space.
+    /// Drops the log of each deleted queue whose dead letters are written. If storage stays full
+    /// for `FULL_STORAGE_WAIT`, the dead letters are given up, and the log is dropped too.
     pub(crate) fn finish_deletions(&mut self, cx: &mut RequestContext<'_>) {
-        let is_full = cx.shared.resources.storage_error().is_some();
+        let is_storage_full = cx.shared.resources.storage_error().is_some();
         for mut deletion in std::mem::take(&mut self.cleanup.deletions) {
             let id = deletion.id;
-            let is_waiting = self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
-            if is_full {
+            let has_unwritten_dead_letters =
+                self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
+            if is_storage_full {
                 deletion.full_since.get_or_insert(cx.now.instant);
             } else {
                 deletion.full_since = None;
@@ -135,18 +137,20 @@ impl QueueHandler<'_> {
                 .full_since
                 .is_some_and(|since| since + FULL_STORAGE_WAIT <= cx.now.instant);
 
-            // A step for which the work budget does not suffice is left to the next attempt.
-            let can_finish = !is_waiting || has_timed_out;
+            // Finish the deletion if the work budget allows. Otherwise it is postponed below.
+            let can_finish = !has_unwritten_dead_letters || has_timed_out;
             if can_finish && cx.work.spend(RESOURCE_STEPS) {
-                if is_waiting {
+                if has_unwritten_dead_letters {
                     self.queues.drop_dead_letters(cx, id);
                 }
                 cx.submit_detached(drop_ops(cx, id), WriteMode::Durable);
                 continue;
             }
 
+            // While storage is full, free space for the dead letters by settling a part of the
+            // queue's other messages. `unsettled_from` is the offset at which to continue.
             if let Some(from) = deletion.unsettled_from
-                && is_full
+                && is_storage_full
                 && cx.work.spend(RESOURCE_STEPS)
             {
                 deletion.unsettled_from = settle_other_messages(cx, id, from);

@@ -13,8 +13,8 @@ use model::record::{Address, Exchange, Sender};
 use storage::WriteMode;
 
 use crate::auth::inboxes::is_inbox_filter;
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ConnectionSink;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::event::EventKind;
@@ -39,16 +39,17 @@ fn sender(client: &[u8], user: &[u8]) -> Arc<Sender> {
     Arc::new(Sender { client: text(client).into(), user: text(user).into() })
 }
 
-impl Broker {
-    /// Sets or removes what a pipeline or a connector needs of the tenant's messages. It applies at
-    /// once, and is stored in the background.
+impl TenantBroker {
+    /// Sets the capture of a rule (a pipeline or a connector), which says what the rule needs of
+    /// the tenant's messages. `None` removes it. It applies at once, and is stored in the
+    /// background.
     pub fn set_capture(&self, rule: &str, capture: Option<Capture>) {
         let shared = &self.shared;
         if shared.router.read().captures.get(rule) == capture.as_ref() {
             return;
         }
 
-        // After a failed write, the rule sets its capture again when it starts on the next broker.
+        // Ignore a failed write, because the rule sets its capture again at its next start.
         let ops = vec![capture_op(rule, capture.as_ref())];
         shared.submit_as(Some(CrossScopeWrite::Catalog), ops, WriteMode::Durable, 0, |_| {
             EventKind::Noop
@@ -62,7 +63,8 @@ impl Broker {
             shared.presence.set_rules(&router.captures);
         });
         refresh(shared);
-        // A worker announces the revoked direct routes after every event.
+        // Have a worker announce the direct routes that were revoked above. Any event does that,
+        // because a worker makes these announcements after each event.
         shared.post(0, PresenceEvent::Write);
     }
 
@@ -89,7 +91,7 @@ pub(crate) fn request_reports(shared: &SharedState) {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Handles `SessionRequest::Report`.
     pub(crate) fn on_report(
         &mut self,
@@ -114,7 +116,7 @@ impl BrokerHandle {
 
         let ConnectionReport { id, node, port, protocol, connected_at_ms, client } = report;
         let session = self.session_name(conn);
-        // The client reports a session that is not attached to this connection.
+        // Ignore a report that names a session which is not attached to this connection.
         if client.session.is_some() && session.is_none() {
             return;
         }

@@ -1,9 +1,13 @@
 //! Handles the requests and events of shared consumers: authorizes and admits them, and runs their
 //! log reads outside the broker lock.
+//!
+//! A round reads records for the waiting receivers of one consumer. A scan reads the subjects of
+//! new records, to wake the consumers that match them.
 
 use broker_api::{
     AdvisoryKind, ConnId, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName,
-    ConsumerOperation, ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
+    ConsumerOperation, ConsumerRequest, DeliveryMode, PullRequest, Reply, RequestError,
+    SecureRandom,
 };
 use catalog::Catalog;
 use security::{Action, Decision, Permissions, ResourceKind};
@@ -14,7 +18,7 @@ use crate::auth::audit::details;
 use crate::auth::permissions::describe_permission;
 use crate::auth::principal::Principal;
 use crate::broker::borrow::ConsumerHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::consumers::acquire::Acquisition;
 use crate::consumers::consumer::consumer_memory;
 use crate::consumers::lifecycle::{Description, PendingPut};
@@ -77,7 +81,7 @@ fn read_or_load<P: Send + 'static, T: 'static>(
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Executes a request for a shared consumer.
     pub(crate) fn consumer_request(
         &mut self,
@@ -99,7 +103,8 @@ impl BrokerHandle {
         }
     }
 
-    /// Runs the read of a request, and handles its result now unless it waits for the disk.
+    /// Runs the storage read that a consumer request needs. If the data is in memory, the result is
+    /// handled at once. Otherwise it arrives later as a [`ConsumerEvent`].
     fn read_for_request(&mut self, cx: &mut RequestContext<'_>, next: NextRead) {
         let reply_to = match &next {
             NextRead::None => return,
@@ -142,10 +147,11 @@ impl BrokerHandle {
         let mut handler = state.consumer_handler();
         let ConsumerParts { consumers, timers, secrets, lookup } = handler.consumer_parts(shared);
 
-        // An event can ask for one of these reads, which runs after the lock is released.
+        // An event can ask for one read, which runs below after the lock is released: the records
+        // for a round of deliveries, a scan of subjects, or the next read of a request.
         let mut round = None;
         let mut scan = None;
-        let mut next = NextRead::None;
+        let mut request_read = NextRead::None;
         match event {
             ConsumerEvent::Round(id) => {
                 let plan = consumers.begin_round(cx, timers, &lookup, secrets, id);
@@ -171,8 +177,8 @@ impl BrokerHandle {
                     }
                     Err(error) => Reply::Error(read_error(&error)),
                 };
-                // The worker that delivers also replies. A client that saw an empty backlog before
-                // the records would conclude that there are none.
+                // Reply through the worker that delivers, so that the reply follows the records. A
+                // client that saw an empty backlog first would conclude that there are none.
                 shared.post(worker, EventKind::Reply { reply_to, reply });
             }
             ConsumerEvent::Configured { reply_to, id, before, error } => {
@@ -180,7 +186,7 @@ impl BrokerHandle {
                     consumers.on_configured(cx, timers, reply_to, id, before, error);
                 if needs_description {
                     let description = consumers.begin_description(cx, reply_to, &[id], None);
-                    next = NextRead::Describe(description);
+                    request_read = NextRead::Describe(description);
                 }
             }
 
@@ -216,7 +222,7 @@ impl BrokerHandle {
         drop(state);
 
         self.publish_advisories(cx, advisories);
-        self.read_for_request(cx, next);
+        self.read_for_request(cx, request_read);
         let completed_read = if let Some((id, plan)) = round {
             read_or_load(cx, plan, ReadPlan::run, move |_, read| {
                 ConsumerEvent::Read(id, read.into())
@@ -269,7 +275,8 @@ impl ConsumerHandler<'_> {
         ConsumerParts { consumers, timers, secrets, lookup }
     }
 
-    /// Executes the part of a request that needs the lock.
+    /// Authorizes a request and executes the part that needs the broker lock. Returns the read, if
+    /// any, that the caller must run after releasing the lock to complete the request.
     fn consumer_request(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -277,8 +284,7 @@ impl ConsumerHandler<'_> {
         ConsumerRequest { consumer: name, operation }: ConsumerRequest,
     ) -> Result<NextRead, RequestError> {
         let conn = reply_to.conn;
-        let shared = cx.shared;
-        let client = shared.authorizer.principal(conn);
+        let client = cx.shared.authorizer.principal(conn);
         let id = match self.authorize_consumer(cx, client.as_deref(), &name, &operation) {
             Ok(id) => id,
             Err(denied_action) => {
@@ -320,16 +326,7 @@ impl ConsumerHandler<'_> {
             }
 
             (ConsumerOperation::Pull(pull), Some(id)) => {
-                // A consumer can always have one request, so that its backlog can shrink.
-                let is_guaranteed = !self.consumers.has_pulls(id)
-                    && pull.to.subject.as_bytes().len() < LONG_REPLY_SUBJECT_BYTES;
-                if !is_guaranteed {
-                    self.admission().admit(cx, Lifetime::Shared, pull_memory(&pull))?;
-                }
-                let ConsumerParts { consumers, lookup, .. } = self.consumer_parts(shared);
-                let requester = Requester { conn, token: 0, records: pull.records };
-                consumers.pull(cx, &lookup, id, conn, pull)?;
-                consumers.add_requester(id, requester, &shared.peers);
+                self.add_pull(cx, conn, id, pull)?;
                 cx.reply(reply_to, Reply::Done);
             }
             (ConsumerOperation::Acknowledge(acks), Some(id)) => {
@@ -345,7 +342,11 @@ impl ConsumerHandler<'_> {
                 let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
                 let token = request.member;
                 let records = request.records.into();
-                self.consumers.add_requester(id, Requester { conn, token, records }, &shared.peers);
+                self.consumers.add_requester(
+                    id,
+                    Requester { conn, token, records },
+                    &cx.shared.peers,
+                );
                 return Ok(NextRead::Acquire(Box::new(plan)));
             }
             (ConsumerOperation::AwaitAvailable(wait_ms), Some(id)) => {
@@ -375,6 +376,29 @@ impl ConsumerHandler<'_> {
             }
         }
         Ok(NextRead::None)
+    }
+
+    /// Admits the memory of a pull request, and passes the request to its consumer.
+    fn add_pull(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        id: ConsumerId,
+        pull: PullRequest,
+    ) -> Result<(), RequestError> {
+        // Admit a consumer's first pull unchecked, so that its backlog can shrink.
+        let is_guaranteed = !self.consumers.has_pulls(id)
+            && pull.to.subject.as_bytes().len() < LONG_REPLY_SUBJECT_BYTES;
+        if !is_guaranteed {
+            self.admission().admit(cx, Lifetime::Shared, pull_memory(&pull))?;
+        }
+
+        let shared = cx.shared;
+        let ConsumerParts { consumers, lookup, .. } = self.consumer_parts(shared);
+        let requester = Requester { conn, token: 0, records: pull.records };
+        consumers.pull(cx, &lookup, id, conn, pull)?;
+        consumers.add_requester(id, requester, &shared.peers);
+        Ok(())
     }
 
     fn delete_consumer(
@@ -446,12 +470,14 @@ impl ConsumerHandler<'_> {
 
         let conn = put.reply_to.conn;
         let existing = self.consumers.find(&put.name);
-        // A consumer that another client has created during the read was not authorized.
-        let is_other = |(id, config): (ConsumerId, &ConsumerConfig)| {
+        // If a different consumer has taken the name during the read, fail instead of updating it,
+        // because the request was not authorized for that consumer.
+        let is_other_consumer = |(id, config): (ConsumerId, &ConsumerConfig)| {
             *config != put.config
                 || (is_temporary(config) && !self.consumers.is_creator(id, put.creator.as_deref()))
         };
-        if start.is_some() && existing.is_some_and(is_other) {
+        let is_second_call = start.is_some();
+        if is_second_call && existing.is_some_and(is_other_consumer) {
             return Err(RequestError::Exists);
         }
 
@@ -464,14 +490,10 @@ impl ConsumerHandler<'_> {
         let is_changed = existing.is_none_or(|(_, config)| *config != put.config);
         if is_changed {
             let old_bytes = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
-            let added_bytes = consumer_memory(&put.name, &put.config).saturating_sub(old_bytes);
-            let row_bytes = if put.config.is_stored { added_bytes + 2 * ROW_BYTES } else { 0 };
-            let start_bytes = start.as_ref().map_or(0, ReadOutput::memory);
-            // The second call can come from an event, which has no requester.
-            cx.requester = Some(conn);
-            self.admission().admit(cx, Lifetime::Shared, added_bytes + row_bytes + start_bytes)?;
+            self.admit_put(cx, &put, old_bytes, start.as_ref())?;
 
-            let takes_effect_now = id.is_some() || start.is_some();
+            let is_update = id.is_some();
+            let takes_effect_now = is_update || is_second_call;
             if takes_effect_now && !is_temporary(&put.config) {
                 let old = self.consumers.find(&put.name).map(|(_, config)| config);
                 let details = || details::of_consumer(old, &put.config);
@@ -479,23 +501,41 @@ impl ConsumerHandler<'_> {
             }
         }
 
-        let before = self.admission().memory.total(cx);
+        let memory_before = self.admission().memory.total(cx);
         match (id, start) {
             (Some(id), _) => self.consumers.update(cx, id, *put),
             (None, Some(start)) => self.consumers.create(cx, *put, start, rules),
             (None, None) => return Ok(NextRead::Start(put)),
         }
-        // After a read on another thread, the connection may have closed.
+        // Charge the memory to the connection only if that is still open. It is certainly open
+        // while its request executes, but may have closed during a background read.
         let is_in_request = cx.permissions.is_some();
         if is_in_request || self.connections.get(conn).is_some() {
-            let after = self.admission().memory;
-            account_request(self.connections, cx, conn, before, after);
+            let memory_after = self.admission().memory;
+            account_request(self.connections, cx, conn, memory_before, memory_after);
         }
         Ok(NextRead::None)
     }
 
+    /// Admits the memory that a new or changed consumer needs beyond the `old_bytes` that it has.
+    fn admit_put(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        put: &PendingPut,
+        old_bytes: usize,
+        start: Option<&ReadOutput>,
+    ) -> Result<(), RequestError> {
+        let added_bytes = consumer_memory(&put.name, &put.config).saturating_sub(old_bytes);
+        let row_bytes = if put.config.is_stored { added_bytes + 2 * ROW_BYTES } else { 0 };
+        let start_bytes = start.map_or(0, ReadOutput::memory);
+        // Set the requester for the admission, because the second call can come from an event.
+        cx.requester = Some(put.reply_to.conn);
+        self.admission().admit(cx, Lifetime::Shared, added_bytes + row_bytes + start_bytes)
+    }
+
     /// Lists a page of the consumers that the client can describe. An `exact` listing is answered
     /// after the returned read, and any other at once.
+    /// Only an exact listing counts the pending records, which is why it needs a read.
     fn list_consumers(
         &self,
         cx: &mut RequestContext<'_>,
@@ -547,6 +587,7 @@ impl ConsumerHandler<'_> {
         let existing = self.consumers.find(name);
         let id = existing.map(|(id, _)| id);
         let Some(permissions) = cx.permissions.as_deref() else { return Ok(id) };
+        // If the consumer does not exist, the client counts as its creator.
         let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));
         let check = |action, config| {
             check_consumer(self.catalog, permissions, action, name, config, is_creator)
@@ -562,11 +603,14 @@ impl ConsumerHandler<'_> {
                     check_inbox(&cx.shared.authorizer, client, permissions, &push.to)?;
                 }
             }
-            // A listing leaves out the consumers that the client cannot describe.
+            // Without a specific consumer, check only the stream. A listing is filtered later.
             (ConsumerOperation::List { .. }, _) | (_, None) => {
                 if !cx.can_access_stream(self.catalog, Action::Describe, &name.stream) {
-                    let required = (Action::Describe, ResourceKind::Stream, &name.stream[..]);
-                    return Err(describe_permission(required));
+                    return Err(describe_permission(
+                        Action::Describe,
+                        ResourceKind::Stream,
+                        &name.stream,
+                    ));
                 }
             }
             (ConsumerOperation::Describe, Some((_, config))) => {
@@ -605,11 +649,12 @@ impl ConsumerHandler<'_> {
         config: &ConsumerConfig,
         is_creator: bool,
     ) -> Result<(), String> {
-        let required = (Action::Describe, ResourceKind::Group, &name.name[..]);
         let can_describe_stream =
             || can_access_stream(self.catalog, permissions, Action::Describe, &name.stream);
         match permissions.decide(Action::Describe, ResourceKind::Group, &name.name) {
-            Decision::Denied => Err(describe_permission(required)),
+            Decision::Denied => {
+                Err(describe_permission(Action::Describe, ResourceKind::Group, &name.name))
+            }
             Decision::Allowed if can_describe_stream() => Ok(()),
             Decision::Allowed | Decision::NoMatch => {
                 check_consumer(self.catalog, permissions, Action::Consume, name, config, is_creator)

@@ -1,10 +1,10 @@
 //! Fires durable timers: session expiry and the end of will delays.
 
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::request_context::RequestContext;
 
-impl BrokerState {
+impl TenantState {
     /// Fires the due timers and schedules the next one.
     pub(crate) fn fire_due_deadlines(&mut self, cx: &mut RequestContext<'_>) {
         // There is no page if nothing is due, or while the previous one is being removed.

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use model::log_throttle::LogThrottle;
 use storage::{Op, ReadError, WriteMode};
 
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -15,8 +15,10 @@ use crate::id_archive::{ArchiveEvent, IdLookup};
 use crate::request_context::RequestContext;
 use crate::streams::source::read_error;
 
-impl BrokerHandle {
-    /// Returns a request if it can be executed now. Otherwise it waits for the lookup of its id.
+impl TenantHandle {
+    /// Makes a request wait if its transactional id may have been moved from memory to the archive
+    /// of idle ids. Returns the request if it can be executed now. Returns `None` if it was
+    /// rejected, or will be repeated after the lookup.
     pub(crate) fn await_archived_id(
         &self,
         cx: &mut RequestContext<'_>,
@@ -26,7 +28,7 @@ impl BrokerHandle {
     ) -> Option<Request> {
         let state = &mut *self.broker.lock();
         let conn = reply_to.conn;
-        // A batch must not overtake one that waits.
+        // Wait behind an earlier request for this id, so that batches keep their order.
         if state.id_archive.is_waiting(conn, &id) {
             state.id_archive.wait(reply_to, id, request);
             return None;
@@ -34,16 +36,19 @@ impl BrokerHandle {
 
         let Some((_, ids)) = state.coordinators.transactional_ids() else { return Some(request) };
         let is_in_memory = ids.touch(cx.now, &id);
+        // Do not search again for a request that is being repeated after its lookup.
         if is_in_memory || self.has_searched_archive {
             return Some(request);
         }
 
+        // Archive some idle ids after a number of misses, because each miss can add an id to
+        // memory.
         let is_step_due = state.id_archive.count_miss();
         if is_step_due {
             state.archive_idle_ids(cx);
         }
 
-        // Without a page, the id is not in the archive.
+        // Find the page of the archive that could hold the id. Without one, it is not archived.
         let Some(page) = Page::of(cx.engine(), &id) else { return Some(request) };
         if cx.loader().is_full() {
             cx.reject(reply_to, RequestError::ResourceExhausted);
@@ -74,7 +79,7 @@ impl BrokerHandle {
     fn continue_lookup(&mut self, cx: &mut RequestContext<'_>, mut lookup: Box<IdLookup>) {
         let now = cx.now;
         let mut state = self.broker.lock();
-        let BrokerState { coordinators, timers, id_archive, .. } = &mut *state;
+        let TenantState { coordinators, timers, id_archive, .. } = &mut *state;
         let Some((table, ids)) = coordinators.transactional_ids() else {
             debug_assert!(false, "only a server with transactions begins a lookup");
             return;
@@ -83,15 +88,17 @@ impl BrokerHandle {
         // The result is outdated if the id has returned to memory or its page has changed. The
         // repeated requests then find the id in memory, or begin another lookup.
         let is_in_memory = ids.touch(now, &lookup.id);
-        let is_current =
+        let is_result_current =
             !is_in_memory && Page::of(cx.engine(), &lookup.id).as_ref() == Some(&lookup.page);
-        if is_current && let Ok(Some(idle)) = &lookup.result {
+        if is_result_current && let Ok(Some(archived)) = &lookup.result {
             if lookup.is_stored {
-                coordinators.change_transactional_ids(cx, timers, |ids, _| ids.reload(now, idle));
-            } else if idle.updated_ms > ids.expired_until_ms(now) {
-                // Recovery needs the row to continue a transaction that a batch has begun.
-                let key = ids.row_key(&idle.id);
-                let value = Bytes::copy_from_slice(&idle.row);
+                coordinators
+                    .change_transactional_ids(cx, timers, |ids, _| ids.reload(now, archived));
+            } else if archived.updated_ms > ids.expired_until_ms(now) {
+                // The id has not expired. Store its row before using it, because recovery needs
+                // the row to continue a transaction that a batch has begun.
+                let key = ids.row_key(&archived.id);
+                let value = Bytes::copy_from_slice(&archived.row);
                 let ops = vec![Op::Put { table, key, value }];
                 cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
                     match result {
@@ -108,10 +115,11 @@ impl BrokerHandle {
         state.admission().account_memory(cx);
         drop(state);
 
-        self.has_searched_archive = is_current;
+        // The flag keeps the repeated requests from beginning the same lookup again.
+        self.has_searched_archive = is_result_current;
         for (reply_to, request) in waiting {
             match &lookup.result {
-                Err(error) if is_current => cx.reject(reply_to, error.clone()),
+                Err(error) if is_result_current => cx.reject(reply_to, error.clone()),
                 Ok(_) | Err(_) => {
                     self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink)
                 }
@@ -121,7 +129,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TenantState {
     /// Begins the next step of the archive. The maintenance tick repeats a step that has failed.
     pub(crate) fn archive_idle_ids(&mut self, cx: &RequestContext<'_>) {
         if let Some((_, ids)) = self.coordinators.transactional_ids() {

@@ -9,10 +9,10 @@ use storage::{EngineStats, Op, ReadError, SubmitError, WriteMode};
 
 use crate::auth::AuthEvent;
 use crate::broker::borrow::{CursorHandler, SessionHandler};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::client_events;
 use crate::broker::handlers::stream::api::full_streams;
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
 use crate::context::reserved_logs::{self, RESERVED_LOGS};
@@ -36,7 +36,7 @@ const SESSION_SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 /// Approximate maximum size of one background write.
 const FLUSH_BYTES: usize = 1 << 20;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Executes one step of the active run.
     pub(crate) fn compaction_step(&self, cx: &RequestContext<'_>) {
         let run = {
@@ -50,6 +50,8 @@ impl BrokerHandle {
         if let Err(ReadError::NotResident) = result {
             let shared = cx.shared.clone();
             cx.load(compaction::STEP_BYTES, move |engine, _| {
+                // The kind of error does not matter: after any failure, `end_step` pauses the log,
+                // and a later round starts over.
                 let result = run.step(engine, &shared.counters).ok();
                 StreamEvent::CompactionLoaded(run, result)
             });
@@ -80,7 +82,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TenantState {
     /// Continues the active scan.
     pub(crate) fn on_pin_event(&mut self, cx: &RequestContext<'_>, event: PinEvent) {
         self.pins.on_event(cx, &mut self.timers, &self.commits, &mut self.sessions, event);
@@ -94,7 +96,7 @@ impl BrokerState {
         resources.update_health(stats.health);
 
         let limit = cx.shared.authorizer.tenant_quota().stored_bytes;
-        // Only the home knows the sizes of all partitions.
+        // Only the home knows the sizes of all partitions, so other shards use its report.
         let (over_quota, full_streams) = if cx.shared.shards.is_home() {
             let over_quota = limit.is_some_and(|limit| self.stored_bytes(cx) >= limit);
             (over_quota, full_streams(&self.catalog, cx))
@@ -174,7 +176,8 @@ impl BrokerState {
             + cx.shared.presence.memory();
 
         let budget = cx.shared.resources.budget();
-        // All tenants share one engine, so these values are set and not added up.
+        // Overwrite the engine's figures instead of adding this tenant's part, because all tenants
+        // share one engine and report the same totals.
         let commits = budget.used_by(MemoryClass::Commits);
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes.saturating_sub(commits));
         let shards = &cx.shared.shards;
@@ -263,7 +266,8 @@ impl BrokerState {
 
         self.ticks += 1;
         let is_slow_tick = self.ticks.is_multiple_of(SLOW_SWEEP_TICKS);
-        // On other shards, only the relay pins records, and it needs all of them.
+        // Enforce the limits on pinned records only at the home shard. On other shards, records are
+        // pinned until they are relayed to the home, and none of them may be dropped.
         if cx.shared.shards.is_home() && (is_slow_tick || self.pins.is_disk_nearly_full()) {
             let Self { pins, timers, catalog, commits, sessions, queues, .. } = self;
             pins.set_max_session_bytes(node.limits.max_session_backlog_bytes);
@@ -381,6 +385,8 @@ impl CursorHandler<'_> {
         }
 
         let Some(error) = error else { return };
+        // The engine's thread has counted this failure. Take it off the count, which covers only
+        // flushes whose changes have not been restored.
         if !flush.queues.is_empty() {
             self.queues.failed_flushes().fetch_sub(1, Ordering::Release);
         }

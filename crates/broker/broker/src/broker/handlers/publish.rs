@@ -42,6 +42,7 @@ pub(crate) mod reply;
 pub(crate) mod republish;
 mod retry;
 pub(crate) mod route;
+pub(crate) mod select_queues;
 mod slices;
 mod steps;
 mod system;
@@ -55,14 +56,14 @@ use broker_api::Publish;
 
 use self::reply::reject_publish;
 use self::route::admit;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Publishes a message. `reply_to` is `None` for a message that the server originates.
     pub(crate) fn publish(
         &mut self,
@@ -71,11 +72,12 @@ impl BrokerHandle {
         mut publish: Publish,
     ) {
         if !cx.shared.shards.is_home() && reply_to.is_none() {
-            // A message that is not kept is left to the tenant's home.
+            // On other shards than the home, the server's message may be forwarded to the home.
             let Some(kept) = self.keep_or_forward(cx, publish) else { return };
             publish = kept;
         }
 
+        // `prepare` fills in the route, unless the message is delayed.
         let mut route = None;
         let is_admitted = self.prepare(cx, reply_to, &mut publish, &mut route);
         if !is_admitted {
@@ -97,7 +99,8 @@ impl BrokerHandle {
         publish: &mut Publish,
         route: &mut Option<Arc<Route>>,
     ) -> bool {
-        // The authorization has resolved a reply alias to this target.
+        // If the message is addressed to a reply alias, send it to the target that the
+        // authorization has found for that alias.
         if let Some(target) = cx.reply_target.take() {
             target.redirect(publish);
         }

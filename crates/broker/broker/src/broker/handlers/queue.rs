@@ -8,42 +8,37 @@ pub(crate) mod topology;
 pub(crate) mod unbind;
 
 use broker_api::{
-    BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
-    RequestError,
+    BindTarget, Binding, ConnId, Consume, Declared, Pull, QueueDeclaration, Reply, RequestError,
 };
 use bytes::Bytes;
 use catalog::Queue as QueueRow;
 use catalog::memory::detach_queue;
 use model::record::Exchange;
-use model::render;
-use model::subject::{INBOX, Subject};
+use model::subject::INBOX;
 use storage::{Op, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::access::authorize_settlement::check_consumer;
 use crate::auth::audit::details;
 use crate::auth::creators::RouteKey;
+use crate::auth::permissions::inbox_named;
 use crate::broker::borrow::{DeliveryHandler, QueueHandler, TopologyHandler};
 use crate::broker::handlers::access::authorize::check_permission;
 use crate::broker::handlers::queue::stream_queue::with_stream_length;
 use crate::cleanup::{CleanupTask, RESOURCE_STEPS};
-use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::limits::owners::OwnedKind;
-use crate::publish::pending::PendingPublish;
-use crate::publish::reorder::{Publisher, ReorderBuffers};
 use crate::queues::clients::WINDOW_BYTES;
-use crate::queues::dispatch::{PushResult, QueueTargets, start_queue_ttl};
+use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
-use crate::queues::{OFFSETS_PER_OP, Queues, declared_memory};
+use crate::queues::{OFFSETS_PER_OP, declared_memory};
 use crate::request_context::RequestContext;
 use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
-use crate::routing::target::hash;
-use crate::sessions::Sessions;
+use crate::sessions::client_hash;
 
 impl QueueHandler<'_> {
     /// Handles `QueueRequest::Cancel`. A client that waits for the reply still accepts deliveries, so it
@@ -88,7 +83,7 @@ impl QueueHandler<'_> {
             self.queues.mark_used(cx, self.timers, id);
         } else if cx.work.spend(RESOURCE_STEPS) {
             let reason = "the queue was deleted with its last consumer";
-            count_drops(cx, DropKind::QueueUnused, queue.len(), DropSite::Queue(&name), reason);
+            count_drops(cx, DropKind::QueueUnused, queue.len(), DropLocation::Queue(&name), reason);
             self.remove_queue(cx, &name);
         } else {
             // This iteration has used up its work, so a later one deletes the queue.
@@ -247,7 +242,8 @@ impl QueueHandler<'_> {
             self.cursor_handler().flush(cx);
         }
 
-        // No cached route may lead to the queue by the time its consumers learn that it is gone.
+        // Invalidate the cached routes first, so that none leads to the queue when its consumers
+        // learn that it is gone.
         cx.shared.router.invalidate();
         self.queues.delete(cx, self.timers, id);
         self.queues.wake_pulls(cx, id);
@@ -255,12 +251,13 @@ impl QueueHandler<'_> {
         (count as u64 + incoming, ops)
     }
 
-    /// Handles a queue's timer.
+    /// Handles a queue's timer. It deletes the queue if that has been unused for its expiry time,
+    /// and otherwise dispatches its messages.
     pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         self.queues.wake_pulls(cx, id);
         // The queue can have been deleted since the timer was set.
-        let Some(unused) = self.queues.on_timer(cx, id) else { return };
-        if unused && let Some(queue) = self.queues.get(id) {
+        let Some(is_expired) = self.queues.on_timer(cx, id) else { return };
+        if is_expired && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
             if !self.groups.has_durable(&name) {
                 let dropped = queue.len();
@@ -271,13 +268,20 @@ impl QueueHandler<'_> {
                 } else {
                     "the queue was deleted, because it was not used within its expiry time"
                 };
-                count_drops(cx, DropKind::QueueExpired, dropped, DropSite::Queue(&name), reason);
+                count_drops(
+                    cx,
+                    DropKind::QueueExpired,
+                    dropped,
+                    DropLocation::Queue(&name),
+                    reason,
+                );
                 return;
             }
             // A durable member of a shared subscription keeps the queue while it is offline.
             self.queues.mark_used(cx, self.timers, id);
         }
 
+        // Dispatch the queue and enforce its limits, as after a requeue.
         self.queues.after_requeue(cx, self.timers, self.connections, id);
     }
 
@@ -331,6 +335,7 @@ impl TopologyHandler<'_> {
         mut declaration: QueueDeclaration,
     ) {
         let conn = reply_to.conn;
+        // Reject a declaration that was built for another default queue type than the tenant has.
         let default_type = self.settings.default_queue_type;
         let assumed_type = declaration.default_type.take();
         if assumed_type.is_some_and(|assumed| assumed != default_type) {
@@ -350,13 +355,17 @@ impl TopologyHandler<'_> {
         if is_reserved_name(&declaration.name) {
             return cx.reject(reply_to, RequestError::Reserved);
         }
-        // A dead-letter route takes messages out of the queue. As in RabbitMQ, only the client that
-        // creates the queue needs the permission for that, so a producer can declare it again.
-        let required =
-            (security::Action::Consume, security::ResourceKind::Queue, &declaration.name[..]);
+        // Require the permission to consume for a queue with a dead-letter route, which takes
+        // messages out of it. As in RabbitMQ, only the creator needs it, so a producer can declare
+        // the queue again.
         if declaration.options().dead_letter.is_some()
             && let Some(permissions) = &cx.permissions
-            && let Err(denied) = check_permission(permissions, required)
+            && let Err(denied) = check_permission(
+                permissions,
+                security::Action::Consume,
+                security::ResourceKind::Queue,
+                &declaration.name,
+            )
         {
             cx.deny(conn, denied);
             return cx.reject(reply_to, RequestError::PermissionDenied);
@@ -379,6 +388,7 @@ impl TopologyHandler<'_> {
         mut declaration: QueueDeclaration,
     ) {
         let conn = reply_to.conn;
+        // Copy the declaration out of the connection's read buffer.
         detach_queue(&mut declaration);
         let mut ops = Vec::new();
         let is_stream = declaration.options().is_stream;
@@ -396,21 +406,7 @@ impl TopologyHandler<'_> {
         }
 
         let id = self.queue_handler().create_queue(cx, declaration.clone(), Some(conn), &mut ops);
-        self.owners.record(
-            &cx.shared.authorizer,
-            cx.requester,
-            OwnedKind::Queue,
-            &declaration.name,
-            id.is_durable(),
-            &mut ops,
-        );
-
-        // Dead letters and the appends of a stream queue need the permissions of their creator.
-        let key = match declaration.options().dead_letter.is_some() || is_stream {
-            true => RouteKey::dead_letters(&declaration.name),
-            false => RouteKey::queue(&declaration.name),
-        };
-        self.creators.record(&cx.shared.authorizer, conn, key, id.is_durable(), &mut ops);
+        self.record_queue_creator(cx, conn, id, &declaration, &mut ops);
         if effective.options().dead_letter.is_some() || is_stream {
             let creators =
                 self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declaration);
@@ -427,6 +423,34 @@ impl TopologyHandler<'_> {
             true => cx.reply_after_catalog_change(ops, reply_to, reply),
             false => cx.reply_when_stored(reply_to, ops, reply),
         }
+    }
+
+    /// Records the owner and the creator of a new queue, and adds their rows to `ops`.
+    fn record_queue_creator(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        id: QueueId,
+        declaration: &QueueDeclaration,
+        ops: &mut Vec<Op>,
+    ) {
+        self.owners.record(
+            &cx.shared.authorizer,
+            cx.requester,
+            OwnedKind::Queue,
+            &declaration.name,
+            id.is_durable(),
+            ops,
+        );
+
+        // Record the creator, because dead letters and the appends of a stream queue are authorized
+        // with the creator's permissions.
+        let options = declaration.options();
+        let key = match options.dead_letter.is_some() || options.is_stream {
+            true => RouteKey::dead_letters(&declaration.name),
+            false => RouteKey::queue(&declaration.name),
+        };
+        self.creators.record(&cx.shared.authorizer, conn, key, id.is_durable(), ops);
     }
 
     pub(crate) fn set_prefetch(
@@ -462,59 +486,9 @@ impl DeliveryHandler<'_> {
     }
 }
 
-/// Returns the queues among `routed` that accept a message, and starts its TTL if it has one.
-pub(crate) fn select_queues(
-    queues: &Queues,
-    reorder: &ReorderBuffers<PendingPublish>,
-    cx: &RequestContext<'_>,
-    routed: &[QueueId],
-    message: &mut Message,
-) -> Result<QueueTargets, RequestError> {
-    let budget = cx.shared.resources.budget();
-    let publisher = message.publisher.map(Publisher::Client);
-    let must_wait = publisher.is_some_and(|client| reorder.must_wait(client, budget));
-    let targets = queues.select_targets(routed, message)?;
-    if targets.has_ttl {
-        start_queue_ttl(cx, &mut message.record);
-    }
-    Ok(QueueTargets { must_wait, ..targets })
-}
-
-/// Like [`select_queues`]. With `can_spill`, the queues that are short of memory store the
-/// message, unless the disk is full.
-pub(crate) fn select_or_spill(
-    queues: &Queues,
-    reorder: &ReorderBuffers<PendingPublish>,
-    cx: &RequestContext<'_>,
-    routed: &[QueueId],
-    message: &mut Message,
-    can_spill: bool,
-) -> Result<QueueTargets, RequestError> {
-    let mut targets = select_queues(queues, reorder, cx, routed, message)?;
-    if can_spill && cx.shared.resources.storage_error().is_none() {
-        queues.spill(&mut targets);
-    }
-    Ok(targets)
-}
-
 /// Returns `true` if a client cannot create a queue with this name. The queues of shared
 /// subscriptions have their own lifetime and limits, and a message for a reply address never
 /// reaches a queue of that name.
 fn is_reserved_name(name: &[u8]) -> bool {
     is_shared_queue(name) || name.strip_prefix(INBOX).is_some_and(|rest| rest.starts_with(b"."))
-}
-
-/// Returns the reply inbox that a queue name stands for.
-pub(super) fn inbox_named(name: &[u8]) -> Option<Subject> {
-    let has_prefix = name.strip_prefix(INBOX)?.starts_with(b".");
-    if has_prefix { render::queue_name::parse(name).ok() } else { None }
-}
-
-/// Returns the hash of a connection's client id, if it has a session.
-pub(crate) fn client_hash(
-    connections: &ConnectionStates,
-    sessions: &Sessions,
-    conn: ConnId,
-) -> Option<u64> {
-    sessions.name_of(connections.get(conn)?.session()?).map(hash)
 }

@@ -3,9 +3,9 @@
 
 use broker_api::RequestError;
 use catalog::view_key;
-use storage::WriteMode;
+use storage::{LogId, Op, WriteMode};
 
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::ids::QueueId;
 use crate::context::tables::table;
 use crate::context::write_scope::CrossScopeWrite;
@@ -15,7 +15,7 @@ use crate::publish::pending::PendingCreate;
 use crate::request_context::RequestContext;
 use crate::streams::registry::StreamOrView;
 
-impl BrokerState {
+impl TenantState {
     /// Starts a rollback. It first waits for all earlier writes, because they decide which logs
     /// exist.
     pub(crate) fn on_create_failed(
@@ -32,7 +32,8 @@ impl BrokerState {
         });
     }
 
-    /// Removes the resources that were not stored, and fails the request.
+    /// Undoes a request whose write has failed: removes the subscription, queues and streams that
+    /// it has created in memory, and replies with the error.
     pub(crate) fn rollback_create(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -55,25 +56,36 @@ impl BrokerState {
                 ops.extend(removal_ops);
             }
 
-            let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0));
-            // A new stream also has a write of its own. If that succeeded, other clients may have
-            // published to it, so it stays.
-            let is_stored = cx.shared.engine.bounds(*log).is_some();
-            if !is_stored && let Some(stream) = stream.cloned() {
-                let view = view_key(&stream.name);
-                self.stream_handler().take_stream(cx, &StreamOrView::Stream(stream), &mut ops);
-                // The view that the stream replaced still has its row, so restore it.
-                if let Some(row) = cx.shared.engine.get(table::CATALOG, &view) {
-                    self.catalog.restore(&view, row).expect("the row was decoded before");
-                }
-            }
+            self.remove_unstored_stream(cx, *log, &mut ops);
         }
 
         if !ops.is_empty() {
-            // Most of these rows were never written, but some of a stream's logs may exist.
+            // Write the removals although the creation has failed, because some of a stream's logs
+            // may exist.
             let kind = Some(CrossScopeWrite::Catalog);
             cx.shared.submit_as(kind, ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
         }
         cx.reject(create.reply_to, error);
+    }
+
+    /// Removes the stream to which a log belongs, unless the log was stored.
+    fn remove_unstored_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        log: LogId,
+        ops: &mut Vec<Op>,
+    ) {
+        let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0));
+        // A new stream also has a write of its own. If that succeeded, other clients may have
+        // published to it, so it stays.
+        let is_stored = cx.shared.engine.bounds(log).is_some();
+        if !is_stored && let Some(stream) = stream.cloned() {
+            let view = view_key(&stream.name);
+            self.stream_handler().take_stream(cx, &StreamOrView::Stream(stream), ops);
+            // The view that the stream replaced still has its row, so restore it.
+            if let Some(row) = cx.shared.engine.get(table::CATALOG, &view) {
+                self.catalog.restore(&view, row).expect("the row was decoded before");
+            }
+        }
     }
 }

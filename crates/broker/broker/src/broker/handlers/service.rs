@@ -4,13 +4,13 @@ use broker_api::{ConnId, Reply, RequestError, ServiceCall, detach_record};
 use bytes::Bytes;
 
 use crate::auth::caller::CallerInfo;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::event::{BrokerEvent, EventKind};
 use crate::request_context::RequestContext;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the identity and the current permissions of a connection.
     pub fn caller(&self, conn: ConnId) -> CallerInfo {
         let shared = &self.broker.shared;

@@ -1,4 +1,8 @@
 //! Attaches, detaches and ends sessions, which involves connections, queues, routing and wills.
+//!
+//! A generation is the life of a session from one clean start to its end, and has its own id. A
+//! claim is a stored number with which a connection attaches again after a failover. Such an attach
+//! is called a replay.
 
 pub(crate) mod connection;
 pub(crate) mod leaf_link;
@@ -52,6 +56,8 @@ const ITERATION_BYTES: usize = 1 << 20;
 const ITERATION_READS: usize = 256;
 
 impl SessionHandler<'_> {
+    /// Writes the rows that a protocol keeps for the attached session, and settles the given queue
+    /// deliveries in the same write. A row without a value is removed.
     pub(crate) fn put_session_state(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -73,9 +79,9 @@ impl SessionHandler<'_> {
         }
 
         let mut ops = Vec::from_iter(put.uses_reserve.then_some(Op::UseReserve));
-        // A row that records an in-flight delivery must be removed in a write that also settles the
-        // delivery, even if another such write is in flight. Otherwise a crash between the two
-        // writes would deliver the message again as a new one.
+        // If a row is removed, store the session's cursors in the same write, even if another write
+        // of them is in flight. The row can record an in-flight delivery, and after a crash without
+        // the cursors, that message would be delivered again as a new one.
         if put.rows.iter().any(|(_, value)| value.is_none()) {
             self.sessions.take_cursors_of(id, self.commits, &mut ops);
         }
@@ -144,7 +150,8 @@ impl SessionHandler<'_> {
         if let Some(id) = known
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {
-            // The request waits for `detach_session`, so it must not reference a read buffer.
+            // Another connection has the session, so the request waits for its `detach_session`.
+            // Copy the name, so that it does not keep the read buffer in memory meanwhile.
             attach.name = Bytes::copy_from_slice(&attach.name);
             self.sessions.begin_takeover(cx, id, reply_to, attach);
             let is_waiting = true;
@@ -221,21 +228,21 @@ impl SessionHandler<'_> {
     ) {
         let conn = reply_to.conn;
         let mut ops = Vec::new();
-        let known = self.sessions.id_of(&attach.name);
+        let existing = self.sessions.id_of(&attach.name);
         let is_durable = |id: &SessionId| {
             self.sessions.get(*id).is_some_and(|session| session.expiry.is_durable())
         };
-        let resumed = known.filter(|id| !attach.clean && is_durable(id));
+        let resumed = existing.filter(|id| !attach.clean && is_durable(id));
 
-        // After a failover, the will of the connection is already stored.
-        let is_restored = is_replay(&attach);
+        // A connection that attaches again after a failover reuses the stored row of its will.
+        let is_after_failover = is_replay(&attach);
         let mut will_row = None;
-        if is_restored {
+        if is_after_failover {
             cx.shared.shards.shard_channels.restore.advance(cx.now.instant);
-            will_row = known.and_then(|id| self.sessions.cancel_timers(id));
+            will_row = existing.and_then(|id| self.sessions.cancel_timers(id));
         }
 
-        let ended = match known {
+        let ended_generation = match existing {
             Some(id) if resumed.is_none() => self.end_generation(cx, id, &mut ops),
             Some(_) | None => None,
         };
@@ -245,27 +252,19 @@ impl SessionHandler<'_> {
         };
         self.sessions.set_user(id, user_of(cx, conn));
 
-        // While storage rejects writes, a resumed session keeps its existing row, so that the
-        // client can connect and free space by consuming.
-        let keeps_row = resumed.is_some()
-            && cx.shared.resources.storage_error().is_some()
-            && cx.shared.engine.get(table::SESSIONS, &session_cursor_name(id)).is_some();
+        // While storage rejects writes, keep the stored row, so that the client can still connect.
+        let keeps_row = resumed.is_some() && must_keep_row(cx, id);
         if resumed.is_some() {
             self.sessions.cancel_will(id, cx.shared.engine.clock_ms(), &mut ops);
         }
         let Some((persisted, subscriptions)) =
-            self.sessions.attach(id, conn, &attach, keeps_row || is_restored, &mut ops)
+            self.sessions.attach(id, conn, &attach, keeps_row || is_after_failover, &mut ops)
         else {
             debug_assert!(false, "the session was just found or created");
             return;
         };
 
-        // A failover would end the stored subscriptions of a session that is no longer durable.
-        let can_claim = attach.claim.is_some()
-            && cx.shared.resources.storage_error().is_none()
-            && (resumed.is_none() || attach.expiry.is_durable());
-        // The lowest bit keeps the number from being zero.
-        let claim_number = can_claim.then(|| next_random(self.random) | 1);
+        let claim_number = self.new_claim_number(cx, &attach, resumed);
         let claim = self.sessions.claim(cx, id, attach.claim, claim_number, &mut ops);
         ops.extend(match attach.will {
             Some(will) => self.store_will(cx, id, conn, &attach.name, *will, will_row),
@@ -286,9 +285,9 @@ impl SessionHandler<'_> {
         let is_waiting = false;
         self.connections.entry(conn).attach(id, is_waiting);
 
-        // The connection's own worker sends the reply. Messages go through that worker and would
-        // overtake a reply from another one.
-        if (persisted && !is_restored) || !ops.is_empty() {
+        // Reply after a write if the session is persisted or rows have changed. The result goes to
+        // the connection's own worker, because messages would overtake a reply from another one.
+        if (persisted && !is_after_failover) || !ops.is_empty() {
             // Submit even an empty write, so that the previous connection's writes complete first.
             cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
                 Ok(_) => SessionEvent::Stored { reply_to, attached, session: id }.into(),
@@ -300,9 +299,25 @@ impl SessionHandler<'_> {
             self.on_attach_stored(cx, id, reply_to, attached);
         }
 
-        if let Some(ended) = ended {
-            schedule_state_removal(cx, ended);
+        if let Some(ended_generation) = ended_generation {
+            schedule_state_removal(cx, ended_generation);
         }
+    }
+
+    /// Returns a random number for the claim that `attach` requests, or `None` if it gets none.
+    fn new_claim_number(
+        &mut self,
+        cx: &RequestContext<'_>,
+        attach: &AttachSession,
+        resumed: Option<SessionId>,
+    ) -> Option<u64> {
+        // Grant a claim only if it can be stored. Grant none for a resumed session that is no
+        // longer durable, because a failover would end its stored subscriptions.
+        let can_claim = attach.claim.is_some()
+            && cx.shared.resources.storage_error().is_none()
+            && (resumed.is_none() || attach.expiry.is_durable());
+        // The lowest bit keeps the number from being zero.
+        can_claim.then(|| next_random(self.random) | 1)
     }
 
     /// Returns `true` if the delivery of a client's messages depends on its session, which only the
@@ -342,8 +357,9 @@ impl SessionHandler<'_> {
         reply_to: ReplyTo,
         attached: Box<SessionAttached>,
     ) {
-        // The client can acknowledge its reserved deliveries as soon as it has the reply, so they
-        // must follow the reply at once.
+        // Load the messages of the session's unacknowledged queue deliveries before the reply. They
+        // must follow it at once, because the client can acknowledge them as soon as it has the
+        // reply.
         let (wanted, bytes) = self.queues.read_held(cx, id);
         if wanted.is_empty() {
             return self.finish_attach(cx, id, reply_to, attached);
@@ -363,6 +379,8 @@ impl SessionHandler<'_> {
         mut attached: Box<SessionAttached>,
     ) {
         if !self.sessions.confirm_attach(&cx.shared.authorizer, id, reply_to.conn, &mut attached) {
+            // The connection has closed or is being taken over, so unload the messages that were
+            // read for it.
             return self.queues.evict_held(id);
         }
         if attached.present {
@@ -393,7 +411,8 @@ impl SessionHandler<'_> {
         let permissions = cx.shared.authorizer.permissions(conn);
         let mut ops = Vec::new();
         for (number, queue, (exchange, filter)) in shares {
-            // Create the queue again if it was deleted.
+            // Join each shared queue that the client may still consume. Create the queue again if
+            // it was deleted.
             if can_consume(&permissions, &queue)
                 && self.create_shared_queue(cx, &queue, &exchange, &filter, &mut ops).is_ok()
             {
@@ -429,12 +448,13 @@ impl SessionHandler<'_> {
         self.admission().admit_detach(cx, &mut detach);
         self.queues.hold_for_session(conn, id, &detach.keep);
         self.queue_handler().remove_consumers(cx, conn);
-        // The client sends blocked publishes again on its next connection.
+        // Drop the blocked publishes, because the client sends them again on its next connection.
         drop_blocked(self.blocked, cx, conn);
 
         let handover =
             detach.handover.map(|handover| Box::new((cx.shared.authorizer.epoch(), handover)));
-        if !self.sessions.detach(self.commits, id, conn, handover, detach.expiry) {
+        let was_owner = self.sessions.detach(self.commits, id, conn, handover, detach.expiry);
+        if !was_owner {
             return;
         }
 
@@ -597,17 +617,20 @@ impl SessionHandler<'_> {
         mut batch: CatchUpBatch,
     ) -> bool {
         self.sessions.charge_read(cx, batch.work());
-        // A step of a permission check takes about as long as reading a byte.
+        // Shorten the batch to the records whose permissions can be checked in one turn. Charge
+        // those checks to the read budget too: one step takes about as long as reading one byte.
         let permissions = cx.shared.authorizer.permissions(plan.owner);
         let steps = batch.limit_to_turn(&permissions);
         self.sessions.charge_read(cx, steps);
 
+        // Leave out the records that were copied from other streams, if the client is denied them.
         if batch.messages.iter().any(|(_, message)| is_copy(message))
             && denies_copies(self.catalog, &permissions, plan.log)
         {
             batch.messages.retain(|(_, message)| !is_copy(message));
         }
 
+        // Also leave out the copies that an edge site keeps only to upload them.
         let is_sync_buffer = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM]
             .into_iter()
             .filter_map(|name| self.catalog.stream(name.as_bytes()))
@@ -626,6 +649,13 @@ impl SessionHandler<'_> {
             batch,
         )
     }
+}
+
+/// Returns `true` if a resumed session keeps its existing row because storage rejects writes.
+/// The client can then still connect, and free space by consuming.
+fn must_keep_row(cx: &RequestContext<'_>, id: SessionId) -> bool {
+    cx.shared.resources.storage_error().is_some()
+        && cx.shared.engine.get(table::SESSIONS, &session_cursor_name(id)).is_some()
 }
 
 impl ReadHandler<'_> {
@@ -667,6 +697,7 @@ impl ReadHandler<'_> {
                     // `on_catch_up_loaded` continues the session.
                     return false;
                 }
+                // Skip a failed read. It has been counted in `reads`, so the loop still ends.
                 Err(_) => continue,
             };
             bytes += batch.bytes;

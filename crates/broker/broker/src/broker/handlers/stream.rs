@@ -1,4 +1,9 @@
 //! Creates, describes, alters, purges and deletes streams and views.
+//!
+//! A view presents one subject of another stream as a topic, and a filter view all subjects that
+//! match a filter. A listed view exists only in memory, as the result of a topic listing. A view is
+//! promoted when a new stream takes over its subject. A capture lease makes the broker store even
+//! the transient messages of a subject for a while.
 
 pub(crate) mod add_partitions;
 pub(crate) mod alter;
@@ -36,13 +41,13 @@ use storage::{LogId, Op, WriteMode};
 use self::alter::{check_processing, check_uploaded, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
+use super::capture::{register_capture, renew_capture_lease};
 use super::sharding::catalog_copy::tombstone;
 use crate::auth::audit::details;
 use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::{StreamHandler, TopologyHandler};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::record_rules::complete_retention;
-use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
 use crate::broker::handlers::stream::alter::check_removal;
 use crate::broker::handlers::stream::fetch::partition_source;
@@ -54,27 +59,23 @@ use crate::context::tables::{DEFAULT_STREAM, SPOOL, allocate_log, catalog_ops};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
-use crate::limits::memory::{Priority, available};
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
-use crate::routing::router::{index_memory, lease_memory};
-use crate::routing::target::{is_private, is_service_filter, target_stream_of};
+use crate::routing::router::index_memory;
+use crate::routing::target::{is_private, is_service_filter};
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::shared::SharedState;
-use crate::streams::compaction::remove_checkpoint_op;
+use crate::streams::compaction::remove_cleaner_state_op;
 use crate::streams::gate::{Access, matched_bytes};
 use crate::streams::purge::{PendingPurge, PurgedStream};
 use crate::streams::registry::{
-    StreamOrView, all_streams, durability_of, find_filter_view, find_stream, store_stream,
-    stream_name,
+    StreamOrView, all_streams, durability_of, find_filter_view, find_stream, is_stream_queue,
+    store_stream, stream_name,
 };
 use crate::streams::source::PartitionSource;
 use crate::streams::{StreamEvent, sources, views};
 
-/// Duration of a capture lease: how long non-persistent messages are stored after a view was last
-/// read.
-const LEASE_MS: i64 = 30_000;
 /// The offset gap that a promoted stream leaves for writes to its predecessor log that are still in
 /// flight. Backpressure stops reading sockets long before this many writes are pending.
 const IN_FLIGHT_OFFSETS_MAX: u64 = 1 << 18;
@@ -84,7 +85,7 @@ const CURSORS_MAX: usize = 10_000;
 /// Maximum number of streams per describe request.
 const DESCRIBE_MAX: usize = 10_000;
 
-impl BrokerHandle {
+impl TenantHandle {
     pub(crate) fn purge_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -136,7 +137,8 @@ impl StreamHandler<'_> {
         }
     }
 
-    /// Describes streams. `remote` has the subjects that have records on other shards.
+    /// Describes the given streams, or all of them if `streams` is `None`. `remote` has the
+    /// subjects that have records on other shards.
     pub(super) fn describe_found(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -154,28 +156,23 @@ impl StreamHandler<'_> {
                     return;
                 }
 
-                let listed = all_streams(self.catalog, &cx.shared.shards);
-                let names = listed.iter().map(|status| &status.name);
-                if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
-                    return cx.reject(reply_to, error);
+                match self.describable_streams(cx) {
+                    Ok(statuses) => statuses,
+                    Err(error) => return cx.reject(reply_to, error),
                 }
-                listed
-                    .into_iter()
-                    .filter(|status| {
-                        cx.can_access_stream(self.catalog, Action::Describe, &status.name)
-                    })
-                    .collect()
             }
             Some(streams) if streams.len() > DESCRIBE_MAX => {
                 return cx.reject(reply_to, RequestError::Limit(Limit::StreamsPerRequest));
             }
             Some(streams) => streams
                 .into_iter()
-                .map(|stream| match self.find_allowed(cx, &stream, create, remote, &mut ops) {
-                    Ok(found) => self.status_of(cx, &found, stream),
-                    Err(error) => {
-                        self.report_describe_error(cx, reply_to.conn, &stream, &error);
-                        error_status(stream, error)
+                .map(|stream| {
+                    match self.find_or_create_if_allowed(cx, &stream, create, remote, &mut ops) {
+                        Ok(found) => self.status_of(cx, &found, stream),
+                        Err(error) => {
+                            self.report_describe_error(cx, reply_to.conn, &stream, &error);
+                            error_status(stream, error)
+                        }
                     }
                 })
                 .collect(),
@@ -183,11 +180,24 @@ impl StreamHandler<'_> {
 
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
-            // The lookup of a view starts to capture its subject.
+            // The lookup of a view starts to capture its subject. Reply only when the direct routes
+            // that bypass the capture are closed.
             self.confirmation_handler().reply_after_revocations(cx, reply_to, reply, None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }
+    }
+
+    /// Lists all streams that the client is permitted to describe.
+    fn describable_streams(
+        &self,
+        cx: &RequestContext<'_>,
+    ) -> Result<Vec<StreamStatus>, RequestError> {
+        let mut listed = all_streams(self.catalog, &cx.shared.shards);
+        let names = listed.iter().map(|status| &status.name);
+        cx.check_matching_cost(|| matched_bytes(self.catalog, names))?;
+        listed.retain(|status| cx.can_access_stream(self.catalog, Action::Describe, &status.name));
+        Ok(listed)
     }
 
     /// Records a denial or a reached limit that only one status of a reply reports.
@@ -200,7 +210,7 @@ impl StreamHandler<'_> {
     ) {
         if *error == RequestError::PermissionDenied {
             let name = stream_name(self.catalog, stream).map_or(&b""[..], |name| name);
-            cx.deny(conn, describe_permission((Action::Describe, ResourceKind::Stream, name)));
+            cx.deny(conn, describe_permission(Action::Describe, ResourceKind::Stream, name));
         } else if let RequestError::Limit(limit) = error {
             model::reached_limits::report(limit.name());
         }
@@ -208,7 +218,7 @@ impl StreamHandler<'_> {
 
     /// Looks up or creates a stream or view, subject to the requester's describe and create
     /// permissions.
-    fn find_allowed(
+    fn find_or_create_if_allowed(
         &mut self,
         cx: &mut RequestContext<'_>,
         stream: &StreamRef,
@@ -219,34 +229,35 @@ impl StreamHandler<'_> {
         let name = stream_name(self.catalog, stream);
         let allowed =
             |action| name.is_none_or(|name| cx.can_access_stream(self.catalog, action, name));
-        let is_hidden = |name: &Bytes| {
+        let is_describe_denied = |name: &Bytes| {
             cx.requester.is_some_and(|conn| {
                 let permissions = cx.shared.authorizer.permissions(conn);
                 permissions.denies(Action::Describe, ResourceKind::Stream, name)
             })
         };
         // A client that can create a stream can also describe it, unless that is denied explicitly.
-        let can_describe =
-            allowed(Action::Describe) || (allowed(Action::Create) && !name.is_some_and(is_hidden));
+        let can_describe = allowed(Action::Describe)
+            || (allowed(Action::Create) && !name.is_some_and(is_describe_denied));
         if !can_describe {
             return Err(RequestError::PermissionDenied);
         }
 
         let can_create = create && allowed(Action::Create);
         let found = self.find_or_create(cx, stream, can_create, remote, ops);
+        // If only a missing permission has prevented the creation, record the denial. The client
+        // still gets `NotFound`.
         if create
             && !can_create
             && matches!(found, Err(RequestError::NotFound))
             && let (Some(conn), StreamRef::Name(name)) = (cx.requester, stream)
         {
-            cx.deny(conn, describe_permission((Action::Create, ResourceKind::Stream, name)));
+            cx.deny(conn, describe_permission(Action::Create, ResourceKind::Stream, name));
         }
         found
     }
 
-    /// Returns the stream or view of a name. An unknown name becomes a view if its subject has
-    /// records. Otherwise `create` makes it a view if a stream captures the subject, or else a
-    /// stream.
+    /// Returns the stream or view that a client refers to. One that is not stored yet is passed to
+    /// [`Self::create_on_lookup`].
     fn find_or_create(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -256,31 +267,50 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
         if let Some(view) = find_filter_view(self.catalog, stream) {
+            // A filter view that has exceeded the limit on partitions has no logs.
             return match view.logs.is_empty() {
                 true => Err(RequestError::Limit(Limit::PartitionsPerExistingView)),
                 false => Ok(StreamOrView::Stream(view.clone())),
             };
         }
 
-        // A listed view gets a row when a client asks for it, and keeps its id.
-        let listed = match find_stream(self.catalog, stream) {
-            Some(StreamOrView::View(view)) if self.catalog.is_listed(&view.name) => Some(view),
+        match find_stream(self.catalog, stream) {
+            // A listed view is stored when a client asks for it, and keeps its id.
+            Some(StreamOrView::View(view)) if self.catalog.is_listed(&view.name) => {
+                self.create_on_lookup(cx, &view.name, Some(&view), create, remote, ops)
+            }
             Some(found) => {
                 if let StreamOrView::View(view) = &found {
                     renew_capture_lease(cx, &view.subject);
                 }
-                return Ok(found);
+                Ok(found)
             }
-            None if !cx.shared.shards.is_home() => return Err(RequestError::NotFound),
-            None => None,
-        };
+            None => match stream {
+                // Only the tenant's home shard creates streams and views.
+                StreamRef::Name(name) if cx.shared.shards.is_home() => {
+                    self.create_on_lookup(cx, name, None, create, remote, ops)
+                }
+                StreamRef::Name(_) | StreamRef::Id(_) => Err(RequestError::NotFound),
+            },
+        }
+    }
 
-        let name = match (&listed, stream) {
-            (Some(View { name, .. }), _) | (None, StreamRef::Name(name)) => name,
-            (None, StreamRef::Id(_)) => return Err(RequestError::NotFound),
-        };
-        // Only the default tenant has the audit stream.
-        if name == AUDIT_STREAM && !cx.shared.tenant.is_empty() {
+    /// Creates the changelog, view or stream that a name stands for.
+    ///
+    /// The name becomes a view if its subject has records. Otherwise it needs `create`, and becomes
+    /// a view if a stream captures the subject, or else a stream. `listed` is the listed view of
+    /// the name, and `remote` has the subjects with records on other shards.
+    fn create_on_lookup(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        name: &Bytes,
+        listed: Option<&View>,
+        create: bool,
+        remote: &HashSet<Subject>,
+        ops: &mut Vec<Op>,
+    ) -> Result<StreamOrView, RequestError> {
+        let is_default_tenant = cx.shared.tenant.is_empty();
+        if name == AUDIT_STREAM && !is_default_tenant {
             return Err(RequestError::NotFound);
         }
         if self.coordinators.is_changelog(name) {
@@ -288,6 +318,7 @@ impl StreamHandler<'_> {
                 self.transaction_handler().create_changelog(cx, name, ops),
             ));
         }
+        // Clients cannot use the spool, the internal stream that stores messages for queues.
         if name == SPOOL {
             return Err(RequestError::InvalidName);
         }
@@ -302,24 +333,17 @@ impl StreamHandler<'_> {
         };
         let has_records = match cx.is_local(log) {
             true => views::has_records(cx.shared.engine.as_ref(), log, &subject),
+            // A listing finds only subjects that have records.
             false => listed.is_some() || remote.contains(&subject),
         };
-        // A subject that is spread over several partitions has no view, which would miss most of
-        // it.
-        let is_spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
-        if !is_spread && (has_records || (is_captured && create)) {
-            self.admission().admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
-            let view = View {
-                name: Bytes::copy_from_slice(name),
-                id: listed.as_ref().map_or_else(|| random_id(self.random), |view| view.id),
-                subject: subject.clone(),
-                log: log.0,
-            };
-            let mut changes = Vec::new();
-            self.catalog.add_view(view.clone(), &mut changes);
-            ops.extend(catalog_ops(changes));
-            renew_capture_lease(cx, &subject);
-            return Ok(StreamOrView::View(view));
+        // Create no view of a subject that is spread over several partitions. A view reads one log,
+        // so it would miss most of the records.
+        let spans_partitions =
+            target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
+        if !spans_partitions && (has_records || (is_captured && create)) {
+            return self
+                .create_subject_view(cx, name, &subject, log, listed, ops)
+                .map(StreamOrView::View);
         }
 
         // One request creates a limited number of streams. The client asks again for the others.
@@ -337,6 +361,32 @@ impl StreamHandler<'_> {
         self.create_stream(cx, &declaration, ops).map(StreamOrView::Stream)
     }
 
+    /// Stores the view of a subject in `log`. It keeps the id of the `listed` view, if there is one.
+    fn create_subject_view(
+        &mut self,
+        cx: &RequestContext<'_>,
+        name: &Bytes,
+        subject: &Subject,
+        log: LogId,
+        listed: Option<&View>,
+        ops: &mut Vec<Op>,
+    ) -> Result<View, RequestError> {
+        self.admission().admit(cx, Lifetime::Shared, 2 * view_memory(name, subject))?;
+
+        let view = View {
+            name: Bytes::copy_from_slice(name),
+            id: listed.map_or_else(|| random_id(self.random), |view| view.id),
+            subject: subject.clone(),
+            log: log.0,
+        };
+        let mut changes = Vec::new();
+        self.catalog.add_view(view.clone(), &mut changes);
+        ops.extend(catalog_ops(changes));
+        renew_capture_lease(cx, subject);
+        Ok(view)
+    }
+
+    /// Creates a stream for a client. A dry run only returns the status that it would have.
     pub(crate) fn declare_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -347,8 +397,8 @@ impl StreamHandler<'_> {
         if declaration.dry_run {
             let reply = match self.catalog.check_stream(declaration) {
                 Ok(_) => {
-                    // The stream does not exist, so its status starts from the empty one of an
-                    // error.
+                    // There is no stream to describe. Use `error_status` only to get an empty
+                    // status, clear its error, and fill in the declared settings.
                     let mut status = error_status(requested, RequestError::NotFound);
                     status.error = None;
                     status.partitions = self.partitions(cx, declaration);
@@ -391,20 +441,7 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) -> Result<Stream, RequestError> {
         let filters = self.catalog.check_stream(declaration)?;
-        if filters.iter().any(is_service_filter) && !security::is_service_stream(&declaration.name)
-        {
-            return Err(RequestError::Reserved);
-        }
-        if self.coordinators.is_changelog(&declaration.name) {
-            return Err(RequestError::Reserved);
-        }
-
-        let mut retention = declaration.retention.clone();
-        complete_retention(self.coordinators, &mut retention)?;
-        add_partitions::check_partitions(cx, declaration.partitions)?;
-        check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
-        self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
-        self.check_stream_count(cx)?;
+        let retention = self.check_creation(cx, declaration, &filters)?;
 
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
         let sessions = self.sessions_overlapping(cx, &filters);
@@ -414,24 +451,21 @@ impl StreamHandler<'_> {
         let creator = || encoded_requester(cx);
         sources::resolve(self.catalog, &declaration.name, None, &mut options, creator)?;
 
-        let route_bytes: usize =
-            filters.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
-        let cursor_bytes = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
-        // The metadata is in the catalog and in its row.
-        let stream_bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
-        let rule_bytes = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
-        let bytes = stream_bytes + route_bytes + cursor_bytes + rule_bytes;
+        let bytes = creation_memory(&filters, &options, &retention, partitions, sessions.len());
         self.admission().admit(cx, Lifetime::Shared, bytes)?;
 
+        // The predecessor is the log from which views have read the stream's subjects so far. The
+        // stream's offsets continue after its end.
         let predecessor = self.predecessor_log(cx.shared, &filters);
-        let inherited = predecessor.map(|promoted| promoted.log);
+        let inherited_log = predecessor.map(|promoted| promoted.log);
+        // On an edge site, the upload buffer must still be able to copy each record once.
         check_uploaded(
             self.catalog,
             &declaration.name,
             &filters,
             &options,
             &declaration.retention,
-            inherited,
+            inherited_log,
         )?;
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
@@ -475,10 +509,35 @@ impl StreamHandler<'_> {
         submit_creation(cx, &stream, create_ops.clone());
         ops.extend(create_ops);
 
-        // The catalog's copy shares its options with other streams.
+        // Continue with the catalog's copy, which saves memory by sharing its options with other
+        // streams.
         let stream = self.catalog.stream(&stream.name).expect("the stream was just added").clone();
         self.activate_stream(cx, &stream);
         Ok(stream)
+    }
+
+    /// Checks a new stream against reserved names and limits. Returns its completed retention.
+    fn check_creation(
+        &self,
+        cx: &RequestContext<'_>,
+        declaration: &StreamDeclaration,
+        filters: &[Filter],
+    ) -> Result<Retention, RequestError> {
+        if filters.iter().any(is_service_filter) && !security::is_service_stream(&declaration.name)
+        {
+            return Err(RequestError::Reserved);
+        }
+        if self.coordinators.is_changelog(&declaration.name) {
+            return Err(RequestError::Reserved);
+        }
+
+        let mut retention = declaration.retention.clone();
+        complete_retention(self.coordinators, &mut retention)?;
+        add_partitions::check_partitions(cx, declaration.partitions)?;
+        check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
+        self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
+        self.check_stream_count(cx)?;
+        Ok(retention)
     }
 
     /// Records the requester as the owner of a new stream, and as the creator of its rules.
@@ -578,14 +637,17 @@ impl StreamHandler<'_> {
         cx.record_change(reply_to.conn, "delete stream", found.name(), String::new);
         let purge =
             PendingPurge::before_removal(&*cx.shared.engine, &cx.shared.router, reply_to, &found);
-        let step = StreamEvent::Purge(Box::new(purge));
+        let purge_event = StreamEvent::Purge(Box::new(purge));
 
-        // Queues first get the records that are still on other shards.
+        // Before the purge starts, wait for the records that are still on other shards, so that
+        // bound queues get them. `wait_for_relays` returns the event if it need not wait.
         if let StreamOrView::Stream(stream) = &found {
             self.relay_handler().drain_relays(cx, reply_to.conn, &stream.logs);
         }
-        if let Some(step) = wait_for_relays(self.confirmations, cx, reply_to, step.into()) {
-            cx.post(cx.worker, step);
+        if let Some(purge_event) =
+            wait_for_relays(self.confirmations, cx, reply_to, purge_event.into())
+        {
+            cx.post(cx.worker, purge_event);
         }
     }
 
@@ -604,7 +666,8 @@ impl StreamHandler<'_> {
         }
 
         let mut changes = Vec::new();
-        // A host gets this change with the catalog of the home.
+        // Update the streams that copy from the deleted one. Only the home does so, because other
+        // shards get the change with its catalog.
         if cx.shared.shards.is_home() {
             for copy in sources::copies_after_deletion(self.catalog, found.name()) {
                 self.catalog.add_stream(copy, &mut changes);
@@ -632,6 +695,7 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) {
         self.owners.remove(OwnedKind::Stream, &stream.name, ops);
+        // Forget who created the stream's rules, by recording a change to options without rules.
         self.record_rule_creators(cx, &stream.name, &stream.options, &<_>::default(), ops);
         cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
         if let Some(affected) = cx.shared.authorizer.remove_stream(&stream.name) {
@@ -644,14 +708,15 @@ impl StreamHandler<'_> {
         self.consumers.remove_stream(cx, self.timers, stream, ops);
         self.tail_readers.end_on_logs(cx, &stream.logs);
 
-        // A host has only the logs of its own partitions.
+        // Drop the logs that this shard has. The home has one for every partition, and any other
+        // shard only for the partitions that it stores.
         let exists = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
         ops.extend(stream.logs.iter().map(|log| LogId(*log)).filter(exists).map(Op::DropLog));
         if stream.retention.cleanup.compacts() {
-            ops.extend(stream.logs.iter().map(|log| remove_checkpoint_op(LogId(*log))));
+            ops.extend(stream.logs.iter().map(|log| remove_cleaner_state_op(LogId(*log))));
         }
         for log in &stream.logs {
-            self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
+            self.bookmarks.remove_log(cx.engine(), LogId(*log), ops);
             self.commits.on_log_deleted(|log| cx.engine().bounds(log).is_some());
             self.compactor.forget_log(LogId(*log));
             self.pins.forget_log(LogId(*log));
@@ -671,32 +736,8 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         mut alter: Alter,
     ) {
-        let old = match find_stream(self.catalog, &alter.stream) {
-            None if find_filter_view(self.catalog, &alter.stream).is_some() => {
-                return cx.reject(reply_to, NO_OWN_SETTINGS);
-            }
-            None => return cx.reject(reply_to, RequestError::NotFound),
-            Some(StreamOrView::View(_)) => return cx.reject(reply_to, NO_OWN_SETTINGS),
-            Some(StreamOrView::Stream(stream)) => stream,
-        };
-
-        // Of the internal streams, only the default stream can be changed, and only its limits.
-        if old.internal && (old.name != DEFAULT_STREAM || !has_only_limits(&alter.retention)) {
-            return cx.reject(reply_to, RequestError::Reserved);
-        }
-
-        if let Err(error) = complete_retention(self.coordinators, &mut alter.retention) {
-            return cx.reject(reply_to, error);
-        }
-        alter.retention.rules = alter.retention.rules.or_else(|| old.retention.rules.clone());
-        // Reject early, so that settings that the engine cannot store do not take effect in memory.
-        if let Some(error) = cx.shared.resources.storage_error()
-            && !alter.dry_run
-        {
-            return cx.reject(reply_to, error);
-        }
-        let stream = match self.altered(cx, &old, &alter) {
-            Ok(stream) => stream,
+        let (old, stream) = match self.plan_alteration(cx, &mut alter) {
+            Ok(planned) => planned,
             Err(error) => return cx.reject(reply_to, error),
         };
 
@@ -716,22 +757,75 @@ impl StreamHandler<'_> {
             }
         }
 
-        // These limits need a measurement of the stored records, for which the reply waits.
+        // If a byte limit was added or removed, or the limit per subject has changed, reply only
+        // after the stored records have been measured for it.
         let limits =
             |retention: &Retention| (retention.max_bytes.is_some(), retention.max_per_subject);
-        let is_measured_now = limits(&old.retention) != limits(&stream.retention);
+        let needs_measurement = limits(&old.retention) != limits(&stream.retention);
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(
             StreamOrView::Stream(stream).status(&cx.shared.shards, requested),
         )));
         if ops.is_empty() {
             cx.reply(reply_to, reply);
-        } else if is_measured_now {
+        } else if needs_measurement {
             cx.reply_after_new_limit(ops, &old.logs, reply_to, reply);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }
     }
+
+    /// Fills in the retention settings that a change leaves open, and validates the change.
+    /// Returns the stream before and after it, without applying it.
+    fn plan_alteration(
+        &self,
+        cx: &RequestContext<'_>,
+        alter: &mut Alter,
+    ) -> Result<(Stream, Stream), RequestError> {
+        let old = match find_stream(self.catalog, &alter.stream) {
+            None if find_filter_view(self.catalog, &alter.stream).is_some() => {
+                return Err(NO_OWN_SETTINGS);
+            }
+            None => return Err(RequestError::NotFound),
+            Some(StreamOrView::View(_)) => return Err(NO_OWN_SETTINGS),
+            Some(StreamOrView::Stream(stream)) => stream,
+        };
+
+        // Of the internal streams, only the default stream can be changed, and only its limits.
+        if old.internal && (old.name != DEFAULT_STREAM || !has_only_limits(&alter.retention)) {
+            return Err(RequestError::Reserved);
+        }
+
+        complete_retention(self.coordinators, &mut alter.retention)?;
+        if alter.retention.rules.is_none() {
+            alter.retention.rules.clone_from(&old.retention.rules);
+        }
+        // Reject early, so that settings that the engine cannot store do not take effect in memory.
+        if let Some(error) = cx.shared.resources.storage_error()
+            && !alter.dry_run
+        {
+            return Err(error);
+        }
+        let new = self.altered(cx, &old, alter)?;
+        Ok((old, new))
+    }
+}
+
+/// Returns the memory of a new stream, with its routes and the cursors of the matching sessions.
+fn creation_memory(
+    filters: &[Filter],
+    options: &StreamOptions,
+    retention: &Retention,
+    partitions: usize,
+    sessions: usize,
+) -> usize {
+    let route_bytes: usize =
+        filters.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
+    let cursor_bytes = sessions * partitions * (CURSOR_BYTES + ROW_BYTES);
+    // The metadata is in the catalog and in its row.
+    let stream_bytes = stream_memory(filters, partitions) + 2 * options_memory(options);
+    let rule_bytes = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
+    stream_bytes + route_bytes + cursor_bytes + rule_bytes
 }
 
 impl TopologyHandler<'_> {
@@ -749,7 +843,8 @@ impl TopologyHandler<'_> {
             self.queue_handler().remove_queue(cx, found.name());
         }
 
-        // Other shards delete their records only for a tombstone.
+        // Store a tombstone if other shards have records, because they delete them only when they
+        // see it.
         let mut ops = Vec::new();
         match &found {
             StreamOrView::Stream(stream) if !stream.shards.is_empty() => {
@@ -811,23 +906,6 @@ fn source_to_purge(
     Ok(source)
 }
 
-/// Registers the current definition of a stream in the router, so that it captures its
-/// subjects.
-pub(crate) fn register_capture(cx: &RequestContext<'_>, stream: &Stream) {
-    if !stream.internal
-        && let Some(first) = stream.logs.first()
-    {
-        if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(stream)) {
-            cx.shared.reauthorize(affected);
-        }
-        let target = target_stream_of(stream);
-        cx.shared.router.update(|router| {
-            router.clear_capture(*first);
-            router.set_capture(*first, target);
-        });
-    }
-}
-
 /// Returns the settings of a stream that is created because a client has used its name.
 pub(super) fn inherited_retention() -> Retention {
     Retention { rules: Some(RecordRules::inherited().into()), ..Retention::default() }
@@ -842,24 +920,6 @@ fn has_only_limits(retention: &Retention) -> bool {
             .rules
             .as_ref()
             .is_none_or(|rules| rules.schema.is_none() && !rules.uses_append_time)
-}
-
-/// Starts or renews the capture lease of a subject. While it lasts, non-persistent messages are
-/// stored too.
-pub(crate) fn renew_capture_lease(cx: &RequestContext<'_>, subject: &Subject) {
-    let until = cx.now.unix_ms + LEASE_MS;
-    let mut lease = cx.shared.router.read().lease_of(subject);
-    if lease.is_none() && lease_memory(subject) <= available(cx.budget(), Priority::Bulk) {
-        lease = cx.shared.router.update(|router| router.lease(subject));
-    }
-
-    if cx.shared.router.has_unannounced_revocations() {
-        // Any event makes the worker tell the publishers.
-        cx.shared.post(cx.worker, EventKind::Noop);
-    }
-    if let Some(lease) = lease {
-        lease.store(until, Ordering::Relaxed);
-    }
 }
 
 fn error_status(requested: StreamRef, error: RequestError) -> StreamStatus {

@@ -1,4 +1,7 @@
 //! One round of delivery: it handles the deadlines, plans a read and delivers the result.
+//!
+//! A push consumer has a binding while it has a subscriber. The binding holds the flow control
+//! window and the time of the next heartbeat. A pin reserves a pull consumer for one client.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use crate::consumers::reader::{ReadOutput, ReadPlan, ReadPosition, removals};
 use crate::consumers::receivers::{OutputKind, Receiver, ReceiverLookup, Receivers, address_of};
 use crate::context::Context;
 use crate::context::timers::add_ms;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::limits::memory::{self, Priority};
 
 /// Maximum number of records that one round delivers, and of deadlines that it handles.
@@ -69,19 +72,11 @@ impl Consumer {
         let unix_ms = round.cx.now().unix_ms;
         self.round += 1;
 
-        self.handle_ack_deadlines(round);
-        self.pin.take_if(|pin| pin.until_ms <= clock_ms);
-        if let Some(throttle) = &mut self.throttle {
-            throttle.resume_ms.take_if(|resume_ms| *resume_ms <= clock_ms);
-        }
-        if self.is_stopped() {
-            self.end_all_pulls(round, PullEnd::PartitionsAdded);
-        } else if self.pulls.due_ms() <= clock_ms {
-            self.handle_pull_deadlines(round);
-        }
+        self.handle_passed_deadlines(round);
         let can_push = self.update_binding(round);
 
-        if self.inactive_at(clock_ms, unix_ms) <= clock_ms {
+        let is_inactive_too_long = self.inactive_at(clock_ms, unix_ms) <= clock_ms;
+        if is_inactive_too_long {
             if self.pulls.is_empty() {
                 return RoundStart::Expired;
             }
@@ -95,25 +90,53 @@ impl Consumer {
             return RoundStart::Idle;
         }
 
-        let round_max = if self.is_paced() { PACED_RECORDS } else { ROUND_RECORDS };
-        let credit = if can_push { round_max } else { self.pulls.credit(round_max) };
+        let records_per_round = if self.is_paced() { PACED_RECORDS } else { ROUND_RECORDS };
+        let wanted_records =
+            if can_push { records_per_round } else { self.pulls.credit(records_per_round) };
         let is_throttled = self.resume_ms().is_some();
-        if is_throttled || credit == 0 {
+        if is_throttled || wanted_records == 0 {
             return RoundStart::Idle;
         }
         let Some(bounds) = round.cx.engine().bounds(self.log()) else { return RoundStart::Idle };
 
-        // Records that the log has removed count against the pending limit until a read finds them.
-        let room = self.pending_room(round.cx);
-        let mut suspects = Vec::new();
-        if room == 0 || self.acks.lowest().is_some_and(|lowest| lowest < bounds.first) {
-            suspects = self.suspects(&bounds);
+        // Unacknowledged records count against the pending limit even after the log has removed
+        // them. If the limit is reached or the log's start has passed one, let the read check
+        // which of them still exist.
+        let free_pending_slots = self.pending_room(round.cx);
+        let mut possibly_removed = Vec::new();
+        let has_pending_before_log_start =
+            || self.acks.lowest().is_some_and(|lowest| lowest < bounds.first);
+        if free_pending_slots == 0 || has_pending_before_log_start() {
+            possibly_removed = self.suspects(&bounds);
+            // Save the log's count of removed records, to skip the check until it changes.
             self.checked_removals = removals(&bounds);
         }
 
-        let redeliveries: Vec<u64> = self.acks.ready().take(credit).collect();
-        let limit = room.min(credit - redeliveries.len());
-        RoundStart::Read(ReadPlan { redeliveries, limit, ..self.plan(suspects, unix_ms) })
+        // Redeliveries go first. They are already pending, so only new records need a free slot.
+        let redeliveries: Vec<u64> = self.acks.ready().take(wanted_records).collect();
+        let new_records = free_pending_slots.min(wanted_records - redeliveries.len());
+        RoundStart::Read(ReadPlan {
+            redeliveries,
+            limit: new_records,
+            ..self.plan(possibly_removed, unix_ms)
+        })
+    }
+
+    /// Handles the deadlines of acknowledgements, the pin, the throttle and the pull requests. A
+    /// stopped consumer ends all of its pull requests.
+    #[inline]
+    fn handle_passed_deadlines(&mut self, round: &mut Round<'_, impl Context>) {
+        let clock_ms = round.clock_ms;
+        self.handle_ack_deadlines(round);
+        self.pin.take_if(|pin| pin.until_ms <= clock_ms);
+        if let Some(throttle) = &mut self.throttle {
+            throttle.resume_ms.take_if(|resume_ms| *resume_ms <= clock_ms);
+        }
+        if self.is_stopped() {
+            self.end_all_pulls(round, PullEnd::PartitionsAdded);
+        } else if self.pulls.due_ms() <= clock_ms {
+            self.handle_pull_deadlines(round);
+        }
     }
 
     /// Returns the number of new records that the consumer can deliver without an acknowledgement.
@@ -131,15 +154,21 @@ impl Consumer {
     /// Makes overdue records ready for redelivery, unless they have reached the delivery limit.
     fn handle_ack_deadlines(&mut self, round: &mut Round<'_, impl Context>) {
         for _ in 0..ROUND_RECORDS {
+            // `take_due` also makes the record ready for redelivery.
             let Some((offset, record)) = self.acks.take_due(round.clock_ms) else { return };
             // A client that pulls counts as active for the whole acknowledgement wait.
-            if self.push_config().is_none() {
+            let is_pull_consumer = self.push_config().is_none();
+            if is_pull_consumer {
                 self.active_ms = self.active_ms.max(record.deadline_ms);
             }
-            if self.config.max_deliveries.is_none_or(|max| record.deliveries < max) {
+            let can_redeliver =
+                self.config.max_deliveries.is_none_or(|max| record.deliveries < max);
+            if can_redeliver {
                 continue;
             }
 
+            // Stop the redeliveries. If consumers decide which records the stream keeps, the record
+            // stays unsettled (`exhaust`). Otherwise it is given up (`abandon`).
             match self.holds_records {
                 true => self.acks.exhaust(offset),
                 false => self.acks.abandon(offset),
@@ -156,13 +185,13 @@ impl Consumer {
 
     /// Counts and logs a record on which the consumer gives up.
     fn report_delivery_limit(&self, cx: &impl Context, offset: u64) {
-        let site = DropSite::Consumer {
+        let location = DropLocation::Consumer {
             name: &self.name.name,
             stream: &self.name.stream,
             partition: self.name.partition,
         };
         let reason = format!("offset {offset} has reached the delivery limit");
-        count_drops(cx, DropKind::ConsumerDeliveryLimit, 1, site, &reason);
+        count_drops(cx, DropKind::ConsumerDeliveryLimit, 1, location, &reason);
     }
 
     /// Ends the expired pull requests and sends the heartbeats that are due.
@@ -220,22 +249,15 @@ impl Consumer {
             return false;
         };
 
-        // A stopped consumer tells each new subscriber the reason once, and sends no heartbeats.
         if self.is_stopped() {
-            let binding = PushBinding { window: FlowWindow::default(), heartbeat_ms: NEVER };
-            let was_bound = self.binding.replace(Box::new(binding)).is_some();
-            if !was_bound {
-                let reason = PullEnd::PartitionsAdded;
-                let status = ConsumerOutput::PullEnded { reason, records: 0, bytes: 0 };
-                self.send_status(round.cx, &to, &receivers, status);
-            }
+            self.bind_stopped(round, &to, &receivers);
             return false;
         }
 
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         let heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
-        let new = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
-        let binding = self.binding.get_or_insert_with(new);
+        let new_binding = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
+        let binding = self.binding.get_or_insert_with(new_binding);
         if binding.heartbeat_ms <= round.clock_ms {
             binding.heartbeat_ms = heartbeat_ms;
             self.send_status(round.cx, &to, &receivers, self.heartbeat());
@@ -243,11 +265,28 @@ impl Consumer {
         }
 
         if !receivers.is_ready {
+            // Note the paused connections, so that the consumer is woken when they resume.
             round.effects.paused.extend(&receivers.paused);
         }
-        // Counting no bytes still sends a flow control request that is due.
+        // Count 0 bytes, in order to check the window and send a flow control request that is due.
         let is_window_open = self.count_pushed(round, &to, &receivers, 0);
         is_window_open && receivers.is_ready
+    }
+
+    /// Binds a stopped consumer without heartbeats, and tells a new subscriber the reason once.
+    fn bind_stopped(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        to: &Inbox,
+        receivers: &Receivers,
+    ) {
+        let binding = PushBinding { window: FlowWindow::default(), heartbeat_ms: NEVER };
+        let was_bound = self.binding.replace(Box::new(binding)).is_some();
+        if !was_bound {
+            let reason = PullEnd::PartitionsAdded;
+            let status = ConsumerOutput::PullEnded { reason, records: 0, bytes: 0 };
+            self.send_status(round.cx, to, receivers, status);
+        }
     }
 
     /// Sends a flow control request, if its answer would acknowledge pending records.
@@ -307,19 +346,25 @@ impl Consumer {
         }
         self.deliver_output(round, output);
 
-        let has_more = self.position.backlog() > 0 || self.acks.ready().len() > 0;
-        let can_deliver = self.acks.ready().len() > 0 || self.pending_room(round.cx) > 0;
-        // Records that are held back can keep a consumer at its pending limit for a long time.
-        let is_exhausted = !has_more || (self.config.is_ordered_by_key && !can_deliver);
-        // A request that has arrived during the read must see the records appended before it.
-        if is_exhausted && self.phase != (Phase::Reading { again: true }) {
+        let has_records_left = self.position.backlog() > 0 || self.acks.ready().len() > 0;
+        let pending_limit_allows_more =
+            self.acks.ready().len() > 0 || self.pending_room(round.cx) > 0;
+        // End the no-wait requests if no record is left. In key order, also end them at the pending
+        // limit, because records that wait for their key can keep the consumer there for long.
+        let is_exhausted =
+            !has_records_left || (self.config.is_ordered_by_key && !pending_limit_allows_more);
+        // After a wake during the read, leave that to the next round, because a new request must
+        // see the records that were appended before it.
+        let was_woken = self.phase == Phase::Reading { again: true };
+        if is_exhausted && !was_woken {
             self.end_no_wait_pulls(round);
         }
 
-        let has_moved =
+        let has_made_progress =
             self.position.next > old_next || self.sequence > old_sequence || has_removed;
-        // Requests can also have arrived after the read was planned. They wake the consumer.
-        has_more && has_moved && can_deliver && self.has_demand()
+        // Ask for another round only after progress. A request that arrived after the read was
+        // planned is not missed, because it wakes the consumer itself.
+        has_records_left && has_made_progress && pending_limit_allows_more && self.has_demand()
     }
 
     /// Delivers the redeliveries and then the new records of a read, until one cannot be sent.
@@ -328,29 +373,32 @@ impl Consumer {
     fn deliver_output(&mut self, round: &mut Round<'_, impl Context>, output: ReadOutput) {
         let ReadOutput { mut position, redeliveries, records, is_exact, .. } = output;
         let unread = position.backlog();
-        let mut undelivered = records.len();
+        let mut new_records_left = records.len();
 
         let old_sequence = self.sequence;
-        let push = self.push_receivers(round);
+        let push_target = self.push_receivers(round);
         let mut skipped_pulls = Vec::new();
         let mut try_deliver = |consumer: &mut Self, candidate: Candidate| {
-            // Only a round that has delivered a record is followed by another one.
-            let is_turn_over = round.cx.turn_steps().is_spent() && consumer.sequence > old_sequence;
-            !is_turn_over && consumer.deliver(round, push.as_ref(), candidate, &mut skipped_pulls)
+            // Stop when the worker's turn is spent, but not before the first delivery, because a
+            // round that delivers nothing is not followed by another one.
+            let has_delivered = consumer.sequence > old_sequence;
+            let is_turn_over = round.cx.turn_steps().is_spent() && has_delivered;
+            !is_turn_over
+                && consumer.deliver(round, push_target.as_ref(), candidate, &mut skipped_pulls)
         };
 
-        let mut can_send = true;
+        let mut are_redeliveries_sent = true;
         for (offset, message) in redeliveries {
-            // The record can have been acknowledged during the read.
-            if can_send && self.acks.is_ready(offset) {
-                let backlog = unread + undelivered as u64;
-                can_send = try_deliver(self, Candidate { offset, message, backlog });
+            // Skip a record that was acknowledged during the read.
+            if are_redeliveries_sent && self.acks.is_ready(offset) {
+                let backlog = unread + new_records_left as u64;
+                are_redeliveries_sent = try_deliver(self, Candidate { offset, message, backlog });
             }
         }
 
         for (offset, message) in records {
             let key = self.config.is_ordered_by_key.then(|| KeyHash::of(&message.record));
-            let is_taken = if !can_send {
+            let is_taken = if !are_redeliveries_sent {
                 false
             } else if let Some(key) = key
                 && self.acks.hold_back(offset, key, self.sequence + 1)
@@ -358,20 +406,21 @@ impl Consumer {
                 // The record is now pending, and waits for an earlier one with its key.
                 true
             } else {
-                let backlog = unread + (undelivered - 1) as u64;
+                let backlog = unread + (new_records_left - 1) as u64;
                 try_deliver(self, Candidate { offset, message, backlog })
             };
             if !is_taken {
-                position.rewind(offset, undelivered, is_exact);
+                position.rewind(offset, new_records_left, is_exact);
                 break;
             }
 
             if let Some(key) = key {
                 self.acks.set_key(offset, key);
             }
-            undelivered -= 1;
+            new_records_left -= 1;
         }
 
+        // The requests that were passed over return to the front, in their original order.
         for pull in skipped_pulls.into_iter().rev() {
             self.pulls.push_front(pull);
         }
@@ -386,8 +435,8 @@ impl Consumer {
         candidate: Candidate,
         skipped: &mut Vec<WaitingPull>,
     ) -> bool {
-        // The original pace applies to first deliveries of records that are older than the
-        // consumer.
+        // With `original_pace`, records are sent at the intervals of their timestamps. That applies
+        // only to the first delivery of a record that is older than the consumer.
         let record = &candidate.message.record;
         let is_replayed = self.config.original_pace
             && record.timestamp_ms <= self.created_ms
@@ -440,11 +489,11 @@ impl Consumer {
         receivers: &Receivers,
         candidate: Candidate,
     ) -> bool {
-        let is_open = self.binding.as_ref().is_some_and(|binding| !binding.window.is_full());
+        let is_window_open = self.binding.as_ref().is_some_and(|binding| !binding.window.is_full());
         if !receivers.is_ready {
             round.effects.paused.extend(&receivers.paused);
         }
-        if !is_open || !receivers.is_ready {
+        if !is_window_open || !receivers.is_ready {
             return false;
         }
 
@@ -455,8 +504,10 @@ impl Consumer {
         }
 
         let offset = candidate.offset;
-        let message = self.envelop(to, candidate, None);
+        let message = self.wrap_in_envelope(to, candidate, None);
         let bytes = message.record.size() as u64 + RECORD_OVERHEAD;
+        // For monitoring, attribute the record to a member, which is a subscriber that names the
+        // consumer's subject and group. Other subscribers only observe.
         let member = chosen.iter().find(|receiver| receiver.is_member);
         let holder = member.map(|member| Holder::of(member.conn, 0));
         self.send_record(round, offset, message, &chosen, holder.unwrap_or_default());
@@ -482,22 +533,24 @@ impl Consumer {
         skipped: &mut Vec<WaitingPull>,
     ) -> bool {
         while let Some(mut pull) = self.pulls.pop() {
-            let pin = self.pin.as_ref().map(|pin| pin.id);
-            if pull.request.pin.is_some() && pull.request.pin != pin {
+            let current_pin = self.pin.as_ref().map(|pin| pin.id);
+            let has_stale_pin = pull.request.pin.is_some() && pull.request.pin != current_pin;
+            if has_stale_pin {
                 self.end_pull(round, pull, PullEnd::PinMismatch);
                 continue;
             }
 
-            // Requests without a pin wait while another client is pinned.
-            let backlog = candidate.backlog + 1;
+            let is_other_client_pinned = pull.request.pin.is_none() && current_pin.is_some();
+            let backlog_with_record = candidate.backlog + 1;
             let pending = self.acks.len() as u64;
-            if pull.request.pin != pin || !pull.reaches_threshold(backlog, pending) {
+            if is_other_client_pinned || !pull.reaches_threshold(backlog_with_record, pending) {
                 skipped.push(pull);
                 continue;
             }
 
             let receivers = self.receivers_of(round, &mut pull);
-            if !receivers.is_ready && receivers.has_interest() {
+            let are_all_paused = !receivers.is_ready && receivers.has_interest();
+            if are_all_paused {
                 round.effects.paused.extend(&receivers.paused);
                 skipped.push(pull);
                 continue;
@@ -529,8 +582,9 @@ impl Consumer {
 
             pull.request.pin = self.assign_pin(round);
             let offset = candidate.offset;
-            let message = self.envelop(&pull.request.to, candidate, pull.request.pin);
+            let message = self.wrap_in_envelope(&pull.request.to, candidate, pull.request.pin);
             self.send_record(round, offset, message, &chosen, Holder::of(pull.conn, 0));
+            // Cache the receivers for the request's further records in this round.
             pull.receivers = Some((self.round, receivers));
             self.after_answer(round, pull, is_alone);
             return true;
@@ -546,7 +600,7 @@ impl Consumer {
         candidate: &Candidate,
     ) -> u64 {
         let copy = Candidate { message: candidate.message.clone(), ..*candidate };
-        let message = self.envelop(to, copy, None);
+        let message = self.wrap_in_envelope(to, copy, None);
         round.lookup.size(&message, round.cx.now().unix_ms)
     }
 
@@ -603,13 +657,18 @@ impl Consumer {
         chosen.filter(|to| round.cx.authorize_queued(to.conn, message)).collect()
     }
 
-    /// Turns the message of a record into that of the next delivery.
-    fn envelop(&self, to: &Inbox, candidate: Candidate, pin: Option<u64>) -> Arc<Message> {
+    /// Addresses a record's message to the inbox, and adds an envelope with the details of this
+    /// delivery, such as its offset, sequence number and delivery count.
+    fn wrap_in_envelope(&self, to: &Inbox, candidate: Candidate, pin: Option<u64>) -> Arc<Message> {
         let Candidate { offset, mut message, backlog } = candidate;
         let Some(Message { address, record, envelope, .. }) = Arc::get_mut(&mut message) else {
             // The message is shared, so the call is repeated with a private copy.
             let copy = Message::new(message.address.clone(), message.record.clone(), None);
-            return self.envelop(to, Candidate { offset, message: Arc::new(copy), backlog }, pin);
+            return self.wrap_in_envelope(
+                to,
+                Candidate { offset, message: Arc::new(copy), backlog },
+                pin,
+            );
         };
 
         // The message goes to the inbox. Its subject and retain flag move into the envelope.

@@ -86,7 +86,7 @@ impl ShardTotals {
 impl Layout {
     /// Applies the most useful move, and returns the partition with its new shard.
     pub(crate) fn next_move(&mut self) -> Option<PartitionLoad> {
-        // An empty partition adds to the load too.
+        // Add 1 to each weight, so that an empty partition also counts as load.
         let loads =
             ShardTotals::new(&self.partitions, |partition| partition.weight.saturating_add(1));
         let mut moves = Vec::new();
@@ -101,7 +101,7 @@ impl Layout {
         let moved = self.partitions.iter_mut().find(|partition| partition.log == best.log)?;
         moved.shard = best.to;
         moved.can_move = false;
-        // The shards can share their nodes, so the copy can take room from all of them.
+        // Subtract the copy from the room of every shard, because the shards can share their nodes.
         for room in self.targets.values_mut() {
             *room = room.saturating_sub(moved.bytes);
         }
@@ -120,7 +120,9 @@ impl Layout {
         let with_room = self.targets.iter().filter(|(_, room)| **room > bytes).map(|(to, _)| *to);
         let to = with_room.min_by_key(|to| (counts.of(*to), loads.of(*to), Reverse(*to)))?;
 
-        // With an excess of 1, the shards only swap their counts, so the stream stays as even.
+        // An excess of 2 or more makes the stream more even. With an excess of 1, the shards only
+        // swap their counts, so the move must lower the peak load instead. It must then go to a
+        // newer shard, so that partitions do not move back and forth.
         let excess = counts.of(from).saturating_sub(counts.of(to));
         let lowers_peak =
             weight >= WEIGHT_MIN && loads.of(from) >= loads.of(to) + u128::from(weight) * 3 / 2;

@@ -79,6 +79,7 @@ impl<T> Confirmations<T> {
 
         let before = waiter.memory();
         if self.bytes + size_of_val(&logs[..]) > BYTES_MAX {
+            // There is no memory to track these relays, so the confirmations fail at the deadline.
             waiter.is_incomplete = true;
         } else {
             waiter.logs.extend(logs);
@@ -111,7 +112,8 @@ impl<T> Confirmations<T> {
         self.waiters.retain(|_, waiter| {
             debug_assert!(self.bytes >= waiter.memory(), "the total includes every waiter");
             self.bytes -= waiter.memory();
-            // One awaited relay keeps the connection waiting, so the check stops at it.
+            // Drop the relays that are ready. Stop at the first that is still awaited, because one
+            // is enough to keep the connection waiting.
             while waiter.logs.pop_if(|relay| !is_awaited(*relay)).is_some() {}
 
             let is_started = waiter.logs.is_empty() && !waiter.is_incomplete;

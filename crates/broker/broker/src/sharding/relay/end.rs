@@ -187,12 +187,14 @@ impl RelayEnd {
     /// Advances the position past the records that came from the other end, which must not be sent
     /// back. Returns the next read if the log has further records below `end`.
     pub(crate) fn next_read(&mut self, log: LogId, mut end: u64) -> Option<StepRead> {
+        // Each mark is a range of offsets whose records came from the other end.
         let first = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let mut skipped = Vec::new();
         for Mark { offsets, .. } in self.marks.range(first..) {
             if offsets.start >= end {
                 break;
             } else if offsets.start <= self.position {
+                // Nothing is left to send before this mark, so the read starts after it.
                 self.position = offsets.end;
             } else if skipped.len() == STEP_MARKS {
                 // The step cannot skip another mark, so it ends before this one.
@@ -202,7 +204,8 @@ impl RelayEnd {
             }
         }
 
-        // A full partition can have room for some records, but a step is stored as a whole.
+        // Send single records to a full partition. It can have room for some records, but it stores
+        // or rejects a step as a whole.
         let records_max = if self.is_peer_full { 1 } else { STEP_RECORDS };
         let offsets = self.position..end;
         (!offsets.is_empty()).then_some(StepRead { log, offsets, skipped, records_max })
@@ -224,16 +227,22 @@ impl RelayEnd {
         true
     }
 
-    /// Returns the write that stores the position and removes the marks below it, if that changes
-    /// anything. `stable_end` is the last stable offset of the log.
-    pub(crate) fn checkpoint(&mut self, log: LogId, stable_end: u64) -> Option<Vec<Op>> {
-        if !self.is_kept {
+    /// Returns the write that stores the relay floor and removes the marks below the position, or
+    /// `None` if nothing would change. `stable_end` is the last stable offset of the log.
+    pub(crate) fn store_floor_ops(&mut self, log: LogId, stable_end: u64) -> Option<Vec<Op>> {
+        let peer_needs_records = self.is_kept;
+        if !peer_needs_records {
             self.position = self.position.max(stable_end);
         }
 
+        // A mark is a range of records that the relay skips. Those below the position are obsolete.
         let passed = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
-        let floor =
-            if self.is_kept { KeptRecords::From(self.position) } else { KeptRecords::Nothing };
+        // The floor tells which records the log must keep for the relay.
+        let floor = if peer_needs_records {
+            KeptRecords::From(self.position)
+        } else {
+            KeptRecords::Nothing
+        };
         let old_floor = self.stored_floor.replace(floor);
         if old_floor == Some(floor) && passed == 0 {
             return None;
@@ -241,7 +250,7 @@ impl RelayEnd {
 
         // This write frees space, so it must succeed on a full disk.
         let mut ops = vec![Op::UseReserve];
-        ops.extend(floor_ops(log, self.is_kept.then_some(self.position)));
+        ops.extend(floor_ops(log, peer_needs_records.then_some(self.position)));
         ops.extend(
             self.marks.drain(..passed.min(REMOVED_MARKS_MAX)).map(|mark| mark.remove_op(log)),
         );
@@ -341,8 +350,8 @@ mod tests {
         end.marks.extend([0..2, 2..3, 5..6].map(|offsets| Mark { position: offsets.end, offsets }));
         let read = end.next_read(LogId(1), 8).unwrap();
         assert_eq!((read.offsets, read.skipped.first()), (3..8, Some(&(5..6))));
-        assert!(end.checkpoint(LogId(1), 8).is_some());
+        assert!(end.store_floor_ops(LogId(1), 8).is_some());
         assert_eq!(end.marks.len(), 1);
-        assert!(end.checkpoint(LogId(1), 8).is_none());
+        assert!(end.store_floor_ops(LogId(1), 8).is_none());
     }
 }

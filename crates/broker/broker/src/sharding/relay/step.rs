@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use model::subject::Subject;
-use storage::batch::{self, BatchHeader};
+use storage::batch::{self, BatchHeader, BuiltBy, EncodedRecord};
 use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, ranges};
 
 use crate::context::metrics::{Counters, add};
@@ -27,7 +27,8 @@ pub(crate) struct StepRead {
 }
 
 impl StepRead {
-    /// Reads the first of the records. The result has no entry if all of these are skipped.
+    /// Reads records from the start of `offsets` until the step is full. The step has no entry if
+    /// all records that were read are skipped.
     pub(crate) fn read(
         &self,
         engine: &dyn Engine,
@@ -36,6 +37,7 @@ impl StepRead {
         let Range { start, end } = self.offsets;
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
         let batches = engine.read(self.log, start, limits)?;
+        // The following step starts after these batches, unless this one fills up earlier.
         let next = batches.last().map_or(end, |last| end.min(last.last + 1));
         let mut step = RelayStep { log: self.log.0, entries: Vec::new(), next };
 
@@ -64,7 +66,7 @@ impl StepRead {
                 add(&counters.undecodable, 1);
                 continue;
             };
-            for (offset, timestamp_ms, tail) in tails {
+            for EncodedRecord { offset, timestamp_ms, tail } in tails {
                 if !wanted.contains(&offset) || ranges::contains(&self.skipped, offset) {
                     continue;
                 }
@@ -130,13 +132,13 @@ pub(crate) fn part_of(bytes: &Bytes, from: u64, limit: usize) -> Option<BatchPar
     }
 
     let mut records = batch::tails(bytes).ok()?;
-    records.retain(|(offset, ..)| *offset >= from);
-    let rest = records.get(limit).map(|(offset, ..)| *offset);
+    records.retain(|record| record.offset >= from);
+    let rest = records.get(limit).map(|record| record.offset);
     records.truncate(limit);
     let count = u32::try_from(records.len()).ok().filter(|count| *count > 0)?;
 
-    let renumbered = (0..).zip(records).map(|(offset, (_, time, tail))| (offset, time, tail));
-    Some(BatchPart { batch: batch::build(renumbered, false), count, rest })
+    let renumbered = (0..).zip(records).map(|(offset, record)| EncodedRecord { offset, ..record });
+    Some(BatchPart { batch: batch::build(renumbered, BuiltBy::Client), count, rest })
 }
 
 #[cfg(test)]
@@ -146,7 +148,10 @@ mod tests {
     #[test]
     fn part_of_sparse_batch_is_renumbered_and_stays_untrusted() {
         let tail = [1, 2, b'v', 0];
-        let sparse = batch::build([10, 12, 13, 17].map(|offset| (offset, 5, tail)), false);
+        let sparse = batch::build(
+            [10, 12, 13, 17].map(|offset| EncodedRecord { offset, timestamp_ms: 5, tail }),
+            BuiltBy::Client,
+        );
         let part = part_of(&sparse, 11, 2).unwrap();
         assert_eq!((part.count, part.rest), (2, Some(17)));
         assert!(batch::records(&part.batch).unwrap().iter().map(|record| record.offset).eq(0..2));

@@ -129,7 +129,8 @@ fn read_changes(
     updates
 }
 
-/// Reads the next page, and advances the position. It continues with the next table if one ends.
+/// Reads the next page of rows, and advances the position: the `index` of a table and the key
+/// `from` in it. If a table ends before the page is full, the page continues with the next table.
 fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
     let mut tables = Vec::new();
     let mut bytes = 0;
@@ -164,6 +165,7 @@ pub(crate) fn differences(
     name: Table,
     Rows { range, rows, .. }: Rows,
 ) -> Vec<(Bytes, Option<Bytes>)> {
+    // An update without a range already consists of changes.
     let Some((mut from, end)) = range else { return rows };
 
     // A stored row in the range that the sender has not listed must be removed.
@@ -176,6 +178,7 @@ pub(crate) fn differences(
             Some((last, _)) if page.len() == PAGE_ROWS => {
                 Some(Bytes::from([&last[..], &[0]].concat()))
             }
+            // A page that is not full is the last one of the range.
             Some(_) | None => None,
         };
 
@@ -185,6 +188,7 @@ pub(crate) fn differences(
         from = next;
     }
 
+    // A received row must be stored if it is new or has another value.
     changes.extend(rows.into_iter().filter(|(key, value)| engine.get(name, key) != *value));
     changes
 }

@@ -47,6 +47,6 @@ pub(crate) struct PartitionPart {
     pub(crate) end: u64,
     /// The offset from which the relay to the home needs the records.
     pub(crate) floor: Option<u64>,
-    /// In the last part, the consumers, the checkpoints and the state of the relay.
+    /// In the last part, the consumers, the bookmarks and the state of the relay.
     pub(crate) rows: Vec<MovedRow>,
 }

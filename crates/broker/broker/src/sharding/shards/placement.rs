@@ -92,7 +92,8 @@ impl Shards {
     fn placement(&self, row: &StreamRow) -> Option<StreamPlacement> {
         let (name, logs) = match row {
             StreamRow::Stream(stream) => {
-                if stream.shards.is_empty() {
+                let is_spread = !stream.shards.is_empty();
+                if !is_spread {
                     return None;
                 }
                 return Some(StreamPlacement {
@@ -107,6 +108,7 @@ impl Shards {
             StreamRow::View(view) => (&view.name, std::slice::from_ref(&view.log)),
         };
 
+        // A view is placed where the logs that it reads are. It captures no subjects itself.
         let logs = logs.iter().map(|log| LogId(*log));
         let is_spread = logs.clone().any(|log| self.spread_shard(log).is_some());
         is_spread.then(|| StreamPlacement {
@@ -178,7 +180,8 @@ impl Shards {
                 change.keys.push((CopiedTable::Captures, key.clone()));
             } else if name == table::CATALOG && StreamRow::name_in(key).is_some() {
                 let row = value.and_then(|value| StreamRow::decode(key, value.clone()).ok());
-                // A removal does not tell whether its row was copied, so it is always sent.
+                // Send the rows that the data shards copy. Also send every removal (`row` is
+                // `None`), because the key alone does not tell whether the row was copied.
                 if row.as_ref().is_none_or(|row| self.is_copied(row)) {
                     change.keys.push((CopiedTable::Catalog, key.clone()));
                     change.placements.push((key.clone(), row.and_then(|row| self.placement(&row))));

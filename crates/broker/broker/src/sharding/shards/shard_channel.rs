@@ -22,7 +22,11 @@ const SCANS_PER_STEP: usize = 4;
 
 /// The peer of a shard channel, and whether this kernel is its initiator. A kernel has one shard
 /// channel for each.
-pub(crate) type ShardChannelKey = (ShardId, bool);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ShardChannelKey {
+    pub(crate) peer: ShardId,
+    pub(crate) is_initiator: bool,
+}
 
 /// Identifies one opening of a shard channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +38,7 @@ pub(crate) struct ShardChannelId {
 
 impl ShardChannelId {
     pub(crate) fn key(self) -> ShardChannelKey {
-        (self.peer, self.is_initiator)
+        ShardChannelKey { peer: self.peer, is_initiator: self.is_initiator }
     }
 
     pub(crate) fn channel(self) -> TenantChannel {
@@ -134,7 +138,8 @@ impl ShardChannel {
             return step;
         }
 
-        // The changes are sent whatever their size, because queued messages can depend on them.
+        // A feed first scans all rows of its scope, and then sends only changes. Limit the scans
+        // per step, but take all changes, because queued messages can depend on them.
         let feeds = &mut self.feeds;
         let mut scans = 0;
         self.active.retain(|scope| {
@@ -147,7 +152,7 @@ impl ShardChannel {
             if !is_scanning || scans <= SCANS_PER_STEP {
                 step.feeds.push(feed.take_step(*scope));
             }
-            // A scan needs further steps, but one step takes all changes.
+            // Keep a feed active only while it scans, because one step takes all its changes.
             is_scanning
         });
 
@@ -160,6 +165,7 @@ impl ShardChannel {
             step.messages.push(message);
         }
 
+        // Once the queue has drained enough, the tenants that wait for room can send again.
         if self.queued_bytes < CONGESTED_BYTES / 2 {
             step.ready = std::mem::take(&mut self.waiting);
         }

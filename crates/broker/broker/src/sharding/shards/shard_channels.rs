@@ -187,7 +187,7 @@ impl ShardChannels {
     /// Opens a shard channel. Its predecessor must have been closed.
     pub(crate) fn open(
         &self,
-        (peer, is_initiator): ShardChannelKey,
+        ShardChannelKey { peer, is_initiator }: ShardChannelKey,
         conn: ConnId,
     ) -> ShardChannelId {
         let mut state = self.lock();
@@ -274,6 +274,7 @@ impl ShardChannels {
     pub(crate) fn on_credit(&self, id: ShardChannelId, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         self.with_shard_channel(id, |shard_channel| {
+            // The number comes from the peer, so it is not trusted to be in range.
             shard_channel.unconfirmed_bytes = shard_channel.unconfirmed_bytes.saturating_sub(bytes);
         });
     }
@@ -317,7 +318,7 @@ impl ShardChannels {
     /// Asks the initiator of a shard channel for the rows of a scope, if that shard channel is
     /// ready.
     pub(crate) fn join(&self, initiator: ShardId, scope: Scope) {
-        if let Some(id) = self.current((initiator, false)) {
+        if let Some(id) = self.current(ShardChannelKey { peer: initiator, is_initiator: false }) {
             let frame = Frame::Join(scope).encode();
             self.with_shard_channel(id, |shard_channel| {
                 if shard_channel.is_accepted {
@@ -395,9 +396,11 @@ impl ShardChannels {
         shard_channels.map(|shard_channel| shard_channel.id.channel()).collect()
     }
 
-    /// Sends a committed change to the data shards. `then` runs on any thread when they have applied
-    /// it, or after some seconds. The placements are announced at that time.
+    /// Sends a committed change to the data shards. When they have applied it, or after a timeout
+    /// of some seconds, the new placements are announced and `then` runs on any thread. If the
+    /// shard channels are closed, `then` is called at once with `false`.
     pub(crate) fn commit(&self, scope: Scope, change: CatalogChange, then: OnApplied) {
+        // These shards have yet to apply the change.
         let mut missing = self.data_shards();
         missing.retain(|shard| *shard != self.own);
         let mut state = self.lock();
@@ -408,6 +411,7 @@ impl ShardChannels {
         }
 
         state.changes += 1;
+        // Versions start at 1 before any change, so they are one ahead of the count.
         let version = state.changes + 1;
         for shard_channel in state.shard_channels.values_mut() {
             if let Some(feed) = shard_channel.feeds.get_mut(&scope) {

@@ -22,7 +22,7 @@ pub(super) type WatchedRow = (Bytes, Option<PlacementChange>);
 /// Returns the row for the subject of push consumers. No key of the catalog begins with its prefix.
 pub(super) fn push_subject_row(subject: Subject, is_used: bool) -> WatchedRow {
     let key = [b"\xffpush/", subject.as_bytes()].concat().into();
-    (key, is_used.then_some(PlacementChange::PushSubject(subject, true)))
+    (key, is_used.then_some(PlacementChange::PushSubject(subject, is_used)))
 }
 
 /// Returns the change that removes an entry.
@@ -30,7 +30,10 @@ fn removal(entry: PlacementChange) -> PlacementChange {
     match entry {
         PlacementChange::Put(placement) => PlacementChange::Remove(placement.id),
         PlacementChange::Remove(id) => PlacementChange::Remove(id),
-        PlacementChange::PushSubject(subject, _) => PlacementChange::PushSubject(subject, false),
+        PlacementChange::PushSubject(subject, _) => {
+            let is_used = false;
+            PlacementChange::PushSubject(subject, is_used)
+        }
     }
 }
 
@@ -39,6 +42,17 @@ struct Watcher {
     /// The position of the next page, or `None` after the last one.
     next_page: Option<Bound<PlacementKey>>,
     changes: Vec<(u32, PlacementChange)>,
+}
+
+impl Watcher {
+    /// Returns `true` if the pages that remain to be sent do not cover `key`.
+    fn has_paged_past(&self, key: &PlacementKey) -> bool {
+        match &self.next_page {
+            None => true,
+            Some(Bound::Excluded(last) | Bound::Included(last)) => key <= last,
+            Some(Bound::Unbounded) => false,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -69,22 +83,20 @@ impl Watchers {
                 continue;
             }
 
+            // Announce the new placement, or the removal of the old one if there is no new one.
             let Some(change) = placement.or(old.map(removal)) else {
                 debug_assert!(false, "one of two different placements exists");
                 continue;
             };
             for (conn, watcher) in &mut self.watchers {
-                // A watcher with pending output is already scheduled.
+                // Wake only an idle watcher, because one with pending output is already scheduled.
                 if watcher.changes.is_empty() && watcher.next_page.is_none() {
                     wake(*conn);
                 }
 
-                let has_paged_past_key = match &watcher.next_page {
-                    None => true,
-                    Some(Bound::Excluded(last) | Bound::Included(last)) => key <= *last,
-                    Some(Bound::Unbounded) => false,
-                };
-                if has_paged_past_key {
+                // A new watcher receives all placements page by page. Queue the change only if it
+                // is already past this key, because otherwise a later page contains the change.
+                if watcher.has_paged_past(&key) {
                     watcher.changes.push((tenant, change.clone()));
                 }
             }
@@ -99,7 +111,8 @@ impl Watchers {
             .collect()
     }
 
-    /// Takes the next notices of a watcher. The flag is `true` if more follow.
+    /// Takes the next notices of a watcher: its queued changes, and the next page of placements
+    /// if it has not yet received them all. The flag is `true` if more pages follow.
     pub(super) fn take_notices(&mut self, conn: ConnId) -> (Vec<ShardNotice>, bool) {
         let Some(watcher) = self.watchers.get_mut(&conn) else { return (Vec::new(), false) };
         let mut changes = std::mem::take(&mut watcher.changes);

@@ -11,7 +11,7 @@ use hashbrown::{HashMap, HashSet};
 use storage::{Op, WriteMode};
 
 use super::{TenantDispatcher, reply_if_requested};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::sink::{ConnectionSink, ReplyTo};
 use crate::context::tables::table;
@@ -41,7 +41,7 @@ struct ShardChannelEnd {
     id: ShardChannelId,
     /// The epoch of the initiator.
     epoch: u64,
-    handling: Arc<Mutex<()>>,
+    handling_lock: Arc<Mutex<()>>,
     /// The handled bytes for which the other end has no credit yet.
     handled_bytes: usize,
     meta: ReceivedRows,
@@ -78,6 +78,7 @@ impl TenantDispatcher {
             return;
         }
 
+        // Each arm that does not return is answered with this result after the match.
         let mut result = Ok(());
         match request {
             // A message of a shard channel has no reply.
@@ -86,10 +87,11 @@ impl TenantDispatcher {
                 return;
             }
             ShardRequest::OpenPipe { peer, is_initiator, epoch } => {
-                result = self.open_shard_channel(now, conn, (peer, is_initiator), epoch, sink);
+                let key = ShardChannelKey { peer, is_initiator };
+                result = self.open_shard_channel(now, conn, key, epoch, sink);
             }
             ShardRequest::WatchPlacement => {
-                // Without an address, no ban can disconnect the router.
+                // Register the router without an address, so that no ban can disconnect it.
                 self.tenants.first.shared.peers.insert(conn, None);
                 self.routers.watchers.insert(conn);
                 self.tenants.shard_channels().watch(conn);
@@ -101,6 +103,7 @@ impl TenantDispatcher {
             }
             ShardRequest::Adopt(login) => {
                 result = self.adopt(now, conn, *login, sink);
+                // Remember a failure, so that the connection's later requests are refused with it.
                 match result.clone() {
                     Ok(()) => self.routers.refused.remove(&conn),
                     Err(error) => self.routers.refused.insert(conn, error),
@@ -155,6 +158,7 @@ impl TenantDispatcher {
         login: Login,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
+        // A login cannot be checked before this shard has its copy of the users and roles.
         if !self.tenants.meta.is_usable() {
             return Err(RequestError::ShardUnavailable);
         }
@@ -201,7 +205,7 @@ impl TenantDispatcher {
             self.tenants.shard_channels().unwatch(conn);
         }
         if let Some(end) = shard_channels.remove(&conn) {
-            let _handling = end.handling.lock().unwrap_or_else(PoisonError::into_inner);
+            let _handling_guard = end.handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
             self.close_shard_channel(now, end.id, sink);
         }
     }
@@ -212,7 +216,7 @@ impl TenantDispatcher {
         now: Now,
         tenant: TenantId,
         sink: &mut dyn ConnectionSink,
-        handler: impl FnOnce(&mut BrokerHandle, &mut RequestContext<'_>),
+        handler: impl FnOnce(&mut TenantHandle, &mut RequestContext<'_>),
     ) {
         if tenant == 0 {
             self.first.with_context(now, sink, handler);
@@ -232,44 +236,54 @@ impl TenantDispatcher {
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         let shard_channels = self.tenants.shard_channels().clone();
-        let (peer, is_initiator) = key;
+        let ShardChannelKey { peer, is_initiator } = key;
         if peer == shard_channels.own() || self.routers.shard_channels.contains_key(&conn) {
             return Err(RequestError::InUse);
         }
 
-        let handling = shard_channels.handling_lock(key);
-        let guard = handling.lock().unwrap_or_else(PoisonError::into_inner);
+        // This lock ensures that no message of the old channel is handled after the new one opens.
+        let handling_lock = shard_channels.handling_lock(key);
+        let guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_initiator {
-            let row = self.tenants.engine.get(table::NODE, &epoch_key(peer));
-            let stored_epoch =
-                row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-            if epoch < stored_epoch.max(shard_channels.newest_epoch(peer)) {
-                return Err(RequestError::Fenced);
-            }
-            // The number of the shard channel follows in the initiator's `Hello`.
-            shard_channels.admit(peer, (epoch, 0));
+            self.admit_epoch(peer, epoch)?;
         }
 
         if let Some(old) = shard_channels.current(key) {
             self.close_shard_channel(now, old, sink);
         }
         let id = shard_channels.open(key, conn);
+        // The initiator's end is usable at once. The other end waits for this `Hello`.
         if is_initiator {
             shard_channels.send(id, &Frame::Hello(id.generation));
             shard_channels.accept(id);
         }
         drop(guard);
 
-        // Without an address, no ban can disconnect the router.
+        // Register the router without an address, so that no ban can disconnect it.
         self.tenants.first.shared.peers.insert(conn, None);
         let end = ShardChannelEnd {
             id,
             epoch,
-            handling,
+            handling_lock,
             handled_bytes: 0,
             meta: ReceivedRows::default(),
         };
         self.routers.shard_channels.insert(conn, end);
+        Ok(())
+    }
+
+    /// Records the epoch of a peer that opens a shard channel. Fails if a newer one is known.
+    fn admit_epoch(&self, peer: ShardId, epoch: u64) -> Result<(), RequestError> {
+        let shard_channels = self.tenants.shard_channels();
+        let row = self.tenants.engine.get(table::NODE, &epoch_key(peer));
+        let stored_epoch =
+            row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+        if epoch < stored_epoch.max(shard_channels.newest_epoch(peer)) {
+            return Err(RequestError::Fenced);
+        }
+
+        // Use 0 as the number of the shard channel until the initiator's `Hello` brings it.
+        shard_channels.admit(peer, (epoch, 0));
         Ok(())
     }
 
@@ -291,9 +305,9 @@ impl TenantDispatcher {
         // The connection has no shard channel if its opening was refused.
         let Some(end) = self.routers.shard_channels.get_mut(&conn) else { return };
         let id = end.id;
-        let handling = end.handling.clone();
+        let handling_lock = end.handling_lock.clone();
         let shard_channels = self.tenants.shard_channels().clone();
-        let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
+        let _handling_guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if !shard_channels.is_open(id) {
             return;
         }
@@ -311,7 +325,8 @@ impl TenantDispatcher {
             }
         };
 
-        // A credit is not queued, so that two full windows cannot wait for each other.
+        // Return credit for the handled bytes, so that the peer can send more. Credit frames are
+        // not counted and bypass the queue, so that two full windows cannot wait for each other.
         if !matches!(frame, Frame::Credit(_)) {
             end.handled_bytes += bytes.len();
         }
@@ -334,7 +349,7 @@ impl TenantDispatcher {
             Frame::Offer(tenant) => self.join(id.peer, tenant),
             Frame::Join(scope) => self.on_join(now, id, scope, sink),
             Frame::Applied(scope, version) => {
-                self.open_channel(now, id, scope, sink);
+                self.open_tenant_channel(now, id, scope, sink);
                 shard_channels.on_applied(id, scope, version);
             }
             Frame::Tenant(tenant, message) => {
@@ -408,7 +423,7 @@ impl TenantDispatcher {
     }
 
     /// Opens the channel of a catalog's tenant, unless it is open.
-    fn open_channel(
+    fn open_tenant_channel(
         &mut self,
         now: Now,
         id: ShardChannelId,
@@ -436,8 +451,8 @@ impl TenantDispatcher {
         // The connection can be only a watcher, or can have closed since it was scheduled.
         let Some(end) = self.routers.shard_channels.get(&conn) else { return };
         let id = end.id;
-        let handling = end.handling.clone();
-        let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
+        let handling_lock = end.handling_lock.clone();
+        let _handling_guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
 
         let send = |bytes| sink.notice(conn, ShardNotice::Pipe(bytes).into());
         let Some(ready_tenants) = shard_channels.flush(id, send) else {
@@ -466,24 +481,31 @@ impl TenantDispatcher {
         let shard_channels = self.tenants.shard_channels().clone();
         match event {
             ShardEvent::Send(conn) => self.send_output(now, conn, sink),
+            // After a failed write, the shard channel must start over.
             ShardEvent::Accepted { shard_channel, is_stored: false }
             | ShardEvent::Applied { shard_channel, is_stored: false, .. } => {
                 shard_channels.reset(shard_channel)
             }
-            ShardEvent::Accepted { shard_channel, .. } => {
+            ShardEvent::Accepted { shard_channel, is_stored: true } => {
                 shard_channels.accept(shard_channel);
                 self.join_all(shard_channel.peer);
             }
             ShardEvent::MetaWritten(update) => self.tenants.on_meta_written(self.worker, *update),
             // Only an update that completes a version is confirmed.
-            ShardEvent::Applied { version: None, .. } => {}
-            ShardEvent::Applied { shard_channel, scope, version: Some(version), .. } => {
-                let handling = shard_channels.handling_lock(shard_channel.key());
-                let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
-                // The home opens its end of the tenant channel before it gets any message on it.
+            ShardEvent::Applied { version: None, is_stored: true, .. } => {}
+            ShardEvent::Applied {
+                shard_channel,
+                scope,
+                version: Some(version),
+                is_stored: true,
+            } => {
+                let handling_lock = shard_channels.handling_lock(shard_channel.key());
+                let _handling_guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
+                // Send `Applied` before opening this end of the tenant channel. The home opens its
+                // end on that frame, and so is ready before the first message.
                 let is_sent = shard_channels.send(shard_channel, &Frame::Applied(scope, version));
                 if is_sent {
-                    self.open_channel(now, shard_channel, scope, sink);
+                    self.open_tenant_channel(now, shard_channel, scope, sink);
                 }
             }
             ShardEvent::Tick => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use broker_api::ShardId;
 use catalog::{Catalog, PartitionMove, Stream, StreamRow};
 use model::subject::Subject;
+use storage::batch::TransactionOutcome;
 use storage::{Append, BatchKind, Body, Engine, LogAliases, LogId, Op, Producer, RetentionPolicy};
 
 use super::{ShardEngines, write_pages};
@@ -17,7 +18,9 @@ use crate::log_owners::load_catalog;
 use crate::sharding::moves::{MOVED_TABLES, watch_op};
 use crate::sharding::relay::rows::{self, RelayRow};
 
-/// Corrects the catalogs of a tenant. Returns the ids under which its partitions are stored.
+/// Chooses one owning shard for each partition of a tenant's streams that have moves, and writes
+/// that choice to the shards' catalogs and to `catalog`. Returns the log ids under which the moved
+/// partitions are stored.
 pub(super) fn settle(
     catalog: &mut Catalog,
     home: ShardId,
@@ -31,11 +34,13 @@ pub(super) fn settle(
     }
 
     for stream in catalogs[&home].streams().filter(|stream| !stream.internal) {
+        // These are the versions of the stream's catalog row, by shard.
         let mut copies = copies_of(stream, &catalogs);
         if copies.values().all(|row| row.moves.all().is_empty()) {
             continue;
         }
-        // The row of a stream that is not spread lists no shards.
+        // Fill in the home for each partition, because the row of a stream that is not spread lists
+        // no shards.
         copies.values_mut().for_each(|row| row.shards.resize(row.logs.len(), home));
 
         let mut writes = BTreeMap::<ShardId, Vec<Op>>::new();
@@ -119,7 +124,7 @@ fn assign_partition(
 ) {
     for (&shard, row) in copies.iter_mut().filter(|(_, row)| row.logs.get(index) == Some(&log)) {
         let has_lost = row.shards[index] == shard && shard != owner.shard;
-        // The other hosts get the row from the home.
+        // Skip the other shards, because they get the corrected row from the home.
         if shard != home && !has_lost {
             continue;
         }
@@ -156,14 +161,19 @@ fn make_relay_log(home: &dyn Engine, host: &dyn Engine, log: LogId, ops: &mut Ve
         Op::SetRetention { log, policy: RetentionPolicy::default() },
     ]);
 
-    // The host knows how these transactions have ended. Here they would only block the relay.
+    abort_open_transactions(home, log, ops);
+}
+
+/// Aborts the open transactions in the home's former log of a partition, where they would block the
+/// relay. Their real outcome is known to the shard that now has the partition.
+fn abort_open_transactions(home: &dyn Engine, log: LogId, ops: &mut Vec<Op>) {
     for open in
         home.producers(log).into_iter().filter(|producer| producer.transaction_start.is_some())
     {
         let id = open.id;
         let epoch = open.epoch;
         let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind: BatchKind::Abort };
-        let batch = storage::batch::marker(id, epoch, false, home.clock_ms());
+        let batch = storage::batch::marker(id, epoch, TransactionOutcome::Abort, home.clock_ms());
         let body = Body::Batch { bytes: batch, subject: Subject::NONE, producer: Some(producer) };
         ops.push(Op::Append(Append {
             log,

@@ -1,4 +1,4 @@
-//! Prepares one shard of a promoted standby site for its new cluster (ADR 149).
+//! Prepares one shard of a promoted standby for its new cluster (ADR 149).
 //!
 //! The shards are consistent with each other, so each is prepared alone, and unfinished moves
 //! continue. Only clients can know more than the shards do.
@@ -61,9 +61,12 @@ pub fn completed_moves(
     Ok(moved)
 }
 
-/// Prepares a detached replica of `shard`, which is one of `shards`. With `has_lost_writes`, it skips the
-/// offsets and producer ids that clients can know, for which `moved` has the [`completed_moves`] of all
-/// shards. It blocks, and can be repeated after an interruption.
+/// Prepares a detached replica of `shard`, which is one of `shards`, for its new cluster.
+/// It blocks, and can be repeated after an interruption.
+///
+/// With `has_lost_writes`, it advances offsets and producer ids, so that none that a client has
+/// seen is assigned again. `moved` must list the [`completed_moves`] of all shards, which tell
+/// where each partition is stored.
 ///
 /// # Errors
 ///
@@ -75,7 +78,7 @@ pub fn promote_shard(
     has_lost_writes: bool,
     moved: &[(u32, u64)],
 ) -> Result<(), OpenError> {
-    // The epochs of the new cluster start again.
+    // Reset the stored epochs to 0, because the new cluster counts them from the start.
     let reset = |id: &u16| row_op(table::NODE, &epoch_key(ShardId(*id)), Some(&[0; 8]));
     write_pages(&**engine, &shards.iter().map(reset).collect::<Vec<_>>())?;
     if shard == ShardId::META || !has_lost_writes {
@@ -108,7 +111,8 @@ fn skip_offsets(engine: &dyn Engine, log: LogId) -> Option<StartedWrite> {
     Some(start_write(engine, vec![advance, expire, Op::NoteSkipped { log, ranges: vec![skipped] }]))
 }
 
-/// Returns the partitions on a shard, except those that take their offsets from an origin.
+/// Returns the logs of the partitions on a shard, except for mirrors and other copies, which take
+/// their offsets from their origin. `is_complete` tells whether the move to a log id has completed.
 fn logs_with_own_offsets(
     catalog: &Catalog,
     shard: ShardId,

@@ -80,7 +80,9 @@ impl Client {
         assert!(!present || !self.clean, "{}: a session is present after a clean start", self.name);
         self.clean = false;
         self.connected = true;
-        if let Some(filter) = self.filter.filter(|_| !self.subscribed) {
+        if !self.subscribed
+            && let Some(filter) = self.filter
+        {
             server.send(self.slot, &wire::subscribe(9, filter));
         }
         let mut sent: Vec<_> = self.inflight.clone().into_iter().collect();

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{
-    Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
-    Protocols,
+    BrokerEvent, ConnectionSink, DefaultStream, EventSender, Protocols, TenantBroker, TenantHandle,
+    TenantOptions,
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Protocol, Reply, RequestId, Session,
@@ -69,7 +69,7 @@ pub struct TestServer {
     pub engine: Arc<SteppedEngine>,
     random: Random,
     broker_events: Arc<EventQueue>,
-    handle: BrokerHandle,
+    handle: TenantHandle,
     events: Events,
     connections: BTreeMap<u32, Connection>,
     next: u32,
@@ -87,7 +87,7 @@ fn node() -> Node {
     Node { cluster_id: "test".to_owned(), ..Node::default() }
 }
 
-fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHandle) {
+fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, TenantHandle) {
     UNIX_MS.set(now.unix_ms);
     let options = JournalOptions {
         segment_bytes: 1 << 20,
@@ -98,7 +98,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).unwrap();
     let engine = Arc::new(SteppedEngine::new(journal));
     let broker_events = Arc::new(EventQueue::default());
-    let options = BrokerOptions {
+    let options = TenantOptions {
         node: node().into(),
         seed: broker_api::Seed([7; 32]),
         default_stream: DefaultStream {
@@ -122,7 +122,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
         budget: Arc::default(),
         now,
     };
-    let broker = Broker::open(engine.clone(), broker_events.clone(), options).unwrap();
+    let broker = TenantBroker::open(engine.clone(), broker_events.clone(), options).unwrap();
     engine.hold_writes();
     (engine, broker_events, broker.handle(0))
 }

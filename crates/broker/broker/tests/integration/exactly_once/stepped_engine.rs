@@ -44,7 +44,7 @@ impl SteppedEngine {
             let (earlier, rest) = pending.split_at(*at);
             only_frees(&rest[0].0) && !earlier.iter().any(|other| conflicts(&other.0, &rest[0].0))
         };
-        let last = (0..pending.len()).rev().find(may_overtake).filter(|_| overtaking);
+        let last = if overtaking { (0..pending.len()).rev().find(may_overtake) } else { None };
         let PendingWrite(write, done) = pending.remove(last.unwrap_or(0));
         drop(pending);
         self.inner.submit(write, done);

@@ -167,11 +167,7 @@ macro_rules! delegate_lookups {
             self.inner.scan(table, from, limit)
         }
 
-        fn cursors(
-            &self,
-            from: &[u8],
-            limit: usize,
-        ) -> Vec<(bytes::Bytes, storage::LogId, storage::CursorState)> {
+        fn cursors(&self, from: &[u8], limit: usize) -> Vec<storage::StoredCursor> {
             self.inner.cursors(from, limit)
         }
 

@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{
-    AuditOptions, Authenticator, Broker, BrokerEvent, BrokerHandle, BrokerOptions, BrokerStats,
-    ConnectionSink, DefaultStream, Protocols, Quota, RateLimit, RetainedLimits,
-    SharedSubscriptionConfig, TenantDispatcher, TenantEventSender, TenantId, Tenants,
+    AuditOptions, Authenticator, BrokerEvent, BrokerStats, ConnectionSink, DefaultStream,
+    Protocols, Quota, RateLimit, RetainedLimits, SharedSubscriptionConfig, TenantBroker,
+    TenantDispatcher, TenantEventSender, TenantHandle, TenantId, TenantOptions, Tenants,
 };
 use broker_api::{
     AckLevel, AttachSession, ConnId, Coordinator, Delivery, DeliveryTag, Expiry, Message, Node,
@@ -41,6 +41,15 @@ thread_local! {
 
 #[derive(Default)]
 pub struct EventQueue(pub Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
+
+impl EventQueue {
+    /// Removes the oldest event of a worker.
+    fn take_for(&self, worker: u16) -> Option<(TenantId, BrokerEvent)> {
+        let mut waiting = self.0.lock().unwrap();
+        let index = waiting.iter().position(|(receiver, _)| *receiver == worker)?;
+        waiting.remove(index).map(|(_, event)| event)
+    }
+}
 
 impl TenantEventSender for EventQueue {
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent) {
@@ -113,7 +122,10 @@ impl Protocol for HeaderProtocol {
         Some(headers.filter_map(|h| Some((h.name.clone(), h.value.clone()?))).collect())
     }
     fn inflight_delivery(&self, key: &[u8], value: &[u8]) -> Option<DeliveryTag> {
-        let (source, offset) = value.split_first_chunk().filter(|_| key == b"half")?;
+        if key != b"half" {
+            return None;
+        }
+        let (source, offset) = value.split_first_chunk()?;
         let offset = u64::from_be_bytes(offset.try_into().ok()?);
         Some(DeliveryTag { source: u64::from_be_bytes(*source), offset })
     }
@@ -124,7 +136,7 @@ pub struct TestBroker {
     events: Arc<EventQueue>,
     pub tenants: Arc<Tenants>,
     /// The broker of the default tenant.
-    pub inner: Arc<Broker>,
+    pub inner: Arc<TenantBroker>,
     dispatchers: Vec<TenantDispatcher>,
     pub sink: RecordingSink,
     pub now: Now,
@@ -175,7 +187,7 @@ impl Default for TestConfig {
 
 impl TestConfig {
     pub fn into_options(self, now: Now) -> broker::OptionsFactory {
-        Box::new(move || BrokerOptions {
+        Box::new(move || TenantOptions {
             node: Node { topology: self.topology.clone(), limits: self.limits, ..node() }.into(),
             seed: broker_api::Seed([0; 32]),
             default_stream: self.default_stream,
@@ -266,7 +278,8 @@ impl TestBroker {
         }
     }
 
-    /// Returns a handle for worker 0 that can run on another thread.
+    /// Returns a handle for worker 0 that can run on another thread. It has its own record of
+    /// writes in flight, so it must handle the completions of exactly the publishes that it starts.
     pub fn detached_worker(&self) -> DetachedWorker {
         let handle = self.inner.handle(0);
         let events = self.events.clone();
@@ -327,6 +340,14 @@ impl TestBroker {
 
     pub fn run_until_idle(&mut self) {
         while self.run_one_event() {}
+    }
+
+    /// Handles the events of one worker until it has none left.
+    pub fn run_worker(&mut self, worker: u16) {
+        self.sink.worker = worker;
+        while let Some(event) = self.events.take_for(worker) {
+            self.dispatchers[usize::from(worker)].on_event(self.now, event, &mut self.sink);
+        }
     }
 
     /// Handles the oldest event. Returns `false` if there is none.
@@ -447,7 +468,7 @@ impl TestBroker {
     pub fn with_handle<R>(
         &mut self,
         conn: ConnId,
-        query: impl FnOnce(&mut BrokerHandle) -> R,
+        query: impl FnOnce(&mut TenantHandle) -> R,
     ) -> R {
         self.dispatchers[usize::from(conn.worker)].with_handle(conn, query)
     }
@@ -533,7 +554,7 @@ impl TestBroker {
 
 /// Worker 0 with its own sink, so that it can run while the test's thread is inside the broker.
 pub struct DetachedWorker {
-    handle: BrokerHandle,
+    handle: TenantHandle,
     events: Arc<EventQueue>,
     now: Now,
     pub sink: RecordingSink,
@@ -556,11 +577,7 @@ impl DetachedWorker {
 
     /// Handles this worker's events until none are left.
     pub fn run_until_idle(&mut self) {
-        loop {
-            let mut waiting = self.events.0.lock().unwrap();
-            let next = waiting.iter().position(|(worker, _)| *worker == 0);
-            let Some((_, (_, event))) = next.and_then(|at| waiting.remove(at)) else { break };
-            drop(waiting);
+        while let Some((_, event)) = self.events.take_for(0) {
             self.handle.on_event(self.now, event, &mut self.sink);
         }
     }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use broker::{
-    Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
-    Protocols, RateLimit,
+    BrokerEvent, ConnectionSink, DefaultStream, EventSender, Protocols, RateLimit, TenantBroker,
+    TenantHandle, TenantOptions,
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, ReadRequest, Reply, Request,
@@ -97,10 +97,10 @@ struct Connection {
 /// A broker with MQTT sessions on several workers.
 pub struct Server {
     pub random: Random,
-    pub broker: Arc<Broker>,
+    pub broker: Arc<TenantBroker>,
     engine: Arc<SteppedEngine>,
     worker_queues: Arc<WorkerQueues>,
-    workers: Vec<(BrokerHandle, Sink)>,
+    workers: Vec<(TenantHandle, Sink)>,
     connections: BTreeMap<ConnId, Connection>,
     last_slot: u32,
     now: Now,
@@ -126,7 +126,7 @@ impl Server {
         let worker_queues =
             Arc::new(WorkerQueues((0..workers).map(|_| Mutex::default()).collect()));
         let config = TestConfig::default();
-        let options = BrokerOptions {
+        let options = TenantOptions {
             node: node().into(),
             seed: broker_api::Seed([7; 32]),
             default_stream: DefaultStream { partitions: 1, ..config.default_stream },
@@ -145,7 +145,7 @@ impl Server {
             budget: config.budget,
             now,
         };
-        let broker = Broker::open(engine.clone(), worker_queues.clone(), options).unwrap();
+        let broker = TenantBroker::open(engine.clone(), worker_queues.clone(), options).unwrap();
         engine.hold_writes();
         let worker = |worker| {
             let worker_queues = worker_queues.clone();

@@ -2,6 +2,10 @@
 //!
 //! A connection gets a route after a run of live messages to a stable set of subjects. Any other
 //! request that could be ordered with them closes the route first.
+//!
+//! A live message is not stored and goes only to current subscribers. A connection is observed
+//! while it has a [`Publisher`], which collects its subjects. Its home is the shard with its
+//! subscriptions.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -88,7 +92,7 @@ pub(super) struct Publisher {
     route: Option<Route>,
     timer: Instant,
     /// The number of reports since the last live message.
-    idle_reports: u8,
+    idle_intervals: u8,
     /// The memory that is charged for it.
     bytes: usize,
 }
@@ -134,7 +138,8 @@ impl Publisher {
     }
 }
 
-/// Returns the subject of a message that needs nothing but its live subscribers.
+/// Returns the subject of a publish that may take a direct route: a plain, transient message
+/// that only has to reach the current subscribers. Returns `None` for any other request.
 #[inline]
 fn live_subject(request: &Request) -> Option<&Subject> {
     let Request::Publish(publish) = request else { return None };
@@ -146,7 +151,7 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         unroutable: _,
         block_when_full: _,
         report_queue_drops: _,
-        // It needs the retain flag.
+        // This has no effect without `record.retain`, which is excluded below.
         retain_only: _,
         is_response: false,
         extras,
@@ -155,7 +160,8 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         return None;
     };
 
-    // A reply address can need an alias, and its subscription must not be overtaken.
+    // Exclude a message with a reply address, because the address can need an alias, and the
+    // message must not overtake the subscription to it.
     let is_plain = !record.is_persistent()
         && !record.retain
         && record.properties.as_ref().is_none_or(|properties| {
@@ -186,12 +192,14 @@ impl ShardRouter {
         conn: ConnId,
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
-        if self.direct.address.is_none() || is_independent(&outgoing.request) {
+        let is_enabled = self.direct.address.is_some();
+        if !is_enabled || is_independent(&outgoing.request) {
             return Some(outgoing);
         }
 
         let live_run = &mut self.connections.get_mut(conn)?.live_run;
         let Some(subject) = live_subject(&outgoing.request) else {
+            // Any other request ends the run and the route, so that it stays behind their messages.
             live_run.messages = 0;
             if live_run.is_observed {
                 self.close_route(cx, conn);
@@ -199,6 +207,8 @@ impl ShardRouter {
             return Some(outgoing);
         };
 
+        // A connection gets a route in three stages: count its consecutive live messages until it
+        // is busy, observe its subjects until they are stable, and then open the route.
         if !live_run.is_observed {
             let is_busy = live_run.extend(cx.now.instant);
             if is_busy {
@@ -208,7 +218,7 @@ impl ShardRouter {
         }
 
         let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return Some(outgoing) };
-        publisher.idle_reports = 0;
+        publisher.idle_intervals = 0;
         if publisher.route.is_some() {
             return self.send_directly(cx, conn, outgoing);
         }
@@ -216,7 +226,7 @@ impl ShardRouter {
             return Some(outgoing);
         }
 
-        let needs_route = self.observe(cx.now.instant, conn, subject);
+        let needs_route = self.record_subject(cx.now.instant, conn, subject);
         if needs_route { self.open_route(cx, conn, outgoing) } else { Some(outgoing) }
     }
 
@@ -225,7 +235,8 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.live_run.messages = 0;
 
-        // The home's leader would do the same work for its own connections.
+        // Use no route if this node leads the home, because the node would do the same work either
+        // way. A gateway has an epoch only if this node leads the shard.
         let is_remote =
             self.paths.get(connection.home()).is_some_and(|path| path.gateway.epoch().is_none());
         if !is_remote || connection.kind == ConnectionKind::Proxy || self.direct.bytes > BYTES_MAX {
@@ -240,7 +251,7 @@ impl ShardRouter {
             pause: PAUSE_MIN,
             route: None,
             timer: now + REPORT_INTERVAL,
-            idle_reports: 0,
+            idle_intervals: 0,
             bytes: 0,
         };
         publisher.recharge(&mut self.direct.bytes);
@@ -249,16 +260,18 @@ impl ShardRouter {
     }
 
     /// Records the subject of a live message. Returns `true` if the connection should get a route.
-    fn observe(&mut self, now: Instant, conn: ConnId, subject: &Subject) -> bool {
+    fn record_subject(&mut self, now: Instant, conn: ConnId, subject: &Subject) -> bool {
         let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return false };
-        let count = publisher.subjects.len();
+        let subject_count = publisher.subjects.len();
         if publisher.subjects.contains_key(subject) {
             publisher.repeats += 1;
-            return publisher.repeats as usize >= RUN_MESSAGES as usize + count;
+            // Ask for a route once enough messages in a row have used only known subjects.
+            let repeats_needed = RUN_MESSAGES as usize + subject_count;
+            return publisher.repeats as usize >= repeats_needed;
         }
 
-        if count < DIRECT_SUBJECTS_MAX && self.direct.bytes <= BYTES_MAX {
-            publisher.subjects.insert(subject.detached(), count);
+        if subject_count < DIRECT_SUBJECTS_MAX && self.direct.bytes <= BYTES_MAX {
+            publisher.subjects.insert(subject.detached(), subject_count);
             publisher.repeats = 0;
             let bytes = SUBJECT_BYTES + subject.as_bytes().len();
             publisher.bytes += bytes;
@@ -289,7 +302,7 @@ impl ShardRouter {
             return Some(outgoing);
         };
 
-        // A gateway has an epoch only if this node leads the shard.
+        // A route needs a home that another node leads, in which case the gateway has no epoch.
         let is_connected_to_leader = self
             .paths
             .get(home)
@@ -302,6 +315,8 @@ impl ShardRouter {
         direct.last_number = direct.last_number.wrapping_add(1);
         let id = DirectRouteId { source: source.clone(), number: direct.last_number };
         publisher.route = Some(Route { number: id.number, ..Route::default() });
+        // List the subjects by their positions, because the grant lists its targets in the same
+        // order.
         let mut subjects: Vec<_> = publisher.subjects.keys().cloned().collect();
         subjects.sort_by_key(|subject| publisher.subjects.get(subject));
         direct.by_number.insert(id.number, conn);
@@ -309,11 +324,12 @@ impl ShardRouter {
         self.stats.direct_routes_requested += 1;
 
         self.hold_first(cx, conn, HoldReason::Route, outgoing);
-        self.send_to_kernel(cx, conn, DirectRequest::Open(id, subjects));
+        self.send_route_request(cx, conn, DirectRequest::Open(id, subjects));
         None
     }
 
-    fn send_to_kernel(&mut self, cx: &mut Context<'_>, conn: ConnId, request: DirectRequest) {
+    /// Sends a request about a direct route to the connection's home, if it is attached there.
+    fn send_route_request(&mut self, cx: &mut Context<'_>, conn: ConnId, request: DirectRequest) {
         if let Some(connection) = self.connections.get(conn)
             && connection.is_attached(connection.home())
         {
@@ -371,6 +387,7 @@ impl ShardRouter {
             return;
         }
 
+        // Setting `peers` marks the route as open.
         route.peers = Some(distinct(&route.joined));
         publisher.recharge(&mut self.direct.bytes);
         self.stats.direct_routes_opened += 1;
@@ -402,7 +419,8 @@ impl ShardRouter {
         }
 
         let matched = u32::try_from(copies.len()).unwrap_or(u32::MAX);
-        // This worker comes last, so that its receivers can take the message itself.
+        // Group the copies by worker. Put this worker last, because its delivery consumes the
+        // frame.
         copies.sort_by_key(|(peer, _)| std::cmp::Reverse(*peer));
         let mut frame = PeerFrame::Message(number, subject, record, Vec::new());
         // Each worker gets the same frame, with the list of its own receivers.
@@ -418,11 +436,12 @@ impl ShardRouter {
             };
             self.direct.shard_conns.send(shard_conn, &frame);
             if self.direct.shard_conns.backlog(peer) > SUSPEND_BYTES {
-                self.block(cx, conn, peer);
+                self.suspend_for_backlog(cx, conn, peer);
             }
         }
 
         self.stats.direct_messages += 1;
+        // The home never sees the message, so reply in its place.
         if !matches!(waiter, Waiter::None) {
             let home = self.connections.get(conn)?.home();
             let reply = Reply::Published(Published { matched, queues: 0 });
@@ -447,6 +466,7 @@ impl ShardRouter {
         let route = publisher.route.as_mut()?;
         let grant = route.grant.as_ref()?;
         let peers = route.peers.as_ref()?;
+
         let subject_position = *publisher.subjects.get(subject)?;
         let targets = grant.targets.get(subject_position)?;
         if record.value.as_ref().map_or(0, Bytes::len) > grant.max_message_bytes
@@ -458,10 +478,11 @@ impl ShardRouter {
 
         // Every subscriber gets a copy, and so does one member of each group.
         let members = targets.groups.iter().filter_map(|members| {
-            let (receiver, number) = members.get(turn(route, members.len())?)?;
+            let (receiver, number) = members.get(next_group_member(route, members.len())?)?;
             Some((*receiver, Matched::One(*number)))
         });
         let receivers = targets.subscribers.iter().cloned().chain(members);
+        // Pair each receiver with its worker. Give up if one of them has not joined the route.
         let copies = receivers.map(|(position, matched)| {
             let peer = *route.joined.get(&position)?;
             Some((peer, (position, matched)))
@@ -479,7 +500,7 @@ impl ShardRouter {
     }
 
     /// Suspends a publisher until a peer connection has sent its backlog.
-    fn block(&mut self, cx: &mut Context<'_>, conn: ConnId, peer: Peer) {
+    fn suspend_for_backlog(&mut self, cx: &mut Context<'_>, conn: ConnId, peer: Peer) {
         if let Some(connection) = self.connections.get_mut(conn)
             && !connection.live_run.is_blocked
         {
@@ -505,11 +526,13 @@ impl ShardRouter {
         publisher.repeats = 0;
         let Some(route) = publisher.route.take() else { return false };
 
+        // Reset the backoff before the next route if this one was worth opening.
         if route.messages >= USEFUL_MESSAGES {
             publisher.pause = PAUSE_MIN;
         }
         if route.grant.is_none() {
-            // A subject that the home has refused may no longer be in use.
+            // The home may have refused one of the subjects. Collect them anew, so that a subject
+            // that is no longer in use does not prevent the next route.
             publisher.subjects = HashMap::new();
         }
         publisher.begin_pause(cx.now.instant);
@@ -527,7 +550,7 @@ impl ShardRouter {
         for peer in distinct(&route.joined) {
             self.send_to_peer(cx, peer, PeerFrame::End(route.number));
         }
-        self.send_to_kernel(cx, conn, DirectRequest::Close(route.unreported));
+        self.send_route_request(cx, conn, DirectRequest::Close(route.unreported));
         was_held
     }
 
@@ -582,7 +605,8 @@ impl ShardRouter {
     }
 
     fn unblock(&mut self, cx: &mut Context<'_>, conn: ConnId, peer: Peer) {
-        // A stalled peer connection keeps its backlog, and the later messages go through the home.
+        // If the backlog remains, the peer connection has stalled. Close the route, so that the
+        // later messages go through the home.
         if self.direct.shard_conns.backlog(peer) > RESUME_BYTES {
             let was_held = self.close_route(cx, conn);
             if was_held {
@@ -602,8 +626,9 @@ impl ShardRouter {
             debug_assert!(false, "a timer is removed with its publisher");
             return;
         };
-        publisher.idle_reports += 1;
-        if publisher.idle_reports > IDLE_REPORTS_MAX {
+        // Count the intervals without traffic. Each live message resets the count.
+        publisher.idle_intervals += 1;
+        if publisher.idle_intervals > IDLE_REPORTS_MAX {
             self.close_route(cx, conn);
             return self.forget_publisher(conn);
         }
@@ -612,18 +637,19 @@ impl ShardRouter {
         let Some(route) = &mut publisher.route else { return };
         let number = route.number;
         let traffic = std::mem::take(&mut route.unreported);
-        if route.peers.is_none() {
+        let has_failed_to_open = route.peers.is_none();
+        if has_failed_to_open {
             self.stop_route(cx, number);
         } else {
             // A quiet route reports too, because the home revokes it in response if a trace runs.
-            self.send_to_kernel(cx, conn, DirectRequest::Report(number, traffic));
+            self.send_route_request(cx, conn, DirectRequest::Report(number, traffic));
         }
     }
 }
 
 /// Returns the position of the group member whose turn it is. The count is scrambled for each round,
 /// because a publisher that alternates between subjects would otherwise always meet the same member.
-fn turn(route: &Route, members: usize) -> Option<usize> {
+fn next_group_member(route: &Route, members: usize) -> Option<usize> {
     /// The multiplier of Fibonacci hashing, which is 2^64 divided by the golden ratio.
     const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 

@@ -13,11 +13,11 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 
 use crate::error::ShardConnectionError;
-use crate::host::{Host, Output};
+use crate::host::{Output, WorkerSink};
 use crate::peers::{Peer, PeerConnections, PeerFrame};
 use crate::router::ShardRouter;
 use crate::router::connection::ConnectionKind;
-use crate::router::path::{Context, Event};
+use crate::router::path::{Context, Event, QueuedEvent};
 use crate::transport::ShardConnectionId;
 
 /// The value of [`ConnId::worker`] for a publisher behind a peer connection. The slot is the number
@@ -54,7 +54,7 @@ pub(super) struct Receivers {
 /// The output for a connection that waits for the end of routes.
 #[derive(Debug, Default)]
 pub(in crate::router) struct Delayed {
-    routes: usize,
+    awaited_routes: usize,
     output: VecDeque<(ShardId, Output)>,
     bytes: usize,
 }
@@ -72,7 +72,7 @@ impl Receivers {
         record: Record,
         publisher: Option<ConnId>,
         receivers: Vec<(u16, Matched)>,
-        host: &mut dyn Host,
+        host: &mut dyn WorkerSink,
     ) {
         let message = Arc::new(Message::new(Address::shared(subject), record, publisher));
         for (position, matched) in receivers {
@@ -114,8 +114,8 @@ impl ShardRouter {
         publisher.worker == ON_PEER
     }
 
-    /// Joins a route, or declines so that its publisher does not wait for a peer connection to be
-    /// dialed.
+    /// Joins a route, or declines it. It also declines if the peer connection to the publisher's
+    /// worker is not open yet, so that the publisher does not wait for the dial.
     pub(super) fn on_invited(
         &mut self,
         cx: &mut Context<'_>,
@@ -125,15 +125,17 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known(conn) else { return };
         let DirectInvitation { route, publisher, receiver: position, is_member } = invitation;
 
-        // Only the home can prefer the other members of a group to a paused one.
+        // A paused member of a group declines, because only the home can prefer the other members.
         let is_paused_member = *is_member && connection.is_paused;
         let can_join = connection.kind != ConnectionKind::Proxy && !is_paused_member;
+        // Find the way to the publisher's worker. `None` declines the invitation.
         let peer = match &self.direct.address {
             Some(_) if !can_join => None,
             Some(this_worker) if *this_worker == route.source => Some(Peer::Own),
             Some(_) => {
                 self.direct.shard_conns.open_to(cx.now.instant, &route.source).map(Peer::Remote)
             }
+            // This worker uses no direct routes.
             None => None,
         };
         let Some(peer) = peer else {
@@ -165,14 +167,14 @@ impl ShardRouter {
             && !receiver.is_waiting
         {
             receiver.is_waiting = true;
-            self.paths.delayed.entry(receiver.conn).or_default().routes += 1;
+            self.paths.delayed.entry(receiver.conn).or_default().awaited_routes += 1;
         }
     }
 
     /// Asks the publishers to close all routes to a connection.
     pub(super) fn leave_incoming(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         for (route, position) in self.direct.receivers.of(conn) {
-            // The home that would announce the end can be gone.
+            // Delay the output now, because the home that would announce the end can be gone.
             self.wait_for_end((route, position));
             let (peer, number) = route;
             self.send_to_peer(cx, peer, PeerFrame::Stop(number));
@@ -217,6 +219,7 @@ impl ShardRouter {
         delayed.bytes += OUTPUT_BYTES + message_bytes;
         self.direct.receivers.delayed_bytes += OUTPUT_BYTES + message_bytes;
 
+        // Above the memory limit, stop waiting. Skip that while failed peers await the next poll.
         if self.direct.receivers.delayed_bytes > DELAYED_BYTES_MAX && self.failed_peers.is_empty() {
             self.fail_awaited_peers();
         }
@@ -234,7 +237,8 @@ impl ShardRouter {
         }
     }
 
-    /// Removes a route, and releases the output that has waited only for it.
+    /// Removes the receivers of a route that has ended. A receiver's output from the shards can be
+    /// delayed until its routes end; if this was the last of them, that output is released.
     pub(super) fn end_incoming(&mut self, route: RouteKey) {
         let receivers = &mut self.direct.receivers;
         let range = (route, 0)..=(route, u16::MAX);
@@ -249,14 +253,15 @@ impl ShardRouter {
                 debug_assert!(false, "the output of a waiting receiver is delayed");
                 continue;
             };
-            delayed.routes -= 1;
-            if delayed.routes == 0
+            delayed.awaited_routes -= 1;
+            if delayed.awaited_routes == 0
                 && let Some(delayed) = self.paths.delayed.remove(&conn)
             {
                 receivers.delayed_bytes -= delayed.bytes;
-                // The events that are queued now are newer.
+                // Put the delayed output in front of the queued events, because it is older.
                 for (shard, output) in delayed.output.into_iter().rev() {
-                    self.paths.events.push_front((shard, conn, Event::Output(output)));
+                    let event = Event::Output(output);
+                    self.paths.events.push_front(QueuedEvent { shard, conn, event });
                 }
             }
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::BrokerHost;
+use broker::KernelSlot;
 use broker_api::{
     AttachSession, ConnId, Expiry, Now, Publish, Request, RequestId, SessionRequest, ShardId,
     Subscribe, SubscriptionGroup,
@@ -45,15 +45,15 @@ impl Cluster {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
         let events = Arc::<Events>::default();
         let node = |at: usize| {
-            let host = BrokerHost::new(events.clone(), 1, ShardId::META);
+            let slot = KernelSlot::new(events.clone(), 1, ShardId::META);
             if at == HOME {
                 let options = Box::new(move || options(now));
-                host.open(Arc::new(MemoryEngine::new()), Vec::new(), options).unwrap();
+                slot.open(Arc::new(MemoryEngine::new()), Vec::new(), options).unwrap();
             }
-            let mut router = ShardRouter::new(0, host.dispatcher(0), Arc::default());
+            let mut router = ShardRouter::new(0, slot.dispatcher(0), Arc::default());
             router.add_shard(
                 ShardId(1),
-                BrokerHost::new(events.clone(), 1, ShardId(1)).dispatcher(0),
+                KernelSlot::new(events.clone(), 1, ShardId(1)).dispatcher(0),
             );
             router.enable_direct_routes(&at.to_string());
             (router, Worker::default())
@@ -85,7 +85,8 @@ impl Cluster {
 
     /// Runs every node once, and moves the bytes of the wires. Returns the amount of work.
     fn step(&mut self, is_delayed: bool) -> usize {
-        let (now, events) = (self.now, std::mem::take(&mut *self.events.0.lock().unwrap()));
+        let now = self.now;
+        let events = std::mem::take(&mut *self.events.0.lock().unwrap());
         let mut work = events.len();
         let (home, worker) = &mut self.nodes[HOME];
         for (_, event) in events.into_iter().filter(|(worker, _)| *worker == 0) {
@@ -95,18 +96,21 @@ impl Cluster {
             home.on_confirmed(now, shard, round, true, worker);
             work += 1;
         }
+
         for at in 0..NODES {
             let (router, worker) = &mut self.nodes[at];
             router.step(now, worker);
             work += usize::from(router.has_work());
-            while let Some((shard_conn, to)) =
-                self.nodes[at].0.take_dial().filter(|_| self.can_dial)
-            {
+            while let Some((shard_conn, to)) = self.nodes[at].0.take_dial() {
+                if !self.can_dial {
+                    break;
+                }
                 let to: usize = to.node.parse().unwrap();
                 let accepted = self.nodes[to].0.accept_peer(now, &at.to_string());
                 self.join((at, shard_conn), (to, accepted));
             }
         }
+
         for at in 0..self.wires.len() {
             let share = if is_delayed { self.below(8).saturating_sub(3) } else { 4 };
             let Wire { from, to, bytes } = &mut self.wires[at];

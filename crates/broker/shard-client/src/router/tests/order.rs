@@ -20,7 +20,7 @@ impl Fixture {
     }
 
     fn begin_handover(&mut self, shard: u16) {
-        let step = ToBroker::Handover(HandoverStep::HoldRequests);
+        let step = FromLeader::Handover(HandoverStep::HoldRequests);
         self.send_to(shard, Target::SHARD_CONNECTION, &step);
     }
 
@@ -59,7 +59,7 @@ impl Fixture {
         self.place(&[2]);
         self.request(None, publish("second"));
         if self.router.connections.get(self.conn).unwrap().has_no_local {
-            self.send(0, &ToBroker::Notice(ShardNotice::PartitionMoved.into()));
+            self.send(0, &FromLeader::Notice(ShardNotice::PartitionMoved.into()));
         }
         self.return_writes(0, 2);
     }

@@ -14,7 +14,7 @@ impl Fixture {
             this.conn,
             Client::new(([10, 0, 0, 1], 5).into(), 1)
         ));
-        this.send(0, &ToBroker::Notice(ShardNotice::Login(Login::default()).into()));
+        this.send(0, &FromLeader::Notice(ShardNotice::Login(Login::default()).into()));
         let name = "pump".into();
         let expiry = Expiry::Never;
         let attach =

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BacklogScope, Broker, ConsumerKey};
+use broker::{BacklogScope, ConsumerKey, TenantBroker};
 use broker_api::ShardId;
 use bytes::Bytes;
 use config::HistoryConfig;
@@ -57,7 +57,7 @@ pub fn start_history(status: &Arc<ServerStatus>, config: &HistoryConfig) {
 }
 
 /// Estimates the sizes of the restored queues one by one, because a kernel that closes waits for one.
-async fn estimate_queues(brokers: Vec<Arc<Broker>>) {
+async fn estimate_queues(brokers: Vec<Arc<TenantBroker>>) {
     for broker in brokers {
         for name in broker.unmeasured_queues() {
             let broker = broker.clone();
@@ -148,7 +148,7 @@ async fn sample_resources(services: &Services, store: &HistoryStore) {
     }
 }
 
-async fn sample_streams(broker: &Broker, store: &HistoryStore) {
+async fn sample_streams(broker: &TenantBroker, store: &HistoryStore) {
     let mut after = Some(Bytes::new());
     while let Some(from) = after {
         let page = broker.stream_samples(&from, PAGE);
@@ -163,7 +163,7 @@ async fn sample_streams(broker: &Broker, store: &HistoryStore) {
     }
 }
 
-async fn sample_queues(broker: &Broker, store: &HistoryStore) {
+async fn sample_queues(broker: &TenantBroker, store: &HistoryStore) {
     let mut after = Some(Bytes::new());
     while let Some(from) = after {
         let page = broker.queue_samples(&from, PAGE);
@@ -199,7 +199,7 @@ async fn sample_consumers(status: &Arc<ServerStatus>, services: &Services, store
 }
 
 /// Measures the groups and the shared consumers. Returns `false` if some are missing.
-fn sample_groups(broker: &Broker, store: &HistoryStore) -> bool {
+fn sample_groups(broker: &TenantBroker, store: &HistoryStore) -> bool {
     let mut measurements = Vec::new();
     let is_complete = broker.backlogs(BacklogScope::default(), &mut |backlog| {
         if let (Kind::Consumer, key) = Key::of_consumer(broker.tenant_id(), &backlog.key) {
@@ -221,7 +221,7 @@ fn sample_groups(broker: &Broker, store: &HistoryStore) -> bool {
 }
 
 /// Measures the sessions, oldest first, as far as there is room for them.
-fn sample_sessions(broker: &Broker, store: &HistoryStore) {
+fn sample_sessions(broker: &TenantBroker, store: &HistoryStore) {
     let kind = Some(ConsumerKey::SESSION);
     let scope = BacklogScope { has_sessions: true, kind, ..BacklogScope::default() };
     broker.backlogs(scope, &mut |backlog| {

@@ -157,13 +157,29 @@ impl Series {
         }
 
         // The buffer is full, which happens after about ten samples.
-        let samples = retention.thin(sample[0], once(sample).chain(self.decode(length)));
+        self.thin_and_prepend(sample, retention, can_grow, bytes);
+    }
+
+    /// Encodes `sample` and the older samples that `retention` keeps into a new buffer. Without
+    /// `can_grow`, it drops the oldest ones that exceed the capacity. `bytes` is scratch space.
+    fn thin_and_prepend(
+        &mut self,
+        sample: Sample,
+        retention: Retention,
+        can_grow: bool,
+        mut bytes: Vec<u8>,
+    ) {
+        let length = sample.len();
+        let capacity = self.encoded.capacity();
+        let now_ms = sample[0];
+        let samples = retention.thin(now_ms, once(sample).chain(self.decode(length)));
         let mut newer: &[u64] = &[];
         bytes.clear();
         for sample in &samples {
             let end = bytes.len();
             put(&mut bytes, sample, newer);
-            if !can_grow && end > 0 && bytes.len() > capacity {
+            let is_newest = end == 0;
+            if !can_grow && !is_newest && bytes.len() > capacity {
                 bytes.truncate(end);
                 break;
             }

@@ -3,7 +3,8 @@
 use admin_api::Code;
 use axum::response::Response;
 use broker_api::{
-    Call, ConsumerName, Durability, InspectStreams, StreamDetail, StreamDetails, StreamSelector,
+    Call, ConsumerCounts, ConsumerName, Durability, InspectStreams, StreamDetail, StreamDetails,
+    StreamSelector,
 };
 use driver::read_clocks;
 use serde::{Deserialize, Serialize};
@@ -114,18 +115,18 @@ impl Stream {
         Self { name, created, config: None, state, consumer_detail: Vec::new() }
     }
 
-    /// Adds the configurations and the consumers that the query asks for. `room` is the number of
+    /// Adds the configurations and the consumers that the query asks for. `bytes_left` is the number of
     /// bytes that the response can still take.
     async fn with_details(
         mut self,
         cx: &ApiContext,
         query: &JszQuery,
         details: &StreamDetails,
-        room: &mut usize,
+        bytes_left: &mut usize,
     ) -> ApiResult<Self> {
         let mut charge = |value: Value| {
             // A parsed value takes several times the memory of its text.
-            *room = room.checked_sub(4 * value.to_string().len()).ok_or_else(|| {
+            *bytes_left = bytes_left.checked_sub(4 * value.to_string().len()).ok_or_else(|| {
                 HttpError::invalid("the consumers and configurations do not fit in one response")
                     .hint("GET /api/v1/consumers lists all consumers")
             })?;
@@ -144,7 +145,9 @@ impl Stream {
         let mut has_more = is_set(&query.consumers) && details.contents.consumers > 0;
         while has_more {
             let skip = self.consumer_detail.len();
-            let list = |partition| Call::list_consumers(partition, skip, CONSUMER_BATCH, true);
+            let list = |partition| {
+                Call::list_consumers(partition, skip, CONSUMER_BATCH, ConsumerCounts::Exact)
+            };
             let page = match consumers::call_consumer(cx, consumer_name.clone(), list).await {
                 // The stream was deleted meanwhile.
                 Err(error) if error.is(Code::NotFound) => break,
@@ -177,7 +180,7 @@ pub(super) async fn show(
     let mut jsz = Jsz { server_id, now: timestamp(read_clocks().unix_ms), ..Jsz::default() };
     let with_streams = is_set(&query.streams) || is_set(&query.consumers);
     let mut stream_detail = Vec::new();
-    let mut room = permit.max_bytes();
+    let mut bytes_left = permit.max_bytes();
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip: jsz.streams, limit: 1024 };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
@@ -188,9 +191,11 @@ pub(super) async fn show(
         }
 
         for details in &page.partitions {
+            // This also advances `jsz.streams`, at which the next page starts.
             jsz.add(details);
             if with_streams {
-                let stream = Stream::new(details).with_details(&cx, &query, details, &mut room);
+                let stream =
+                    Stream::new(details).with_details(&cx, &query, details, &mut bytes_left);
                 stream_detail.push(stream.await?);
             }
         }

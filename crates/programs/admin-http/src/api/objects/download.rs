@@ -75,7 +75,7 @@ impl Download {
     }
 
     /// Returns the first chunk at or after an offset, and the number of chunks after it.
-    async fn probe(&self, offset: u64) -> ApiResult<(FoundRecord, u64)> {
+    async fn chunk_and_count_after(&self, offset: u64) -> ApiResult<(FoundRecord, u64)> {
         let selector = RecordSelector::From(self.chunks.clone(), RecordBound::Offset(offset));
         let mut found = self.store.records(selector, Some(1)).await?;
         Ok((found.records.pop().ok_or_else(|| self.incomplete())?, found.remaining))
@@ -83,13 +83,14 @@ impl Download {
 
     /// Checks that no chunk is missing, and returns the offset of the first one.
     async fn check_complete(&self) -> ApiResult<u64> {
-        let (first, remaining) = self.probe(0).await?;
+        let (first, remaining) = self.chunk_and_count_after(0).await?;
         if remaining + 1 == self.meta.chunks { Ok(first.offset) } else { Err(self.incomplete()) }
     }
 
     /// Moves to the chunk with the first wanted byte. If the chunks differ in size, its position is
     /// unknown, and the download starts at the first chunk.
     async fn seek(&mut self) -> ApiResult<()> {
+        // `offset` counts records in the stream, and `position` counts bytes in the object.
         self.offset = self.check_complete().await?;
         let chunk_bytes = self.meta.options.as_ref().and_then(|options| options.max_chunk_size);
         let Some(chunk_bytes) = chunk_bytes else { return Ok(()) };
@@ -113,7 +114,7 @@ impl Download {
         let mut high = last.offset.saturating_sub(chunks_after);
         while low < high {
             let middle = low + (high - low) / 2;
-            let (chunk, remaining) = self.probe(middle).await?;
+            let (chunk, remaining) = self.chunk_and_count_after(middle).await?;
             if remaining > chunks_after {
                 low = chunk.offset + 1;
             } else {
@@ -132,9 +133,9 @@ impl Download {
             let from = RecordSelector::From(self.chunks.clone(), RecordBound::Offset(self.offset));
             let chunk = self.store.records(from, None).await?.records.pop();
             let chunk = chunk.ok_or_else(|| self.incomplete())?;
-            let start = self.position;
+            let chunk_start = self.position;
             self.offset = chunk.offset + 1;
-            self.position = start + length(&chunk);
+            self.position = chunk_start + length(&chunk);
             if self.position <= self.wanted.start {
                 continue;
             }
@@ -147,9 +148,9 @@ impl Download {
             }
 
             self.status.objects.downloaded_bytes.add(part.end - part.start);
-            let within = |at: u64| usize::try_from(at - start).unwrap_or(usize::MAX);
+            let index_in_chunk = |at: u64| usize::try_from(at - chunk_start).unwrap_or(usize::MAX);
             let value = chunk.record.value.unwrap_or_default();
-            return Ok(Some(value.slice(within(part.start)..within(part.end))));
+            return Ok(Some(value.slice(index_in_chunk(part.start)..index_in_chunk(part.end))));
         }
         Ok(None)
     }

@@ -146,9 +146,11 @@ impl Upload {
         let mut hash = Sha256::new();
         while !reader.is_ended {
             // The first chunk goes alone, so that a caller without permission sends no more.
-            let has_room = meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);
-            let window = if has_room { WINDOW } else { 1 };
-            let _charge = has_room.then(|| requests.charge(&user, WINDOW * reader.chunk_bytes));
+            let can_use_full_window =
+                meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);
+            let window = if can_use_full_window { WINDOW } else { 1 };
+            let _charge =
+                can_use_full_window.then(|| requests.charge(&user, WINDOW * reader.chunk_bytes));
 
             let mut chunks = Vec::with_capacity(window);
             while chunks.len() < window

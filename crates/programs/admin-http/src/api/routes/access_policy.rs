@@ -1,7 +1,7 @@
 //! `/access-checks`, and the functions that commit changes of users, roles, quotas and bans.
 
 use admin_api::{AccessCheck, Verdict};
-use broker::{Actor, Broker, Change, ChangeError};
+use broker::{Actor, Change, ChangeError, TenantBroker};
 use driver::read_clocks;
 use security::{Grant, Identity, ResourceKind};
 
@@ -55,7 +55,7 @@ pub(super) async fn change(cx: &ApiContext, change: Change) -> ApiResult<()> {
 /// Commits a change on behalf of the caller, on a blocking thread because it waits for the disk.
 pub(super) async fn commit_change<T: Send + 'static>(
     cx: &ApiContext,
-    change: impl FnOnce(&Broker, Actor, i64) -> Result<T, ChangeError> + Send + 'static,
+    change: impl FnOnce(&TenantBroker, Actor, i64) -> Result<T, ChangeError> + Send + 'static,
 ) -> ApiResult<T> {
     let broker = cx.services()?.broker.clone();
     let actor = cx.actor();

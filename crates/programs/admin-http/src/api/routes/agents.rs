@@ -179,6 +179,7 @@ async fn list_tasks(
 
     let Json(mut page) = respond(&cx, agents.list_tasks(&caller, query).await)?;
     page.tasks.retain(|task| {
+        // A target is a kind and a name, separated by a space.
         let requested = task.target.split_once(' ').map_or("", |(_, name)| name);
         paginator.matches(requested) || task.agent.iter().any(|name| paginator.matches(name))
     });

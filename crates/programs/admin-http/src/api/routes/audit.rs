@@ -41,6 +41,7 @@ async fn list(
     loop {
         let events =
             if is_reverse { broker.audit_before(cursor, STEP) } else { broker.audit(cursor, STEP) };
+        // Only a full batch can be followed by more events.
         let next = events.get(STEP - 1).map(|event| event.number);
         items.extend(events.into_iter().filter(is_match).map(view));
 

@@ -210,14 +210,15 @@ fn split(mut connection: Connection, rows: &[Row]) -> Vec<Connection> {
     rows.iter().filter_map(part).collect()
 }
 
+/// Scans the connections for one page. With `filter.each`, the rows are parts of connections.
 async fn scan_page(
     cx: &ApiContext,
     paginator: &Paginator,
     filter: ConnectionFilter,
 ) -> ApiResult<SortedPage<Row>> {
     let services = cx.services()?;
-    let each = filter.each;
-    if each.is_some() && !paginator.is_sorted() {
+    let row_unit = filter.each;
+    if row_unit.is_some() && !paginator.is_sorted() {
         return Err(HttpError::invalid("each requires sort; add sort=key"));
     }
     let matcher = ConnectionMatcher::new(services, filter)?;
@@ -244,7 +245,7 @@ async fn scan_page(
             let (tenant, info) = &client;
             let is_of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
             if is_of_user && cx.includes_tenant(tenant) {
-                add_rows(&mut rows, &Arc::new(ScannedConnection { snapshot, client }), each);
+                add_rows(&mut rows, &Arc::new(ScannedConnection { snapshot, client }), row_unit);
             }
         }
 

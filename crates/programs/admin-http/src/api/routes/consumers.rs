@@ -3,8 +3,8 @@
 use admin_api::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery};
 use broker::{ConsumerKey, StreamSummary};
 use broker_api::{
-    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerRequest, ConsumerStatus,
-    DeliveryMode, Request, RequestError,
+    Call, ConsumerCounts, ConsumerError, ConsumerName, ConsumerOperation, ConsumerRequest,
+    ConsumerStatus, DeliveryMode, Request, RequestError,
 };
 use bytes::Bytes;
 use driver::read_clocks;
@@ -142,7 +142,9 @@ impl PageBuilder<'_> {
         let mut skip = 0;
         loop {
             // Only the consumers on the page are counted exactly, because that can read the log.
-            let list = |partition| Call::list_consumers(partition, skip, usize::MAX, false);
+            let list = |partition| {
+                Call::list_consumers(partition, skip, usize::MAX, ConsumerCounts::Estimated)
+            };
             let page = call_consumer(self.cx, partition.clone(), list).await?;
             skip += page.consumers.len();
             let is_last = page.consumers.is_empty() || skip >= page.total;
@@ -175,19 +177,31 @@ impl PageBuilder<'_> {
 
     /// Fills the page and returns the cursor of the next one.
     async fn fill(&mut self, only_stream: Option<String>) -> ApiResult<Option<String>> {
-        // The stream in which the previous page has ended can have more consumers.
-        let first = only_stream.clone().map_or_else(|| self.last.stream.clone(), Bytes::from);
+        match only_stream {
+            Some(name) => self.fill_from_stream(&name).await,
+            None => self.fill_from_all_streams().await,
+        }
+    }
+
+    /// Like [`Self::fill`], for the consumers of one stream.
+    async fn fill_from_stream(&mut self, name: &str) -> ApiResult<Option<String>> {
+        let key = Bytes::from(name.to_owned());
+        let stream = self.cx.with_handle(|handle, conn| handle.stream(conn, &key));
+        let stream = stream.ok_or_else(|| HttpError::not_found("stream", name))?;
+        let is_full = self.add_stream(&stream).await?;
+        Ok(is_full.then(|| cursor_of(&self.last)))
+    }
+
+    /// Like [`Self::fill`], for all streams. The page ends early if its scan budget is spent.
+    async fn fill_from_all_streams(&mut self) -> ApiResult<Option<String>> {
+        // Start with the stream in which the previous page ended, because it can have more consumers.
+        let first = self.last.stream.clone();
         let stream = self.cx.with_handle(|handle, conn| handle.stream(conn, &first));
         if let Some(stream) = &stream {
             let is_full = self.add_stream(stream).await?;
             if is_full {
                 return Ok(Some(cursor_of(&self.last)));
             }
-        } else if let Some(name) = &only_stream {
-            return Err(HttpError::not_found("stream", name));
-        }
-        if only_stream.is_some() {
-            return Ok(None);
         }
 
         let mut after = Some(first);
@@ -199,7 +213,7 @@ impl PageBuilder<'_> {
                 return Ok(Some(self.paginator.opaque(cursor_of(&end))));
             }
 
-            let step = |handle: &mut broker::BrokerHandle, conn| {
+            let step = |handle: &mut broker::TenantHandle, conn| {
                 handle.streams_after(conn, &from, STREAMS_PER_STEP)
             };
             let streams = self.cx.with_handle(step);

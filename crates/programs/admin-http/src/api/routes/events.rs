@@ -108,6 +108,27 @@ struct EventStream {
 }
 
 impl EventStream {
+    /// Sends frames, except those that do not fit in the user's memory for responses.
+    async fn send_frames(
+        &mut self,
+        socket: &mut WebSocket,
+        frames: Vec<Event>,
+    ) -> Result<(), axum::Error> {
+        for frame in frames {
+            let Ok(text) = serde_json::to_string(&frame) else { continue };
+            drop(frame);
+
+            // Charge the text until it is sent, because the key and headers can be large.
+            let user = self.cx.user().into();
+            let Ok(_charge) = self.cx.status().responses.reserve(&user, text.len()) else {
+                self.dropped += 1;
+                continue;
+            };
+            socket.send(Message::Text(text.into())).await?;
+        }
+        Ok(())
+    }
+
     /// Sends events until either side closes the WebSocket.
     async fn run(mut self, mut socket: WebSocket) {
         let mut second = tokio::time::interval(Duration::from_secs(1));
@@ -137,18 +158,8 @@ impl EventStream {
                 },
             };
 
-            for frame in frames {
-                let Ok(text) = serde_json::to_string(&frame) else { continue };
-                drop(frame);
-                // The key and the headers of a message can be large.
-                let user = self.cx.user().into();
-                let Ok(_charge) = self.cx.status().responses.reserve(&user, text.len()) else {
-                    self.dropped += 1;
-                    continue;
-                };
-                if socket.send(Message::Text(text.into())).await.is_err() {
-                    return;
-                }
+            if self.send_frames(&mut socket, frames).await.is_err() {
+                return;
             }
         }
 

@@ -293,8 +293,8 @@ fn parse_id(id: &str) -> ApiResult<broker_api::Binding> {
     let parse = || {
         let mut bytes = Bytes::from(URL_SAFE_NO_PAD.decode(id).ok()?);
         let kind = bytes.try_get_u8().ok()?;
-        let target = part(&mut bytes)??;
-        let source = part(&mut bytes)?;
+        let target = take_optional_part(&mut bytes)??;
+        let source = take_optional_part(&mut bytes)?;
 
         let target = match kind {
             b'q' => BindTarget::Queue(target),
@@ -322,7 +322,7 @@ fn parse_id(id: &str) -> ApiResult<broker_api::Binding> {
 
 /// Reads a length-prefixed field. Returns `None` if it is truncated, and `Some(None)` if it is
 /// absent.
-fn part(bytes: &mut Bytes) -> Option<Option<Bytes>> {
+fn take_optional_part(bytes: &mut Bytes) -> Option<Option<Bytes>> {
     let length = bytes.try_get_u16().ok()?;
     if length == u16::MAX {
         return Some(None);

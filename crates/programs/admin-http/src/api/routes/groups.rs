@@ -101,7 +101,8 @@ pub(super) async fn describe(
     let mut offsets = Vec::new();
     for (position, lag) in committed.iter().zip(lags) {
         let end_offset = cache.of(cx, position).map(|bounds| bounds.end);
-        // The caller sees no end offset, or 0, for a stream whose figures are hidden from it.
+        // Report a lag only if the caller can see records after the position. For a stream whose
+        // figures are hidden from it, the end offset is `None` or 0.
         let lag = if end_offset > Some(position.offset) { lag } else { Lag::default() };
         offsets.push(GroupOffset {
             stream: text(&position.stream),

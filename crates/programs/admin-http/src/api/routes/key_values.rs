@@ -152,21 +152,22 @@ async fn list_keys(
                 return permit.respond(&Page { items, next: after.as_ref().map(Bucket::key) });
             }
 
-            let mut cost = 1;
+            let mut scan_cost = 1;
             if paginator.matches(&Bucket::key(&subject))
                 && let Some(found) = store.latest(&subject).await?
             {
                 let latest = entry(&found, LISTED_VALUE_BYTES_MAX);
                 let value_bytes = found.record.value.map_or(0, |value| value.len());
-                cost = READ_COST + (value_bytes >> 10);
+                scan_cost = READ_COST + value_bytes / 1024;
                 if latest.operation == KvOperation::Put {
                     bytes += latest.key.len() + value_bytes.min(LISTED_VALUE_BYTES_MAX);
                     items.push(latest);
                 }
             }
 
-            is_full =
-                items.len() == paginator.limit || bytes >= permit.max_bytes() || budget.spend(cost);
+            is_full = items.len() == paginator.limit
+                || bytes >= permit.max_bytes()
+                || budget.spend(scan_cost);
             after = Some(subject);
         }
         if is_last {

@@ -50,6 +50,7 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
     let end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
 
     let has_sessions = stream.is_none() && cx.can_describe("connections");
+    // Preselect the sessions with the highest lag, so that `backlogs` visits only those.
     let ranks_sessions =
         has_sessions && name.is_none() && kind.is_none_or(|kind| kind == ConsumerKind::Session);
     let sessions = if ranks_sessions {
@@ -67,7 +68,7 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
 
     // One more entry than the page needs shows whether another page follows.
     let mut ranking = Ranking::new(end + 1);
-    let mut position = 0_usize;
+    let mut tie_breaker = 0_usize;
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
         let reads_stream =
             |wanted: &String| backlog.streams.iter().any(|name| name == wanted.as_bytes());
@@ -75,8 +76,8 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
             && stream.as_ref().is_none_or(reads_stream)
             && paginator.matches(&text(&backlog.key.name))
         {
-            position += 1;
-            ranking.offer((Reverse(backlog.lag.records), backlog.key.kind, position), backlog);
+            tie_breaker += 1;
+            ranking.offer((Reverse(backlog.lag.records), backlog.key.kind, tie_breaker), backlog);
         }
         ControlFlow::Continue(())
     });

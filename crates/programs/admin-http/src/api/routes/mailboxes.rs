@@ -224,7 +224,7 @@ async fn republish(
 ) -> ApiResult<Json<Republished>> {
     let limit = u64::from(up_to("limit", limit.unwrap_or(REPUBLISH_DEFAULT), PULL_MAX)?);
     let (mailboxes, caller) = open(&cx).await?;
-    // Without this permission, the copy would be stored and the original would stay.
+    // Check the permission to delete first, so that no copy is stored whose original must stay.
     mailboxes.check(&caller, Action::Purge, &address).map_err(|error| failed(&cx, error))?;
 
     let _turn = republish_turn(&cx).await;
@@ -249,7 +249,8 @@ async fn republish(
 
             let id = message.id;
             let source = message.source().map(|(from, _)| from.to_owned());
-            // Another user may have taken the address since.
+            // Return a message only to a mailbox of the same owner, because another user may have
+            // taken its address since.
             let Some(source) = source.filter(|from| owner_of(from.as_str()) == owner) else {
                 result.skipped += 1;
                 continue;
@@ -267,7 +268,9 @@ async fn republish(
     };
 
     let remaining = moving.await;
-    audited.end(result.republished == 0);
+    // Only a request that has republished something is audited.
+    let was_rejected = result.republished == 0;
+    audited.end(was_rejected);
     result.remaining =
         remaining.map_err(|error| after_republishing(result.republished, failed(&cx, error)))?;
     Ok(Json(result))

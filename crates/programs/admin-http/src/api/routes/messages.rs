@@ -107,7 +107,7 @@ async fn request_reply(
 async fn next_reply(cx: &ApiContext) -> ApiResult<Message> {
     loop {
         match cx.next().await {
-            LocalEvent::Delivery(delivery) => return Ok(message(&delivery.message, false)),
+            LocalEvent::Delivery(delivery) => return Ok(message(&delivery.message)),
             LocalEvent::Dropped(_) => {
                 return Err(HttpError::new(Code::TooLarge, "the reply is too large for this API"));
             }
@@ -158,7 +158,8 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
             LocalEvent::Dropped(more) => dropped += more,
             LocalEvent::Connected(_) | LocalEvent::Disconnected(_) | LocalEvent::Trace(_) => {}
             LocalEvent::Delivery(delivery) => {
-                let mut shown = message(&delivery.message, delivery.retained);
+                let mut shown = message(&delivery.message);
+                shown.retained = delivery.retained;
                 shown.dropped = dropped;
                 return Some((ndjson::line(&shown)?, 0));
             }

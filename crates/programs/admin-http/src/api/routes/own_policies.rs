@@ -4,12 +4,12 @@
 //! As in RabbitMQ, a change is therefore a policy. This one matches only the name of its resource.
 
 use admin_api::{AppliedPolicies, PolicyChanges};
-use broker_api::{Call, Declare, ResourcePolicy};
+use broker_api::{Call, Declare, PolicyKind, ResourcePolicy};
 use security::{Action, NameRegex};
 use sha2::{Digest as _, Sha256};
 
 use super::prelude::*;
-use super::resource_policies::{AREA, PolicyKind, applied, change, require, setting};
+use super::resource_policies::{AREA, applied, change, require, setting};
 use node::registry::protocols;
 
 define_routes!(change_queue, change_exchange);
@@ -48,10 +48,12 @@ async fn edit(
     let current = applied(cx, declared);
     let policies = || all.iter().map(|policy| &**policy);
 
-    // Only one policy applies to a resource, so its own one takes the settings of that policy over.
-    let base = policies()
-        .find(|policy| !policy.is_operator && Some(&policy.name) == current.policy.as_ref());
-    let mut definition = base.map(|base| base.definition.clone()).unwrap_or_default();
+    // Start from the settings of the policy that applies now, because only one policy applies to
+    // a resource, and its own policy will replace that one.
+    let applying = policies().find(|policy| {
+        policy.kind == PolicyKind::User && Some(&policy.name) == current.policy.as_ref()
+    });
+    let mut definition = applying.map(|policy| policy.definition.clone()).unwrap_or_default();
     let mut changed = Vec::new();
     for (key, value) in changes {
         if value.is_null() {
@@ -62,30 +64,34 @@ async fn edit(
         }
     }
 
-    let inherited = base.filter(|base| base.name != own_name);
+    let shared_policy = applying.filter(|policy| policy.name != own_name);
     let conflict =
         |reason: String| HttpError::conflict(format!("cannot change {kind} {name:?}: {reason}"));
+    // If no setting remains, delete the own policy. A shared one cannot be removed here.
     if definition.is_empty() {
-        if let Some(inherited) = inherited {
-            return Err(conflict(format!("it has these settings from policy {}", inherited.name)));
+        if let Some(shared_policy) = shared_policy {
+            return Err(conflict(format!(
+                "it has these settings from policy {}",
+                shared_policy.name
+            )));
         }
-        if base.is_some() {
+        if applying.is_some() {
             change(cx, own_name, PolicyKind::User, None).await?;
         }
         return Ok(Json(applied(cx, declared)));
     }
 
-    let priority = match inherited {
+    let priority = match shared_policy {
         // The own policy applies only if it outranks the one that applies now.
-        Some(inherited) => inherited
+        Some(shared_policy) => shared_policy
             .priority
             .checked_add(1)
             .ok_or_else(|| conflict("its policy has the top priority".to_owned()))?,
-        None => base.map_or(0, |base| base.priority),
+        None => applying.map_or(0, |policy| policy.priority),
     };
     let own = ResourcePolicy {
         name: own_name.clone(),
-        is_operator: false,
+        kind: PolicyKind::User,
         pattern: exact_pattern(name)?,
         apply_to: format!("{kind}s"),
         priority,
@@ -94,14 +100,15 @@ async fn edit(
 
     protocols::check_policy(&own).map_err(HttpError::invalid)?;
     let operator = policies().find(|policy| {
-        policy.is_operator && Some(&policy.name) == current.operator_policy.as_ref()
+        policy.kind == PolicyKind::Operator
+            && Some(&policy.name) == current.operator_policy.as_ref()
     });
     let matching: Vec<_> = std::iter::once(&own).chain(operator).collect();
     for key in changed {
         protocols::check_policy_effect(declared, &matching, &key).map_err(conflict)?;
     }
 
-    if base.is_none_or(|base| base.definition != own.definition) {
+    if applying.is_none_or(|policy| policy.definition != own.definition) {
         change(cx, own_name, PolicyKind::User, Some(own)).await?;
     }
     Ok(Json(applied(cx, declared)))

@@ -64,17 +64,17 @@ async fn write(
     partition: Option<PartitionRef>,
     records: Vec<NewRecord>,
 ) -> ApiResult<Written> {
-    let write = WriteRecords { target: WriteTarget::Publish(partition), records, checkpoint: None };
+    let write = WriteRecords { target: WriteTarget::Publish(partition), records, bookmark: None };
     let request = Call::write_records(write);
     cx.request(request).await
 }
 
-/// Converts a record and selects its partition. `turn` selects one for a record without a key.
+/// Converts a record and selects its partition. `round_robin` decides for a record without a key.
 async fn place(
     cx: &ApiContext,
     stream: &StreamSummary,
     given: ProduceRecord,
-    turn: u32,
+    round_robin: u32,
 ) -> ApiResult<(TargetPartition, NewRecord)> {
     let name_stream = |error: HttpError| error.for_resource("stream", &text(&stream.name));
     let record = Record {
@@ -101,7 +101,7 @@ async fn place(
         Some(_) => {
             return Err(name_stream(HttpError::invalid("the subject selects the partition")));
         }
-        None if can_choose && new.record.key.is_none() => turn % selected.partitions.max(1),
+        None if can_choose && new.record.key.is_none() => round_robin % selected.partitions.max(1),
         None => selected.partition,
     };
     Ok((TargetPartition { partition, ..selected }, new))
@@ -121,11 +121,12 @@ async fn produce(
     let stream = find(&cx, &name)?;
     let count = records.len();
 
-    // Requests with a single record must not all select the same partition.
-    let first_turn = getrandom::u32().unwrap_or_default() / 2;
+    // Start at random, so that requests with a single record do not all select the same partition.
+    // Halving keeps the counter from overflowing.
+    let round_robin_start = getrandom::u32().unwrap_or_default() / 2;
     let mut batches = BTreeMap::<_, (Vec<usize>, Vec<NewRecord>)>::new();
-    for ((index, given), turn) in records.into_iter().enumerate().zip(first_turn..) {
-        let (target, new) = place(&cx, &stream, given, turn).await?;
+    for ((index, given), round_robin) in records.into_iter().enumerate().zip(round_robin_start..) {
+        let (target, new) = place(&cx, &stream, given, round_robin).await?;
         let (indexes, batch) = batches.entry((target.id, target.partition)).or_default();
         indexes.push(index);
         batch.push(new);
@@ -207,10 +208,10 @@ async fn republish(
     if last < from {
         return Err(HttpError::invalid("last_offset must not be less than offset"));
     }
-    let to = request.to_subject.as_deref().map(subject).transpose()?;
+    let to_subject = request.to_subject.as_deref().map(subject).transpose()?;
 
     let reader = open_partition(&cx, &name, request.partition.unwrap_or(0), from, 0).await?;
-    let _turn = republish_turn(&cx).await;
+    let _republish_permits = republish_turn(&cx).await;
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
     let count = (last - from).saturating_add(1).min(PULL_MAX.into()) as usize;
@@ -231,7 +232,7 @@ async fn republish(
             result.next = Some(offset);
             break;
         }
-        match send_again(&cx, &message, to.as_ref()).await {
+        match send_again(&cx, &message, to_subject.as_ref()).await {
             Ok(true) => result.republished += 1,
             Ok(false) => result.skipped += 1,
             Err(error) => {
@@ -242,6 +243,8 @@ async fn republish(
         }
     }
 
-    audited.end(result.republished == 0);
+    // Only a request that has republished something is audited.
+    let was_rejected = result.republished == 0;
+    audited.end(was_rejected);
     outcome.map(|()| Json(result))
 }

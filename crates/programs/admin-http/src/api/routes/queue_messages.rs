@@ -83,6 +83,7 @@ impl<'a> PulledMessages<'a> {
             step.run(scan.map_err(failed)?).await?.map_err(failed)?;
         self.remaining = ready;
 
+        // The id is valid only if the message at its position still has the same tag.
         let tag = DeliveryTag { source, offset };
         if states.get(&position).is_none_or(|(current, _)| *current != tag) {
             return Ok(None);
@@ -163,26 +164,27 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
     let began = Instant::now();
     let failed = |error| search_error(cx, name, error);
 
-    let mut offsets = cursor.map(|[next, end, _]| (next, end));
+    let mut unsearched = cursor.map(|[next, end, _]| (next, end));
     let mut items = Vec::new();
     let ready = loop {
         let queue = queue_key(name);
-        let request = step.request(offsets);
+        let request = step.request(unsearched);
         let scan = cx.with_handle(|handle, conn| handle.search_queue(conn, &queue, request));
         let QueuePage { page, states, ready } =
             step.run(scan.map_err(failed)?).await?.map_err(failed)?;
 
-        offsets = step.add(0, page).await?;
+        // This appends to `step.matches`. A queue has no partitions, so 0 stands in for one.
+        unsearched = step.add(0, page).await?;
         for MatchedMessage { offset: position, message, .. } in &step.matches[items.len()..] {
             items.push(view(message, *position, states[position]));
         }
-        if offsets.is_none() || step.is_full() || began.elapsed() >= STEP_TIME {
+        if unsearched.is_none() || step.is_full() || began.elapsed() >= STEP_TIME {
             break ready;
         }
     };
 
     let mut progress = step.progress;
-    if let Some((next, end)) = offsets {
+    if let Some((next, end)) = unsearched {
         let examined_before = cursor.map_or(0, |[_, _, count]| count);
         let examined = progress.scanned.saturating_add(examined_before);
         progress.next = Some(format!("{next:x}-{end:x}-{examined:x}"));
@@ -264,36 +266,52 @@ async fn move_messages(
 ) -> ApiResult<()> {
     let began = Instant::now();
     let to_queue = to_queue.as_deref().map(queue_key);
-    let mut pulls_left = u64::from(PULL_MAX);
-    let mut ids = ids.map(Vec::into_iter);
+    let may_continue = |counts: &Republished| {
+        counts.republished + counts.skipped < u64::from(limit) && began.elapsed() < REPUBLISH_TIME
+    };
 
-    while pulls_left > 0
-        && result.republished + result.skipped < u64::from(limit)
-        && began.elapsed() < REPUBLISH_TIME
-    {
-        let message = if let Some(ids) = &mut ids {
-            let Some(id) = ids.next() else { break };
-            pulled.take(&id).await?
-        } else {
-            let first = pulled.pull().await?;
-            // A message that dies again returns to the end of this queue and must not be moved twice.
-            pulls_left = (pulls_left - 1).min(pulled.remaining);
-            first
-        };
-        let Some(message) = message else { continue };
-
-        let is_moved = match copy_of(&message, to_queue.as_ref()) {
-            Some(copy) => publish(pulled.cx, copy).await?,
-            None => false,
-        };
-        if is_moved {
-            result.republished += 1;
-            pulled.remove_last().await?;
-        } else if let Some(queue) = &to_queue {
-            return Err(HttpError::not_found("queue", &queue_name(queue)));
-        } else {
-            result.skipped += 1;
+    if let Some(ids) = ids {
+        for id in ids {
+            if !may_continue(result) {
+                break;
+            }
+            if let Some(message) = pulled.take(&id).await? {
+                move_message(pulled, &message, to_queue.as_ref(), result).await?;
+            }
         }
+        return Ok(());
+    }
+
+    let mut pulls_left = u64::from(PULL_MAX);
+    while pulls_left > 0 && may_continue(result) {
+        let Some(message) = pulled.pull().await? else { break };
+        // Pull no more messages than the queue has now, because one that fails again returns to
+        // the end of this queue and must not be moved twice.
+        pulls_left = (pulls_left - 1).min(pulled.remaining);
+        move_message(pulled, &message, to_queue.as_ref(), result).await?;
+    }
+    Ok(())
+}
+
+/// Publishes a copy of the message that was pulled last, and then removes the original. A message
+/// without a destination is skipped, but it is an error if `to_queue` does not exist.
+async fn move_message(
+    pulled: &mut PulledMessages<'_>,
+    message: &Message,
+    to_queue: Option<&Bytes>,
+    result: &mut Republished,
+) -> ApiResult<()> {
+    let is_moved = match copy_of(message, to_queue) {
+        Some(copy) => publish(pulled.cx, copy).await?,
+        None => false,
+    };
+    if is_moved {
+        result.republished += 1;
+        pulled.remove_last().await?;
+    } else if let Some(queue) = to_queue {
+        return Err(HttpError::not_found("queue", &queue_name(queue)));
+    } else {
+        result.skipped += 1;
     }
     Ok(())
 }
@@ -322,6 +340,8 @@ struct MessageCopy {
 /// Returns the copy of a message for `to_queue`, or else for the queue in which it has failed.
 fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {
     let history = history(&message.record);
+    // A "death" records that a queue has dead-lettered the message. Find the index of the death
+    // in the destination queue.
     let returns_to = match to_queue {
         Some(queue) => history.iter().position(|death| death.queue == *queue),
         None => failed_at(history),
@@ -342,8 +362,8 @@ fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {
     if let Some(properties) = &mut record.properties {
         // The time to live starts again in the new queue.
         properties.queue_ttl = None;
-        // If the message dies again, it passes the later queues again. With their deaths in its
-        // history, the broker would discard it as a cycle.
+        // Remove the deaths since the one in the destination. If the message fails again, it passes
+        // those queues again, and the broker would take that for a cycle and discard it.
         properties.deaths.drain(..returns_to.unwrap_or(0));
     }
     Some(MessageCopy { queue, address, record })

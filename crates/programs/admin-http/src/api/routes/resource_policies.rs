@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::{AppliedPolicies, Policy, PolicySpec};
-use broker_api::{Declare, PolicyDefinition, PolicyValue, ResourcePolicy};
+use broker_api::{Declare, PolicyDefinition, PolicyKind, PolicyValue, ResourcePolicy};
 use security::Action;
 use serde_json::Value;
 
@@ -41,28 +41,19 @@ fn denied(cx: &ApiContext, caller: &broker::CallerInfo, required: &str, hint: St
     cx.explain(error.hint(hint))
 }
 
-/// Distinguishes the policies of users from those with which an operator limits them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PolicyKind {
-    User,
-    Operator,
+fn parse_kind(text: &str) -> ApiResult<PolicyKind> {
+    match text {
+        "user" => Ok(PolicyKind::User),
+        "operator" => Ok(PolicyKind::Operator),
+        _ => Err(HttpError::invalid("the kind of a policy must be user or operator")),
+    }
 }
 
-impl PolicyKind {
-    fn parse(text: &str) -> ApiResult<Self> {
-        match text {
-            "user" => Ok(Self::User),
-            "operator" => Ok(Self::Operator),
-            _ => Err(HttpError::invalid("the kind of a policy must be user or operator")),
-        }
-    }
-
-    /// Returns the area of the grant that a change needs.
-    fn area(self) -> &'static str {
-        match self {
-            Self::User => AREA,
-            Self::Operator => OPERATOR_AREA,
-        }
+/// Returns the area of the grant that a change needs.
+fn area_of(kind: PolicyKind) -> &'static str {
+    match kind {
+        PolicyKind::User => AREA,
+        PolicyKind::Operator => OPERATOR_AREA,
     }
 }
 
@@ -85,9 +76,13 @@ pub(super) fn setting((key, value): (String, Value)) -> ApiResult<(String, Polic
 
 fn view(policy: &ResourcePolicy) -> Policy {
     Policy {
-        id: format!("{}/{}", if policy.is_operator { "operator" } else { "user" }, policy.name),
+        id: format!(
+            "{}/{}",
+            if policy.kind == PolicyKind::Operator { "operator" } else { "user" },
+            policy.name
+        ),
         name: policy.name.clone(),
-        operator: policy.is_operator,
+        operator: policy.kind == PolicyKind::Operator,
         pattern: policy.pattern.as_str().to_owned(),
         apply_to: policy.apply_to.clone(),
         priority: policy.priority,
@@ -122,8 +117,8 @@ async fn show(
 ) -> ApiResult<Json<Policy>> {
     require(&cx, Action::Describe, AREA)?;
     let all = cx.broker().resource_policies();
-    let is_operator = PolicyKind::parse(&kind)? == PolicyKind::Operator;
-    let policy = all.iter().find(|policy| policy.name == name && policy.is_operator == is_operator);
+    let kind = parse_kind(&kind)?;
+    let policy = all.iter().find(|policy| policy.name == name && policy.kind == kind);
     Ok(Json(view(policy.ok_or_else(|| HttpError::not_found("policy", &name))?)))
 }
 
@@ -134,15 +129,15 @@ async fn put(
     Path((kind, name)): Path<(String, String)>,
     Body(spec): Body<PolicySpec>,
 ) -> ApiResult<Json<Policy>> {
-    let kind = PolicyKind::parse(&kind)?;
-    require(&cx, Action::Alter, kind.area())?;
+    let kind = parse_kind(&kind)?;
+    require(&cx, Action::Alter, area_of(kind))?;
     security::check_name(&name).map_err(|error| HttpError::invalid(error.to_string()))?;
 
     // In a policy, the empty pattern matches every name.
     let pattern = if spec.pattern.is_empty() { ".*" } else { &spec.pattern };
     let policy = ResourcePolicy {
         name: name.clone(),
-        is_operator: kind == PolicyKind::Operator,
+        kind,
         pattern: security::NameRegex::parse_policy(pattern)
             .map_err(|error| HttpError::invalid(error.to_string()))?,
         apply_to: spec.apply_to.unwrap_or_else(|| "all".to_owned()),
@@ -161,8 +156,8 @@ async fn remove(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    let kind = PolicyKind::parse(&kind)?;
-    require(&cx, Action::Alter, kind.area())?;
+    let kind = parse_kind(&kind)?;
+    require(&cx, Action::Alter, area_of(kind))?;
     change(&cx, name, kind, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
@@ -176,16 +171,18 @@ pub(super) async fn change(
     let tenant = cx.broker().clone();
     let author = cx.with_handle(|handle, conn| handle.caller(conn));
     if let Some(policy) = &policy
-        && let Err(required) = broker::Broker::check_policy_routes(&author, policy)
+        && let Err(required) = broker::TenantBroker::check_policy_routes(&author, policy)
     {
         let hint = "a policy that routes messages needs the permissions of that route for \
                     every name that its pattern can match";
         return Err(denied(cx, &author, &required, hint.to_owned()));
     }
 
-    let is_operator = kind == PolicyKind::Operator;
     let verb = if policy.is_some() { "put" } else { "remove" };
-    let action = format!("{verb} {}policy {name}", if is_operator { "operator " } else { "" });
+    let action = format!(
+        "{verb} {}policy {name}",
+        if kind == PolicyKind::Operator { "operator " } else { "" }
+    );
     let details = policy
         .as_ref()
         .map(|policy| {
@@ -195,12 +192,7 @@ pub(super) async fn change(
     let audited = cx.begin_audit(action).with_details(details);
 
     let changed = commit_change(cx, move |_, _, _| {
-        tenant.change_resource_policy(
-            (&name, is_operator),
-            policy,
-            &author,
-            driver::read_clocks(),
-        )?;
+        tenant.change_resource_policy((&name, kind), policy, &author, driver::read_clocks())?;
         Ok(())
     })
     .await;

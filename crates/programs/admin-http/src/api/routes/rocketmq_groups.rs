@@ -3,14 +3,14 @@
 use admin_api::{ConsumerKind, RocketMqGroup, RocketMqGroupSpec};
 use broker_api::{Call, GroupPosition, RequestError};
 use driver::CallError;
-use rocketmq::{Broker, Error, ErrorKind, groups};
+use rocketmq::{BrokerConnection, Error, ErrorKind, groups};
 
 use super::prelude::*;
 
 define_routes!(list, show, put, remove);
 
 /// The broker, as the caller of an HTTP request reaches it.
-impl Broker for ApiContext {
+impl BrokerConnection for ApiContext {
     async fn call<T>(&self, call: impl Into<Call<T>> + Send) -> Result<T, RequestError> {
         self.client().request(call).await.map_err(|error| match error {
             CallError::Rejected(error) => error,

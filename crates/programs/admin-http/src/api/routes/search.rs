@@ -249,19 +249,21 @@ impl<'a> Step<'a> {
         partition: u32,
         page: SearchPage,
     ) -> ApiResult<Option<(u64, u64)>> {
-        let SearchPage { matches, mut next, end, mut scanned, withheld } = page;
-        let count = matches.len();
+        let SearchPage { matches: candidates, mut next, end, mut scanned, withheld } = page;
+        let count = candidates.len();
         let verdicts = match &self.evaluator {
             Some(evaluator) if count > 0 => {
                 evaluator
-                    .evaluate(matches.iter().map(|(_, message)| message.clone()).collect())
+                    .evaluate(candidates.iter().map(|(_, message)| message.clone()).collect())
                     .await?
             }
             _ => Verdicts { matches: vec![Some(true); count], error: None },
         };
 
         let Verdicts { matches: verdicts, mut error } = verdicts;
-        for (index, ((offset, message), verdict)) in matches.into_iter().zip(verdicts).enumerate() {
+        for (index, ((offset, message), verdict)) in
+            candidates.into_iter().zip(verdicts).enumerate()
+        {
             if self.is_full() {
                 // The next step scans the remaining candidates again.
                 next = offset;
@@ -274,6 +276,7 @@ impl<'a> Step<'a> {
                     self.matches.push(MatchedMessage { partition, offset, message });
                 }
                 Some(false) => {}
+                // The expression has failed for this record.
                 None => {
                     self.progress.expression_failures += 1;
                     if self.progress.expression_error.is_none() {
@@ -323,7 +326,7 @@ async fn search(
     }
 
     let Step { matches, mut progress, evaluator, permit: _permit, .. } = step;
-    // Decoding needs the caller's place in the sandbox.
+    // Release the evaluator's place in the sandbox, because `with_decoded` needs it.
     drop(evaluator);
 
     let size = |remainder: &Remainder| match remainder.offsets {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use admin_api::{Session, SessionFilter, SortQuery, SortedPage};
-use broker::{Broker, Fields, Lag, PageSpec, Pager, SessionStatus, SortOrder};
+use broker::{Fields, Lag, PageSpec, Pager, SessionStatus, SortOrder, TenantBroker};
 use broker_api::{Expiry, ShardId};
 
 use super::connections::id_on;
@@ -54,7 +54,7 @@ fn highest_lag_first() -> SortOrder {
 /// Offers the selected sessions to a new pager. Counting a lag can read the logs, so it is skipped
 /// for a session that would miss the page even with the most favorable result.
 fn select<'a>(
-    broker: &Broker,
+    broker: &TenantBroker,
     spec: &'a PageSpec,
     limit: usize,
     min_lag: u64,
@@ -76,7 +76,8 @@ fn select<'a>(
 
         for session in batch.into_iter().filter(is_selected) {
             let mut item = (session, Lag::default());
-            if !pager.count(&item) {
+            let name_matches = pager.count(&item);
+            if !name_matches {
                 continue;
             }
 
@@ -100,7 +101,7 @@ fn select<'a>(
 
 /// Returns the matching sessions with the highest lag among those that have subscriptions.
 pub(super) fn slowest(
-    broker: &Broker,
+    broker: &TenantBroker,
     paginator: &Paginator,
     limit: usize,
 ) -> ApiResult<Vec<(SessionStatus, Lag)>> {
@@ -110,7 +111,7 @@ pub(super) fn slowest(
 }
 
 fn page(
-    broker: &Broker,
+    broker: &TenantBroker,
     paginator: &Paginator,
     filter: &SessionFilter,
 ) -> ApiResult<SortedPage<Session>> {
@@ -118,6 +119,7 @@ fn page(
     let mut budget = paginator.budget();
     let mut within_budget = std::iter::from_fn(|| {
         let from = after?;
+        // Spending 0 only checks the budget. The batch is charged once its size is known.
         let is_spent = budget.spend(0);
         if is_spent {
             return None;
@@ -136,14 +138,14 @@ fn page(
         })
     };
     // A sorted page depends on all sessions, so its scan cannot end early.
-    let (pager, scanned) = if paginator.is_sorted() {
+    let (pager, budget_end_cursor) = if paginator.is_sorted() {
         (select_from(&mut broker.session_batches())?, None)
     } else {
         let pager = select_from(&mut within_budget)?;
         (pager, after.map(|id| id.to_string()))
     };
 
-    let page = paginator.finish(pager, |(last, _)| last.id.to_string(), scanned);
+    let page = paginator.finish(pager, |(last, _)| last.id.to_string(), budget_end_cursor);
     Ok(page.map(|(session, lag)| view(broker.home(), &session, lag)))
 }
 

@@ -50,16 +50,17 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
     let reserve_bytes = (size("pool") + size("reserve")).min(total_bytes);
     let used = total_bytes - reserve_bytes;
 
-    // The files are smaller than their records if the engine compresses them, or a replica is behind.
+    // Each record is stored once per replica. Cap that estimate by the used space, which is smaller
+    // if the engine compresses records or a replica is behind. The 1 avoids a division by zero.
     let max_factor = used as f64 / (streams + queues + pinned + 1) as f64;
-    let factor = replicas(&cx, &totals).min(max_factor);
+    let disk_bytes_per_record_byte = replicas(&cx, &totals).min(max_factor);
     let [stream_bytes, queue_bytes, pinned_bytes] =
-        [streams, queues, pinned].map(|bytes| (bytes as f64 * factor) as u64);
-    let records = stream_bytes + queue_bytes + pinned_bytes;
+        [streams, queues, pinned].map(|bytes| (bytes as f64 * disk_bytes_per_record_byte) as u64);
+    let record_bytes = stream_bytes + queue_bytes + pinned_bytes;
 
     // The records that are in no data file yet are in the WAL, and must not count twice.
-    let rest = used.saturating_sub(records);
-    let unflushed = records.saturating_sub(size("data_file"));
+    let rest = used.saturating_sub(record_bytes);
+    let unflushed = record_bytes.saturating_sub(size("data_file"));
     let wal_bytes = size("wal").saturating_sub(unflushed).min(rest);
 
     Ok(Json(DiskUsage {

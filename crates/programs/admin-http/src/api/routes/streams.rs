@@ -211,12 +211,14 @@ async fn purge(
     Body(selector): Body<StreamPurge>,
 ) -> ApiResult<Json<Purged>> {
     check_purge(&selector)?;
-    // Lost records are also taken from the queues and sessions of other users.
+    // Lost records are those in lost objects of the object store. Purging them also takes them from
+    // the queues and sessions of other users.
     if selector.lost {
         cx.require_alter("storage")?;
     }
 
-    // An internal log can have a name that the lookup does not find, so its error waits.
+    // Report a failed lookup only later, because the name can be that of one of the server's
+    // internal logs, which `find` does not always know.
     let stream = find(&cx, &name);
     let includes_lost =
         selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
@@ -232,19 +234,7 @@ async fn purge(
         return Ok(Json(Purged { removed }));
     }
 
-    let below = selector.below;
-    let mut selectors = Vec::new();
-    if includes_lost {
-        selectors.push(PurgeSelector::Lost(below));
-    }
-    match selector.filter.as_deref().map(filter).transpose()? {
-        Some(filter) => {
-            selectors.push(PurgeSelector::Matching { filter, below, keep: selector.keep })
-        }
-        None if selector.lost => {}
-        None => selectors.push(PurgeSelector::Below(below)),
-    }
-
+    let selectors = purge_selectors(&selector, includes_lost)?;
     let count = u32::try_from(stream?.partitions.len()).unwrap_or(u32::MAX);
     let partitions = match selector.partition {
         Some(partition) => partition..partition.saturating_add(1),
@@ -261,6 +251,25 @@ async fn purge(
         }
     }
     Ok(Json(Purged { removed }))
+}
+
+/// Returns the purges to run on each partition, starting with that of the lost records.
+fn purge_selectors(selector: &StreamPurge, includes_lost: bool) -> ApiResult<Vec<PurgeSelector>> {
+    let below = selector.below;
+    let mut selectors = Vec::new();
+    if includes_lost {
+        selectors.push(PurgeSelector::Lost(below));
+    }
+    match selector.filter.as_deref().map(filter).transpose()? {
+        Some(filter) => {
+            selectors.push(PurgeSelector::Matching { filter, below, keep: selector.keep })
+        }
+        // The caller wants to purge only the lost records.
+        None if selector.lost => {}
+        None => selectors.push(PurgeSelector::Below(below)),
+    }
+
+    Ok(selectors)
 }
 
 /// Rejects the combinations of fields that have no meaning.

@@ -13,7 +13,7 @@ use super::prelude::*;
 use super::records::with_decoded;
 use super::subject_tree::PARTITIONS_COMPARED;
 use crate::Services;
-use crate::api::encoding::{message, record, spelled, subject, text};
+use crate::api::encoding::{record, retained_message, spelled, subject, text};
 use crate::api::subject_scan::{ScanScope, StoredSubject, SubjectData, SubjectScan, run_blocking};
 use node::registry::protocols;
 
@@ -76,7 +76,7 @@ async fn show(
             partitions: data.stored.iter().map(|stored| stored.view(&subject)).collect(),
             records: records.min(COUNT_MAX) as u64,
             records_exact: records <= COUNT_MAX,
-            retained: data.retained.map(|retained| message(&retained, true)),
+            retained: data.retained.map(|retained| retained_message(&retained)),
         })
     };
     run_blocking(cx, describe).await.map(Json)

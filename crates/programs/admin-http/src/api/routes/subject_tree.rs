@@ -61,9 +61,9 @@ struct TreeListing<'a> {
     prefix: &'a str,
     budget: ScanBudget,
     /// The remainder of [`COUNT_PER_PAGE`].
-    countable: usize,
+    subjects_left_to_count: usize,
     /// The relative path of the cursor.
-    position: String,
+    cursor_path: String,
 }
 
 impl<'a> TreeListing<'a> {
@@ -81,17 +81,20 @@ impl<'a> TreeListing<'a> {
             Some(path) => {
                 let last = Subject::from_canonical(format!("{prefix}{path}").into());
                 let last = last.map_err(|_| invalid())?;
+                // A path of several levels continues inside a child. A single level names a
+                // finished child, so its whole subtree is skipped.
                 Some(if path.contains('/') { last } else { subtree_end(last.as_bytes()) })
             }
         };
 
         let budget = paginator.budget();
         let scan = SubjectScan::new(cx, &filter, after.as_ref(), ScanScope::LogsAndRetained)?;
-        let countable = COUNT_PER_PAGE;
-        let position = String::new();
-        Ok(Self { scan, paginator, prefix, budget, countable, position })
+        let subjects_left_to_count = COUNT_PER_PAGE;
+        let cursor_path = String::new();
+        Ok(Self { scan, paginator, prefix, budget, subjects_left_to_count, cursor_path })
     }
 
+    /// Lists the children of the parent, until the page is full or the scan budget is spent.
     fn page(mut self) -> ApiResult<Page<SubjectNode>> {
         let mut items = Vec::new();
         while let Some(first) = self.scan.peek() {
@@ -101,7 +104,7 @@ impl<'a> TreeListing<'a> {
                 continue;
             };
 
-            self.position.clone_from(&level);
+            self.cursor_path.clone_from(&level);
             if !self.paginator.matches(&level) {
                 self.skip(&level)?;
             } else if let Some(node) = self.node(level)? {
@@ -116,8 +119,8 @@ impl<'a> TreeListing<'a> {
             return Ok(Page { items, next: None });
         }
         // The cursor must not reveal a name that the caller may not be allowed to see.
-        let is_listed = items.last().is_some_and(|last| last.level == self.position);
-        let key = format!("/{}", self.position);
+        let is_listed = items.last().is_some_and(|last| last.level == self.cursor_path);
+        let key = format!("/{}", self.cursor_path);
         let next = if is_listed { key } else { self.paginator.opaque(key) };
         Ok(Page { items, next: Some(next) })
     }
@@ -144,34 +147,39 @@ impl<'a> TreeListing<'a> {
     /// the budget ends before the first.
     fn node(&mut self, level: String) -> ApiResult<Option<SubjectNode>> {
         let name = format!("{}{level}", self.prefix);
-        let scan_max = (self.countable / 4).max(COUNT_MIN);
+        // A child gets a quarter of the page's remaining count, which leaves some for later
+        // children.
+        let scan_max = (self.subjects_left_to_count / 4).max(COUNT_MIN);
         let mut scanned = 0;
         let mut subjects = 0;
         let mut has_children = false;
         let mut latest = None;
 
-        // A hidden subject has no data. The maximum applies only once a visible one is found.
+        // Count up to `scan_max` subjects, but go on until one is visible to the caller, because
+        // only then may the child be listed. The scan gives hidden subjects no data.
         while self.is_inside(&level)
             && (scanned < scan_max || subjects == 0)
             && let Some((subject, data)) = self.scan.next_subject()?
         {
             scanned += 1;
-            let is_below = subject.as_bytes().len() > name.len();
+            let is_descendant = subject.as_bytes().len() > name.len();
             let is_spent = self.budget.spend(1);
-            if !data.is_empty() {
+            let is_visible = !data.is_empty();
+            if is_visible {
                 subjects += 1;
-                has_children |= is_below;
-                if !is_below {
+                has_children |= is_descendant;
+                if !is_descendant {
                     latest = self.latest(&subject, data)?;
                 }
-            } else if is_spent && is_below && subjects == 0 {
+            } else if is_spent && is_descendant && subjects == 0 {
                 // The next page continues inside this child.
-                self.position = self.path_of(&subject).map(text).unwrap_or_default();
+                self.cursor_path = self.path_of(&subject).map(text).unwrap_or_default();
                 return Ok(None);
             }
         }
 
-        self.countable = self.countable.saturating_sub(scanned);
+        self.subjects_left_to_count = self.subjects_left_to_count.saturating_sub(scanned);
+        // The count is exact if the scan has reached the end of this child.
         let subjects_exact = !self.is_inside(&level);
         self.skip(&level)?;
         if subjects == 0 {

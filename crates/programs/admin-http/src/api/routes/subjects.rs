@@ -10,8 +10,8 @@ use model::filter::{Filter, WildcardScope};
 use storage::LogId;
 
 use super::prelude::*;
-use crate::api::encoding::{filter, message, spelled, subject, text};
-use crate::api::subject_scan::{ScanScope, SubjectScan, run_blocking};
+use crate::api::encoding::{filter, retained_message, spelled, subject, text};
+use crate::api::subject_scan::{ScanScope, SubjectData, SubjectScan, run_blocking};
 
 define_routes!(subjects, retained);
 
@@ -46,7 +46,19 @@ fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
     Ok(Some((named(name)?, LogId(log))))
 }
 
-/// Scans for one page of subjects.
+/// Looks up one subject, and keeps only its partitions that come after `last_log`.
+fn partitions_after(
+    cx: &ApiContext,
+    name: &model::subject::Subject,
+    last_log: LogId,
+) -> ApiResult<Option<(model::subject::Subject, SubjectData)>> {
+    let mut scan = SubjectScan::new(cx, &Filter::literal(name), None, ScanScope::Logs)?;
+    let Some((name, mut data)) = scan.next_subject()? else { return Ok(None) };
+    data.stored.retain(|stored| stored.partition.log() > last_log);
+    Ok(Some((name, data)))
+}
+
+/// Scans for one page, which has an item for each partition that stores a matching subject.
 fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResult<Page<Subject>> {
     let after = parse_cursor(&paginator.after)?;
     let mut items = Vec::new();
@@ -54,16 +66,9 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
     let mut scan =
         SubjectScan::new(cx, filter, after.as_ref().map(|(name, _)| name), ScanScope::Logs)?;
 
-    // The previous page may have ended before the last partition of its last subject.
+    // Resume the last subject of the previous page first, because it can have more partitions.
     let mut resumed = match &after {
-        Some((name, last)) => {
-            let found = SubjectScan::new(cx, &Filter::literal(name), None, ScanScope::Logs)?
-                .next_subject()?;
-            found.map(|(name, mut data)| {
-                data.stored.retain(|stored| stored.partition.log() > *last);
-                (name, data)
-            })
-        }
+        Some((name, last_log)) => partitions_after(cx, name, *last_log)?,
         None => None,
     };
 
@@ -83,7 +88,8 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
         }
 
         if budget.spend(1) {
-            // This cursor lies after all partitions of a subject, which the caller may not see.
+            // The budget is spent, so the next page starts after all partitions of this subject.
+            // The cursor is opaque, because the caller may not be allowed to see the name.
             let next = cursor(u64::MAX, &name).map(|key| paginator.opaque(key));
             return Ok(Page { items, next });
         }
@@ -128,6 +134,6 @@ async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResul
     let permit = cx.page_permit().await;
     paginator.spec.max_bytes = permit.max_bytes();
     let page =
-        paginator.scan(fields, next_batch).await?.map::<Message>(|found| message(&found, true));
+        paginator.scan(fields, next_batch).await?.map::<Message>(|found| retained_message(&found));
     permit.respond(&page)
 }

@@ -1,7 +1,7 @@
 //! `/subscriptions`: those of connections first, then the durable ones of sessions.
 
 use admin_api::{Subscription, SubscriptionFilter};
-use broker::{Broker, SubscriptionStatus};
+use broker::{SubscriptionStatus, TenantBroker};
 use broker_api::{ConnId, ShardId};
 use model::filter::Filter;
 use model::record::Exchange;
@@ -11,6 +11,7 @@ use super::prelude::*;
 use super::sessions::ids_scanned;
 use crate::Services;
 use crate::api::encoding::{Spelling, text};
+use crate::api::pagination::ScanBudget;
 
 /// The area of `admin` grants.
 const AREA: &str = "connections";
@@ -71,7 +72,7 @@ struct PageBuilder<'a> {
 impl PageBuilder<'_> {
     /// Returns `false` for the subscriber at which the previous page ended. A page that ended there
     /// again would make no progress.
-    fn is_new(&self, subscriber: Subscriber) -> bool {
+    fn is_past_cursor(&self, subscriber: Subscriber) -> bool {
         self.after.is_none_or(|(last, _)| last != subscriber)
     }
 
@@ -86,7 +87,8 @@ impl PageBuilder<'_> {
             .after
             .filter(|(last_subscriber, _)| *last_subscriber == subscriber)
             .map(|(_, number)| number);
-        // A leading wildcard also subscribes on the private exchange of the client's protocol.
+        // A filter with a leading wildcard also subscribes on the private exchange of the client's
+        // protocol. Drop that second entry, because the client has subscribed only once.
         subscriptions.dedup_by(|second, first| {
             first.exchange.is_none() && second.exchange.is_some() && first.filter == second.filter
         });
@@ -142,27 +144,12 @@ async fn list(
             let (conn_shard, conn) =
                 read_id_on(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
             if conn_shard == shard {
-                let open = connections::find(services, [conn].into()).await.pop();
-                let (name, protocol) = open
-                    .map(|(_, connection)| (connection.client, connection.protocol))
-                    .unwrap_or_default();
-                let client = Client::new(&name, &protocol);
-                page.add(
-                    Subscriber::Connection(conn),
-                    client,
-                    cx.broker().live_subscriptions(conn),
-                );
+                collect_connection(services, cx.broker(), &mut page, conn).await;
             }
             None
         }
         (None, Some(id)) => {
-            let (sessions, _) = cx.broker().sessions(id.saturating_sub(1));
-            let client = sessions.first().map(|session| text(&session.name)).unwrap_or_default();
-            page.add(
-                Subscriber::Session(id),
-                Client::of_session(&client),
-                cx.broker().durable_subscriptions(id),
-            );
+            collect_session(cx.broker(), &mut page, id);
             None
         }
         (Some(_), Some(_)) => {
@@ -205,30 +192,52 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     if has_ended { Ok(StatusCode::NO_CONTENT) } else { Err(not_found()) }
 }
 
-/// Scans connections and sessions until the page is full. Returns the last scanned subscriber if
-/// the budget ends first.
+/// Adds the subscriptions of one connection to the page.
+async fn collect_connection(
+    services: &Services,
+    broker: &TenantBroker,
+    page: &mut PageBuilder<'_>,
+    conn: ConnId,
+) {
+    let open = connections::find(services, [conn].into()).await.pop();
+    let (name, protocol) =
+        open.map(|(_, connection)| (connection.client, connection.protocol)).unwrap_or_default();
+    let client = Client::new(&name, &protocol);
+    page.add(Subscriber::Connection(conn), client, broker.live_subscriptions(conn));
+}
+
+/// Adds the subscriptions of one session to the page.
+fn collect_session(broker: &TenantBroker, page: &mut PageBuilder<'_>, id: u64) {
+    // `sessions` lists those after an id, so start just before the wanted one.
+    let (sessions, _) = broker.sessions(id.saturating_sub(1));
+    let client = sessions.first().map(|session| text(&session.name)).unwrap_or_default();
+    page.add(
+        Subscriber::Session(id),
+        Client::of_session(&client),
+        broker.durable_subscriptions(id),
+    );
+}
+
+/// Scans the connections and then the sessions. Returns the subscriber at which the page or the
+/// budget ends, or `None` if all were scanned.
 async fn collect_all(
     services: &Services,
-    broker: &Broker,
+    broker: &TenantBroker,
     page: &mut PageBuilder<'_>,
 ) -> Option<Subscriber> {
     let mut budget = page.paginator.budget();
-    let mut after_session = 0;
-    let mut scan = match page.after {
-        None => Some(ConnectionScan::from(services, 0, 0)),
-        Some((Subscriber::Connection(conn), _)) => {
-            Some(ConnectionScan::from(services, conn.worker, conn.slot))
-        }
+    let (worker, slot) = match page.after {
+        None => (0, 0),
+        Some((Subscriber::Connection(conn), _)) => (conn.worker, conn.slot),
         Some((Subscriber::Session(id), _)) => {
-            // The session at which the previous page has ended can have more subscriptions.
-            after_session = id.saturating_sub(1);
-            None
+            // Earlier pages have listed all connections. Scan the last session again, because it
+            // can have more subscriptions.
+            return collect_sessions(broker, page, &mut budget, id.saturating_sub(1)).await;
         }
     };
 
-    while let Some(scan) = &mut scan
-        && let Some(snapshots) = scan.next().await
-    {
+    let mut scan = ConnectionScan::from(services, worker, slot);
+    while let Some(snapshots) = scan.next().await {
         for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
             let subscriber = Subscriber::Connection(snapshot.conn);
             let subscriptions = broker.live_subscriptions(snapshot.conn);
@@ -236,12 +245,23 @@ async fn collect_all(
             let protocol = services.protocols.get(usize::from(snapshot.protocol)).copied();
             let client = Client::new(&info.client, protocol.unwrap_or_default());
             let is_full = page.add(subscriber, client, subscriptions);
-            if is_full || (is_spent && page.is_new(subscriber)) {
+            if is_full || (is_spent && page.is_past_cursor(subscriber)) {
                 return Some(subscriber);
             }
         }
     }
 
+    collect_sessions(broker, page, &mut budget, 0).await
+}
+
+/// Scans the sessions with ids above `after_session`. Returns the session at which the page or the
+/// budget ends, or `None` if all were scanned.
+async fn collect_sessions(
+    broker: &TenantBroker,
+    page: &mut PageBuilder<'_>,
+    budget: &mut ScanBudget,
+    mut after_session: u64,
+) -> Option<Subscriber> {
     loop {
         let (sessions, next) = broker.sessions(after_session);
         for session in sessions.into_iter().filter(|session| session.subscriptions > 0) {
@@ -250,7 +270,7 @@ async fn collect_all(
             let subscriptions = broker.durable_subscriptions(session.id);
             let is_full =
                 page.add(subscriber, Client::of_session(&text(&session.name)), subscriptions);
-            if is_full || (is_spent && page.is_new(subscriber)) {
+            if is_full || (is_spent && page.is_past_cursor(subscriber)) {
                 return Some(subscriber);
             }
         }

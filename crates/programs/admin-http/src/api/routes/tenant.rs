@@ -42,7 +42,7 @@ pub(super) fn unroutable_keys(cx: &ApiContext) -> Vec<UnroutableKey> {
         let routing_key = text(&key);
         UnroutableKey { exchange, routing_key, messages, last_ms }
     };
-    cx.with_handle(broker::BrokerHandle::unroutable_keys).into_iter().map(view).collect()
+    cx.with_handle(broker::TenantHandle::unroutable_keys).into_iter().map(view).collect()
 }
 
 /// Returns the settings of the selected tenant.

@@ -141,7 +141,8 @@ async fn put(
     .await?;
 
     cx.status().state.imports.on_tenant_created();
-    // A rule of the configuration can be waiting for this tenant, and must get its first messages.
+    // A configured pipeline or connector can be waiting for this tenant. Renew the capture of its
+    // input subjects now, so that the first messages are stored for it.
     running.rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
     #[cfg(feature = "standard")]
     if let Some(front) = cx.cluster()

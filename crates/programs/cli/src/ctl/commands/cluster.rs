@@ -111,6 +111,7 @@ impl ClusterCommand {
 
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
+        // `wait` repeats a request for as long as the server reports the operation as pending.
         let post = |path: &[&str], body: Value, done: &str| {
             let resource = Resource::new(["cluster"].iter().chain(path).copied());
             wait(cx, || cx.change(Method::POST, &resource, Some(&body), done))

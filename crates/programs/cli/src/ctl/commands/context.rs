@@ -36,7 +36,7 @@ const COLUMNS: &[Column] =
 
 /// Runs the subcommand without contacting a server.
 pub(crate) fn run(command: ContextCommand, options: &Options) -> CliResult {
-    let printer = Printer::new(options.output, false);
+    let printer = Printer::new(options.output);
     let mut contexts = ContextStore::load()?;
 
     let done = match command {

@@ -32,7 +32,7 @@ impl CompletionArgs {
     pub(crate) fn run(self, mut program: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut program, PROGRAM, &mut script);
-        Printer::new(OutputFormat::Table, false).raw(&script)
+        Printer::new(OutputFormat::Table).raw(&script)
     }
 }
 
@@ -48,13 +48,13 @@ impl ManArgs {
         clap_mangen::Man::new(command)
             .render(&mut page)
             .map_err(|error| CliError::local("failed to render the man page", error))?;
-        Printer::new(OutputFormat::Table, false).raw(&page)
+        Printer::new(OutputFormat::Table).raw(&page)
     }
 }
 
 /// Prints the reference page.
 pub(crate) fn reference(program: Command) -> CliResult {
-    Printer::new(OutputFormat::Table, false).raw(reference_page(program).as_bytes())
+    Printer::new(OutputFormat::Table).raw(reference_page(program).as_bytes())
 }
 
 const INTRODUCTION: &str = "\

@@ -156,9 +156,10 @@ impl HistoryArgs {
             for figure in &series {
                 let value = figure.values.get(index).copied().unwrap_or_default();
                 // Only small rates of messages need their decimals.
-                let is_whole =
+                let omits_decimals =
                     value.fract() == 0.0 || value >= 100.0 || figure.name.contains("bytes");
-                let value = if is_whole { Value::from(value.round() as u64) } else { value.into() };
+                let value =
+                    if omits_decimals { Value::from(value.round() as u64) } else { value.into() };
                 row.insert(figure.name.clone(), value);
             }
             rows.push(Value::Object(row));

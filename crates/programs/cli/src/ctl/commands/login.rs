@@ -108,7 +108,7 @@ impl LoginArgs {
         contexts.by_name.insert(name.clone(), context);
         contexts.current = Some(name);
         contexts.save()?;
-        Printer::new(options.output, false).done(&done)
+        Printer::new(options.output).done(&done)
     }
 }
 
@@ -132,7 +132,7 @@ impl LogoutArgs {
         // The token is removed locally even if the server has not revoked it.
         contexts.save()?;
         deleted?;
-        Printer::new(options.output, false).done(&format!("logged out of context {name}"))
+        Printer::new(options.output).done(&format!("logged out of context {name}"))
     }
 }
 

@@ -179,6 +179,7 @@ impl ConnectorCommand {
                 let resource = Resource::new(["connectors", name, "promote"]);
                 let body = json!({ "force": force });
                 let done = format!("promoted connector {name}");
+                // `wait` repeats the request while the server reports it as pending.
                 wait(cx, || cx.change(Method::POST, &resource, Some(&body), &done))
             }
             Self::CopySchemas(NameArgs { name }) => {

@@ -37,7 +37,8 @@ impl ProfileArgs {
         // The response is a stream of keep-alives, followed by one line with the profile.
         cx.api.lines(&resource, &mut |line| {
             profile = line;
-            Ok(false)
+            let wants_more_lines = false;
+            Ok(wants_more_lines)
         })?;
 
         let stacks = read(&profile);
@@ -54,8 +55,8 @@ impl ProfileArgs {
 
         // The server takes 99 samples per second of CPU time.
         #[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
-        let busy = samples as f64 / 0.99 / seconds as f64;
-        cx.printer.note(&format!("{samples} samples: {busy:.0} % of one CPU"))
+        let cpu_percent = samples as f64 / 0.99 / seconds as f64;
+        cx.printer.note(&format!("{samples} samples: {cpu_percent:.0} % of one CPU"))
     }
 }
 

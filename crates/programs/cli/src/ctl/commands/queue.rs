@@ -409,6 +409,7 @@ impl BindingCommand {
                 cx.list(&selected, part, BINDINGS)
             }
             Self::Create { queue, filter, source: Some(source), to_exchange, arguments } => {
+                // With `to_exchange`, the argument `queue` names the destination exchange.
                 let kind = if *to_exchange { "exchange" } else { "queue" };
                 let key = filter.as_deref().unwrap_or_default();
                 let arguments = object(arguments);

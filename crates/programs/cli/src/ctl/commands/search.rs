@@ -95,28 +95,35 @@ impl SearchArgs {
         }
     }
 
-    /// Adds the steps of the search to `totals`. Returns `true` if it is complete.
-    fn search(&self, cx: &CommandContext, list: &str, totals: &mut Totals) -> CliResult<bool> {
-        let resource = Resource::new([list, &self.name, "search"]);
+    /// Requests page after page of the search, and adds each to `totals`. Returns `true` if it has
+    /// examined all records, and `false` if it has stopped at `--limit`.
+    fn search(
+        &self,
+        cx: &CommandContext,
+        collection: &str,
+        totals: &mut Totals,
+    ) -> CliResult<bool> {
+        let resource = Resource::new([collection, &self.name, "search"]);
         let mut request = self.request();
-        let mut wanted = self.limit;
-        while wanted > 0 {
-            request.limit = Some(wanted.min(SEARCH_LIMIT_MAX));
-            let mut step = cx.api.send(Method::POST, &resource, Some(&request))?;
+        let mut matches_wanted = self.limit;
+        while matches_wanted > 0 {
+            request.limit = Some(matches_wanted.min(SEARCH_LIMIT_MAX));
+            let mut page = cx.api.send(Method::POST, &resource, Some(&request))?;
 
-            let matches = items(&mut step);
-            wanted = wanted.saturating_sub(u32::try_from(matches.len()).unwrap_or(u32::MAX));
+            let matches = items(&mut page);
+            matches_wanted =
+                matches_wanted.saturating_sub(u32::try_from(matches.len()).unwrap_or(u32::MAX));
             totals.matches.extend(matches);
 
-            let number = |name: &str| step[name].as_u64().unwrap_or(0);
+            let number = |name: &str| page[name].as_u64().unwrap_or(0);
             totals.scanned += number("scanned");
             totals.withheld += number("withheld");
             totals.failures += number("expression_failures");
             if totals.reason.is_none() {
-                totals.reason = step["expression_error"].as_str().map(str::to_owned);
+                totals.reason = page["expression_error"].as_str().map(str::to_owned);
             }
 
-            request.after = step["next"].as_str().map(str::to_owned);
+            request.after = page["next"].as_str().map(str::to_owned);
             if request.after.is_none() {
                 return Ok(true);
             }
@@ -140,15 +147,16 @@ impl SearchArgs {
         })
     }
 
-    /// Searches an item of `list`. After an error, it prints the matches that it has found.
+    /// Searches the stream or queue `self.name`. `collection` is its part of the API path, such as
+    /// `queues`. After an error, it prints the matches that it has found.
     pub(super) fn run_in(
         &self,
         cx: &CommandContext,
-        list: &str,
+        collection: &str,
         print: &dyn Fn(Vec<Value>) -> CliResult,
     ) -> CliResult {
         let mut totals = Totals::default();
-        let result = self.search(cx, list, &mut totals);
+        let result = self.search(cx, collection, &mut totals);
         show_progress("");
 
         let Totals { matches, scanned, withheld, failures, reason } = totals;

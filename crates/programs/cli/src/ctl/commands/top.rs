@@ -129,8 +129,9 @@ impl Dashboard {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let nodes = metrics.nodes();
         let missing = metrics.missing_nodes();
-        let started = nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
-        let uptime_secs = now.as_secs().saturating_sub(started.unwrap_or_default());
+        let earliest_start_secs =
+            nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
+        let uptime_secs = now.as_secs().saturating_sub(earliest_start_secs.unwrap_or_default());
 
         let count = nodes.len() + missing.len();
         let state = match (&self.error, metrics.count("ready")) {

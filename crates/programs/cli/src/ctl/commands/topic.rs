@@ -209,6 +209,7 @@ impl ConsumeArgs {
                 // The partition was added while following, so all its records are new.
                 Some(start)
             } else if self.time.is_some() {
+                // The offset is not known yet. `fill` asks for the first page by time.
                 None
             } else if self.new {
                 Some(end)
@@ -239,7 +240,8 @@ impl ConsumeArgs {
             let mut page = cx.api.get(&resource)?;
 
             let next = page["next"].as_u64().unwrap_or(u64::MAX);
-            // Without progress, an open transaction hides the rest of the partition.
+            // Stop at this offset if the page makes no progress, because an open transaction then
+            // hides the rest of the partition.
             if cursor.next.is_some_and(|before| next <= before) {
                 cursor.end = next;
             }

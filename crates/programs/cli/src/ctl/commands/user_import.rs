@@ -71,16 +71,16 @@ impl ImportArgs {
     /// Reads the whole file, and then creates its users.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let users = self.read()?;
-        let unsaved = |error: io::Error| CliError::local("failed to save the secrets", error);
+        let save_error = |error: io::Error| CliError::local("failed to save the secrets", error);
         let secrets = self.generate_secrets.as_deref().map(open_secrets);
-        let mut secrets = secrets.transpose().map_err(unsaved)?;
+        let mut secrets = secrets.transpose().map_err(save_error)?;
 
         // A generated secret, which has this prefix, needs no slow hash.
         let mut passwords = users.iter().filter_map(|user| user.password.as_ref());
-        let is_fast = passwords.all(|password| password.starts_with("rmq_"));
-        let batch_size = if is_fast { BATCH_USERS } else { SLOW_BATCH_USERS };
+        let are_all_generated = passwords.all(|password| password.starts_with("rmq_"));
+        let batch_size = if are_all_generated { BATCH_USERS } else { SLOW_BATCH_USERS };
 
-        let mut new = 0;
+        let mut attempted = 0;
         let mut failed = 0;
         for batch in users.chunks(batch_size) {
             let tenant = self.tenant.clone();
@@ -90,11 +90,11 @@ impl ImportArgs {
             let created: CreatedUsers = serde_json::from_value(response)
                 .map_err(|error| CliError::local("invalid response", error))?;
             if let Some(file) = &mut secrets {
-                save_secrets(file, &created.users).map_err(unsaved)?;
+                save_secrets(file, &created.users).map_err(save_error)?;
             }
 
             // The response omits the users that already exist, and includes those that failed.
-            new += created.users.len();
+            attempted += created.users.len();
             for NewUserResult { name, error, .. } in created.users {
                 if let Some(error) = error {
                     failed += 1;
@@ -103,7 +103,8 @@ impl ImportArgs {
             }
         }
 
-        let summary = format!("users created: {}, existing: {}", new - failed, users.len() - new);
+        let summary =
+            format!("users created: {}, existing: {}", attempted - failed, users.len() - attempted);
         if failed > 0 {
             return Err(CliError::new(ErrorClass::Failed, format!("{summary}, failed: {failed}")));
         }

@@ -42,8 +42,13 @@ pub(crate) struct Printer {
 
 impl Printer {
     /// Creates a printer.
-    pub(crate) fn new(format: OutputFormat, is_watching: bool) -> Self {
-        Self { format, is_watching, is_stale: Cell::new(false) }
+    pub(crate) fn new(format: OutputFormat) -> Self {
+        Self { format, is_watching: false, is_stale: Cell::new(false) }
+    }
+
+    /// Sets whether the command runs with `--watch`.
+    pub(crate) fn watching(self, is_watching: bool) -> Self {
+        Self { is_watching, ..self }
     }
 
     /// Returns `true` if the output is a human-readable table.

@@ -108,7 +108,8 @@ impl HttpAuthenticator {
         let response = match self.client.post(body.as_bytes(), self.authorization.as_deref(), until)
         {
             Ok(Some(response)) => response,
-            // The throttle would not count the guess if this were reported as unavailable.
+            // `None` stands for status 401 or 403. Report it as a rejection and not as an outage,
+            // so that the throttle counts the guess.
             Ok(None) => {
                 tracing::info!(
                     "http_auth.url: login rejected with status 401 or 403; if all logins fail, \

@@ -1,7 +1,7 @@
 //! Authenticates JSON Web Tokens with keys from the configured file or URL. Keys and key URLs
 //! inside a token are never used.
 
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
@@ -222,7 +222,7 @@ impl JwtVerifier {
         let (message, signature) = token.and_then(|token| token.rsplit_once('.')).ok_or(Invalid)?;
         let (header, payload) = message.split_once('.').ok_or(Invalid)?;
 
-        // No critical extension is supported (RFC 7515 §4.1.11).
+        // Reject a header with critical extensions, because none is supported (RFC 7515 §4.1.11).
         let header = decode(header).filter(|header| !header.contains_key("crit")).ok_or(Invalid)?;
         let text = |name: &str| header.get(name).and_then(Value::as_str);
         let algorithm = text("alg").ok_or(Invalid)?;
@@ -246,10 +246,11 @@ impl JwtVerifier {
     fn key(&self, kid: Option<&str>, until: Instant) -> Result<Option<Jwk>, JwtError> {
         const LOCKED: &str = "no panic under this lock";
         let now = Instant::now();
-        let refresh = Duration::from_millis(self.config.jwks_refresh_interval.0);
+        let refresh_interval = Duration::from_millis(self.config.jwks_refresh_interval.0);
         let mut cache = self.cache.lock().expect(LOCKED);
         let cached = cache.key(kid);
-        let is_fresh = cache.fetched_at.is_some_and(|time| now.duration_since(time) < refresh);
+        let is_fresh =
+            cache.fetched_at.is_some_and(|time| now.duration_since(time) < refresh_interval);
         if cached.is_some() && is_fresh {
             return Ok(cached);
         }
@@ -264,26 +265,13 @@ impl JwtVerifier {
 
             // A stale key is still usable, so its token waits only briefly.
             let deadline = if cached.is_some() { until.min(now + REFRESH_TIMEOUT) } else { until };
-            let set = source.get(deadline);
-
-            cache = self.cache.lock().expect(LOCKED);
-            cache.is_fetching = false;
-            self.fetch_done.notify_all();
-            match set {
-                Ok(set) => {
-                    cache.set = Some(set);
-                    cache.fetched_at = Some(Instant::now());
-                }
-                Err(reason) => tracing::warn!(
-                    "failed to fetch the key set (JWKS): {reason}; keeping the previous keys"
-                ),
-            }
+            cache = self.fetch(source, deadline);
         } else if cached.is_none() {
-            // Another attempt can be fetching a key set that has this key.
-            let waits = self
-                .fetch_done
-                .wait_timeout_while(cache, FETCH_WAIT_TIMEOUT, |keys| keys.is_fetching);
-            cache = waits.expect(LOCKED).0;
+            // Wait for a fetch that another attempt has started, because it can bring this key.
+            let after_wait =
+                self.fetch_done
+                    .wait_timeout_while(cache, FETCH_WAIT_TIMEOUT, |keys| keys.is_fetching);
+            cache = after_wait.expect(LOCKED).0;
         }
 
         // A missing key makes the token invalid only if the key set is known.
@@ -292,6 +280,26 @@ impl JwtVerifier {
             return Err(JwtError::Unavailable);
         }
         Ok(key)
+    }
+
+    /// Fetches the key set without holding the lock, and wakes the attempts that wait for it.
+    /// Returns the locked cache.
+    fn fetch(&self, source: &JwksSource, deadline: Instant) -> MutexGuard<'_, JwksCache> {
+        let set = source.get(deadline);
+
+        let mut cache = self.cache.lock().expect("no panic under this lock");
+        cache.is_fetching = false;
+        self.fetch_done.notify_all();
+        match set {
+            Ok(set) => {
+                cache.set = Some(set);
+                cache.fetched_at = Some(Instant::now());
+            }
+            Err(reason) => tracing::warn!(
+                "failed to fetch the key set (JWKS): {reason}; keeping the previous keys"
+            ),
+        }
+        cache
     }
 }
 

@@ -90,7 +90,7 @@ impl LdapAuthenticator {
             }
         };
 
-        // A DNS lookup may still be running.
+        // Do not wait for the runtime, because a DNS lookup can run beyond the deadline.
         runtime.shutdown_background();
         result
     }

@@ -214,6 +214,7 @@ fn check_supported(claims: &AccountClaims) -> Result<(), String> {
 
     let exceeds = |max, count: usize| limit(max).is_some_and(|max| count as u64 > max);
     let mut tokens = exports.iter().flat_map(|export| export.subject.split('.'));
+    // The claim `wildcards` applies only to an account whose exports are limited.
     let forbids_wildcards = limits.exports != NO_LIMIT && !limits.wildcards;
     if exceeds(limits.imports, imports.len())
         || exceeds(limits.exports, exports.len())

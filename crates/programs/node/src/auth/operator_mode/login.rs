@@ -51,6 +51,7 @@ fn find_issuer<'a>(
     {
         return Err("it is not the JWT of a user".to_owned());
     }
+
     let key = jwt.account();
     let unknown = || format!("its account {key} is not known; add it to operator_mode.accounts");
     let account = trust.accounts.get(key).ok_or_else(unknown)?;
@@ -58,6 +59,7 @@ fn find_issuer<'a>(
     if !account.has_signer(&jwt.issuer) {
         return Err(format!("its issuer {} is not a signing key of {account}", jwt.issuer));
     }
+
     Ok((jwt, account))
 }
 
@@ -72,13 +74,16 @@ struct Login<'a> {
 }
 
 impl Login<'_> {
+    /// Checks the signature and the restrictions, and returns the identity of the user.
     fn identity(&self) -> Result<Identity, String> {
         let Self { account, jwt, credentials, unix_ms, .. } = *self;
-        let own: UserClaims = jwt.claims()?;
-        let has_permissions = own.permissions() != PermissionClaims::default();
+        let user_claims: UserClaims = jwt.claims()?;
+        let has_permissions = user_claims.permissions() != PermissionClaims::default();
+
+        // A scoped signing key has a template, which replaces the claims of its users.
         let template = account.template(&jwt.issuer);
         let claims = match template {
-            Some(template) if own.is_empty() => {
+            Some(template) if user_claims.is_empty() => {
                 serde_json::from_value(Value::Object(template.clone())).map_err(|error| {
                     format!("the template of its issuer is not supported: {error}")
                 })?
@@ -86,8 +91,9 @@ impl Login<'_> {
             Some(_) => {
                 return Err("it has permissions or limits, but its issuer is scoped".to_owned());
             }
-            None => own,
+            None => user_claims,
         };
+
         if !claims.bearer_token
             && !is_signed_by(&jwt.subject, &credentials.nonce, &credentials.signature)
         {
@@ -95,11 +101,16 @@ impl Login<'_> {
         }
         jwt.validity().check(unix_ms).map_err(|state| format!("it {state}"))?;
         self.check_connection(&claims)?;
+
         let permissions = self.permissions(&claims, template.is_some())?;
         let (grants, queue_permissions) = permissions.to_grants(account.has_jetstream())?;
-        let missing = if template.is_some() || jwt.is_version_1 { NO_LIMIT } else { 0 };
-        let lower = |own: Option<i64>, of_account| {
-            limit(own.unwrap_or(missing)).into_iter().chain(limit(of_account)).min()
+
+        // A limit that the claims omit means "unlimited" in a template and in version 1, and 0
+        // otherwise. `limit` converts `NO_LIMIT` to `None`.
+        let omitted_limit = if template.is_some() || jwt.is_version_1 { NO_LIMIT } else { 0 };
+        let stricter_limit = |of_user: Option<i64>, of_account| {
+            let of_user = limit(of_user.unwrap_or(omitted_limit));
+            [of_user, limit(of_account)].into_iter().flatten().min()
         };
         let limits = &account.claims.limits;
         let is_leaf_node = credentials.connection.is_leaf_node;
@@ -112,37 +123,43 @@ impl Login<'_> {
             account_digest: 0,
             is_leaf_node,
             max_connections: limit(if is_leaf_node { limits.leaf } else { limits.conn }),
-            max_subscriptions: lower(claims.subs, limits.subs),
-            max_payload_bytes: lower(claims.payload, limits.payload),
+            max_subscriptions: stricter_limit(claims.subs, limits.subs),
+            max_payload_bytes: stricter_limit(claims.payload, limits.payload),
             responses: permissions.responses,
             queue_permissions,
         };
+
         account.check_user(&jwt.subject, &user, unix_ms)?;
         if user.max_subscriptions == Some(0) {
             return Err("its limit of subscriptions, or that of its account, is 0".to_owned());
         }
         user.account_digest = account.digest(&user);
-        let end_ms = jwt.validity().and(account.validity).end_ms;
+
+        let validity_end_ms = jwt.validity().and(account.validity).end_ms;
+        let times_end_ms = self.end_of_times(&claims)?;
         Ok(Identity {
             tenant: account.tenant.as_str().into(),
             grants: grants.into(),
             builtin: false,
-            expires_ms: end_ms.into_iter().chain(self.end_of_times(&claims)?).min(),
+            expires_ms: [validity_end_ms, times_end_ms].into_iter().flatten().min(),
             account_user: Some(Arc::new(user)),
             ..Identity::builtin(&jwt.subject)
         })
     }
 
+    /// Returns the permissions in `claims`, or the account's defaults if there are none.
     fn permissions(
         &self,
         claims: &UserClaims,
         is_template: bool,
     ) -> Result<UserPermissions, String> {
-        let own = Some(claims.permissions()).filter(|own| *own != PermissionClaims::default());
-        let is_template = is_template && own.is_some();
-        let default = || self.account.claims.default_permissions.clone();
-        let mut permissions = UserPermissions::new(own.unwrap_or_else(default));
-        if is_template {
+        let claimed = claims.permissions();
+        let has_claimed = claimed != PermissionClaims::default();
+        let effective =
+            if has_claimed { claimed } else { self.account.claims.default_permissions.clone() };
+
+        let mut permissions = UserPermissions::new(effective);
+        if is_template && has_claimed {
             permissions.expand(self.jwt, self.account)?;
         }
         if self.credentials.connection.is_leaf_node && !self.trust.domain.is_empty() {
@@ -159,6 +176,7 @@ impl Login<'_> {
         if claims.data.max(claims.max) > Some(0) {
             return Err("the server does not support the limits `data` and `max`".to_owned());
         }
+
         let ConnectionType { is_leaf_node, is_websocket } = self.credentials.connection;
         let kind = match (is_leaf_node, is_websocket) {
             (false, false) => "STANDARD",
@@ -167,15 +185,16 @@ impl Login<'_> {
             (true, true) => "LEAFNODE_WS",
         };
         let allowed = &claims.allowed_connection_types;
-        if !allowed.is_empty() && !allowed.iter().any(|one| one.eq_ignore_ascii_case(kind)) {
+        if !allowed.is_empty() && !allowed.iter().any(|name| name.eq_ignore_ascii_case(kind)) {
             return Err(format!("it does not allow the connection type {kind}"));
         }
+
         let networks: Vec<&str> = match &claims.src {
             Networks::List(list) => list.iter().map(String::as_str).collect(),
-            Networks::Text(text) => text.split(',').filter(|one| !one.is_empty()).collect(),
+            Networks::Text(text) => text.split(',').filter(|item| !item.is_empty()).collect(),
         };
         let networks: Result<Vec<IpNet>, _> =
-            networks.iter().map(|one| one.trim().parse()).collect();
+            networks.iter().map(|item| item.trim().parse()).collect();
         let networks = networks.map_err(|_| "one of its source networks is not valid")?;
         let is_inside = |address| networks.iter().any(|network| network.contains(address));
         if !networks.is_empty() && !self.address.is_some_and(is_inside) {
@@ -190,8 +209,9 @@ impl Login<'_> {
             "" | "Local" => &self.trust.time_zone,
             _ => &claims.times_location,
         };
-        (!claims.times.is_empty())
-            .then(|| end_of_range(&claims.times, zone, self.unix_ms))
-            .transpose()
+        if claims.times.is_empty() {
+            return Ok(None);
+        }
+        end_of_range(&claims.times, zone, self.unix_ms).map(Some)
     }
 }

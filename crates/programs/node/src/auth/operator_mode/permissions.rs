@@ -37,43 +37,36 @@ pub(super) struct UserPermissions {
 
 impl UserPermissions {
     pub(super) fn new(claims: PermissionClaims) -> Self {
-        let direction = |SubjectLists { allow, deny }, is_closed: bool| Direction {
-            allow: Some(allow).filter(|allow: &Vec<String>| is_closed || !allow.is_empty()),
-            deny,
-        };
         let responses = claims.responses.map(|ResponseClaims { max, ttl }| ResponsePermission {
             max_messages: limit(max).map(|max| max.max(1)),
+            // The claim is in nanoseconds, and a negative one means no limit.
             ttl_ms: match ttl {
                 0 => Some(DEFAULT_RESPONSE_TTL_MS),
                 1.. => Some(ttl / 1_000_000),
                 _ => None,
             },
         });
-        Self {
-            // A responder without an allow list can publish nothing but its responses.
-            publish: direction(claims.publish, responses.is_some()),
-            subscribe: direction(claims.subscribe, false),
-            responses,
+
+        let direction = |SubjectLists { allow, deny }| Direction {
+            allow: if allow.is_empty() { None } else { Some(allow) },
+            deny,
+        };
+        let mut publish = direction(claims.publish);
+        // A responder without an allow list can publish nothing but its responses.
+        if responses.is_some() && publish.allow.is_none() {
+            publish.allow = Some(Vec::new());
         }
+        Self { publish, subscribe: direction(claims.subscribe), responses }
     }
 
     /// Replaces the functions of a template, such as `{{name()}}`. An allowed subject that lacks a
     /// value is left out, and a denied one is an error.
     pub(super) fn expand(&mut self, user: &Jwt, account: &Account) -> Result<(), String> {
         for Direction { allow, deny } in [&mut self.publish, &mut self.subscribe] {
-            for (list, is_required) in allow.iter_mut().map(|it| (it, false)).chain([(deny, true)])
-            {
-                for template in std::mem::take(list) {
-                    let entries = expand(&template, user, account)?;
-                    let count = entries.len();
-                    let valid: Vec<_> = entries.into_iter().filter(|it| is_valid(it)).collect();
-                    if is_required && (count == 0 || valid.len() < count) {
-                        return Err(format!("the denied subject {template:?} has no valid value"));
-                    }
-                    list.extend(valid);
-                    check_count(list.len())?;
-                }
+            if let Some(allow) = allow {
+                expand_list(allow, Effect::Allow, user, account)?;
             }
+            expand_list(deny, Effect::Deny, user, account)?;
         }
         Ok(())
     }
@@ -86,19 +79,26 @@ impl UserPermissions {
     pub(super) fn resolve_domain(&mut self, domain: &str) {
         let Direction { allow, deny } = &mut self.publish;
         for list in allow.iter_mut().chain([deny]) {
+            // A leaf node reaches JetStream only through the domain, so drop the entries that name
+            // its subjects without one.
             list.retain(|entry| !LOCAL_PREFIXES.iter().any(|prefix| entry.starts_with(prefix)));
-            let rests = list.iter().filter_map(|entry| after_domain(entry, domain));
+
+            let api_suffixes = list.iter().filter_map(|entry| after_domain(entry, domain));
             let mut resolved = Vec::new();
-            for rest in rests {
-                resolved.push(format!("$JS.API.{rest}"));
-                let (first, tail) = rest.split_once('.').unwrap_or((rest, ">"));
-                let stores = ["$KV", "$OBJ"].into_iter();
-                let stores = stores.filter(|store| rest == ">" || first == *store || first == "*");
-                resolved.extend(
-                    stores
-                        .filter(|_| rest != first || rest == ">")
-                        .map(|store| format!("{store}.{tail}")),
-                );
+            for api_suffix in api_suffixes {
+                resolved.push(format!("$JS.API.{api_suffix}"));
+
+                // The subjects of key-value and object stores lose the whole prefix.
+                let (first, tail) = match api_suffix.split_once('.') {
+                    Some(parts) => parts,
+                    None if api_suffix == ">" => ("*", ">"),
+                    None => continue,
+                };
+                for store in ["$KV", "$OBJ"] {
+                    if first == store || first == "*" {
+                        resolved.push(format!("{store}.{tail}"));
+                    }
+                }
             }
             list.extend(resolved);
         }
@@ -119,27 +119,30 @@ impl UserPermissions {
         has_jetstream: bool,
     ) -> Result<(Vec<Grant>, Vec<QueuePermission>), String> {
         use ResourceKind::{Agent, Group, Mailbox, Stream, Subject};
-        let all =
+
+        let allow_all =
             |kind: ResourceKind| grant(Effect::Allow, kind.actions(), kind, Pattern::everything());
-        let mut grants = Vec::from([Stream, Group].map(all));
-        let mut queues = Vec::new();
+        let mut grants = Vec::from([Stream, Group].map(allow_all));
         // Mailboxes and agents store messages too.
         if has_jetstream {
-            grants.extend([Mailbox, Agent].map(all));
+            grants.extend([Mailbox, Agent].map(allow_all));
         }
         if self.publish.allow.iter().flatten().any(|entry| entry == IMPORT_REPLIES) {
             grants.extend(IMPORT_REPLIES_GRANT.parse::<Grant>().ok());
         }
+
         let everything = vec![">".to_owned()];
-        let sync = (!has_jetstream || !self.allows_sync()).then(|| "$SYNC.>".to_owned());
-        let sync = Vec::from_iter(sync);
+        let may_sync = has_jetstream && self.allows_sync();
+        let denied_sync = if may_sync { Vec::new() } else { vec!["$SYNC.>".to_owned()] };
         let lists = [
             (Effect::Allow, Action::Publish, self.publish.allow.as_ref().unwrap_or(&everything)),
             (Effect::Deny, Action::Publish, &self.publish.deny),
-            (Effect::Deny, Action::Publish, &sync),
+            (Effect::Deny, Action::Publish, &denied_sync),
             (Effect::Allow, Action::Consume, self.subscribe.allow.as_ref().unwrap_or(&everything)),
             (Effect::Deny, Action::Consume, &self.subscribe.deny),
         ];
+
+        let mut queue_permissions = Vec::new();
         for (effect, action, list) in lists {
             check_count(list.len())?;
             for entry in list {
@@ -148,16 +151,21 @@ impl UserPermissions {
                 let actions = Actions::of([action]);
                 let subjects = pattern(subject, Subject).ok_or_else(invalid)?;
                 let subjects = grant(effect, actions, Subject, subjects);
+
                 let Some(queue) = queue else {
                     grants.push(subjects);
                     continue;
                 };
-                let groups = pattern(queue, Group).filter(|_| action == Action::Consume);
-                let groups = grant(effect, actions, Group, groups.ok_or_else(invalid)?);
-                queues.push(QueuePermission { subjects, groups });
+                // Only a subscription can have a queue group.
+                if action != Action::Consume {
+                    return Err(invalid());
+                }
+                let groups = pattern(queue, Group).ok_or_else(invalid)?;
+                let groups = grant(effect, actions, Group, groups);
+                queue_permissions.push(QueuePermission { subjects, groups });
             }
         }
-        Ok((grants, queues))
+        Ok((grants, queue_permissions))
     }
 }
 
@@ -199,9 +207,12 @@ fn pattern(name: &str, kind: ResourceKind) -> Option<Pattern> {
     while let Some(token) = tokens.next() {
         if !text.is_empty() {
             // With an escaped separator, `**` needs at least one more token.
-            text.extend((token == ">").then_some('\\'));
+            if token == ">" {
+                text.push('\\');
+            }
             text.push(kind.separator().into());
         }
+
         match token {
             "*" => text.push('*'),
             ">" if tokens.peek().is_none() => text.push_str("**"),
@@ -213,6 +224,7 @@ fn pattern(name: &str, kind: ResourceKind) -> Option<Pattern> {
             }
         }
     }
+
     text.parse().ok()
 }
 
@@ -226,6 +238,28 @@ fn after_domain<'a>(entry: &'a str, domain: &str) -> Option<&'a str> {
     })
 }
 
+/// Replaces each template in an allow list or a deny list by its valid entries.
+fn expand_list(
+    list: &mut Vec<String>,
+    effect: Effect,
+    user: &Jwt,
+    account: &Account,
+) -> Result<(), String> {
+    for template in std::mem::take(list) {
+        let entries = expand(&template, user, account)?;
+        let count = entries.len();
+        let valid: Vec<_> = entries.into_iter().filter(|entry| is_valid(entry)).collect();
+        let lacks_value = count == 0 || valid.len() < count;
+        if effect == Effect::Deny && lacks_value {
+            return Err(format!("the denied subject {template:?} has no valid value"));
+        }
+
+        list.extend(valid);
+        check_count(list.len())?;
+    }
+    Ok(())
+}
+
 /// Returns one entry for each combination of the values of a template's functions.
 fn expand(template: &str, user: &Jwt, account: &Account) -> Result<Vec<String>, String> {
     let mut entries = vec![String::new()];
@@ -236,6 +270,7 @@ fn expand(template: &str, user: &Jwt, account: &Account) -> Result<Vec<String>, 
         let values = values_of(&function.trim().to_lowercase(), user, account)
             .ok_or_else(|| format!("the template {template:?} has an unknown function"))?;
         check_count(entries.len().saturating_mul(values.len()))?;
+
         // A value must not add a queue group. A tab makes the entry invalid instead.
         let values: Vec<_> = values.into_iter().map(|value| value.replace(' ', "\t")).collect();
         let with_values = |entry: &String| -> Vec<_> {
@@ -247,6 +282,7 @@ fn expand(template: &str, user: &Jwt, account: &Account) -> Result<Vec<String>, 
     Ok(entries.into_iter().map(|entry| entry + rest).collect())
 }
 
+/// Returns the values of a function such as `tag(team)`, or `None` if it is unknown.
 fn values_of<'a>(function: &str, user: &'a Jwt, account: &'a Account) -> Option<Vec<&'a str>> {
     let (name, argument) = function.strip_suffix(')')?.split_once('(')?;
     let tagged = |tags: &'a [String]| -> Vec<&'a str> {

@@ -16,38 +16,55 @@ pub(super) fn declare(registry: &Registry, trust: &Trust, unix_ms: i64) -> Optio
     let mut validities = Vec::new();
     for account in trust.accounts.values() {
         let claims = &account.claims;
+        // An account that is not valid yet counts too, because its start changes the rules.
         if !claims.exports.is_empty() || !claims.imports.is_empty() {
             validities.push(account.validity);
         }
         if account.check(unix_ms).is_err() {
             continue;
         }
+
         rules.exports.extend(claims.exports.iter().map(|export| to_export(account, export)));
-        for claims in &claims.imports {
-            let Some(exporter) = trust.accounts.get(&claims.account) else {
-                let subject = &claims.subject;
-                let key = &claims.account;
-                tracing::warn!(
-                    "{account} cannot import {subject:?}: the account {key:?} is not known"
-                );
-                continue;
-            };
-            let mut import = to_import(account, exporter, claims);
-            if !claims.token.is_empty() {
-                let validity = activation(account, exporter, claims, &import.subject);
-                validities.extend(validity.as_ref().ok());
-                let checked = validity.and_then(|validity| validity.check(unix_ms));
-                if let Err(state) = checked {
-                    let subject = &import.subject;
-                    tracing::warn!("the activation token of {account} for {subject:?} {state}");
-                }
-                import.is_activated = checked.is_ok();
-            }
-            rules.imports.push(import);
-        }
+        rules.imports.extend(imports_of(account, trust, unix_ms, &mut validities));
     }
+
     registry.declare(Source::AccountJwts, rules);
     validities.into_iter().filter_map(|validity| validity.next_change(unix_ms)).min()
+}
+
+/// Returns the imports of an account from known exporters. Adds the period of each verified
+/// activation token to `validities`, even if the token is not valid now.
+fn imports_of(
+    account: &Account,
+    trust: &Trust,
+    unix_ms: i64,
+    validities: &mut Vec<Validity>,
+) -> Vec<Import> {
+    let mut imports = Vec::new();
+    for claims in &account.claims.imports {
+        let Some(exporter) = trust.accounts.get(&claims.account) else {
+            let subject = &claims.subject;
+            let key = &claims.account;
+            tracing::warn!("{account} cannot import {subject:?}: the account {key:?} is not known");
+            continue;
+        };
+
+        let mut import = to_import(account, exporter, claims);
+        if !claims.token.is_empty() {
+            let validity = activation(account, exporter, claims, &import.subject);
+            if let Ok(validity) = validity {
+                validities.push(validity);
+            }
+            let checked = validity.and_then(|validity| validity.check(unix_ms));
+            if let Err(state) = checked {
+                let subject = &import.subject;
+                tracing::warn!("the activation token of {account} for {subject:?} {state}");
+            }
+            import.is_activated = checked.is_ok();
+        }
+        imports.push(import);
+    }
+    imports
 }
 
 fn to_kind(kind: ExportKind) -> Kind {
@@ -64,6 +81,7 @@ fn to_export(account: &Account, claims: &ExportClaims) -> Export {
         tenant: account.tenant.clone(),
         kind: to_kind(claims.kind),
         subject: claims.subject.clone(),
+        // With an empty list, a tenant can import only with an activation token.
         importers: claims.token_req.then(Vec::new),
         account_token_position: (position > 0).then_some(position),
         response_type: match claims.response_type.as_str() {
@@ -96,7 +114,7 @@ fn to_import(account: &Account, exporter: &Account, claims: &ImportClaims) -> Im
 }
 
 /// Verifies the activation token of an import of the exporter's `subject`, and returns the time in
-/// which it is valid. The error is the predicate of a sentence.
+/// which it is valid. The error, such as "is revoked", completes "the token ...".
 fn activation(
     importer: &Account,
     exporter: &Account,
@@ -105,6 +123,7 @@ fn activation(
 ) -> Result<Validity, &'static str> {
     let jwt = Jwt::verify(&import.token).map_err(|_| "is malformed or has an invalid signature")?;
     let claims: ActivationClaims = jwt.claims().map_err(|_| "has unsupported claims")?;
+
     // A scoped signing key can issue only users, with the permissions of its template.
     let is_issued = jwt.kind == "activation"
         && jwt.account() == exporter.key
@@ -115,6 +134,7 @@ fn activation(
             && contains(&export.subject, subject)
             && export.revocations.contains(&importer.key, jwt.issued_at)
     };
+
     if !is_issued {
         Err("is not issued by the exporter")
     } else if jwt.subject != importer.key {

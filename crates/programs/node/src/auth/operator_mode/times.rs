@@ -7,23 +7,28 @@ const DAY_SECONDS: i64 = 86_400;
 /// Returns the Unix time in milliseconds at which the longest current range ends. `zone` is the name
 /// of the ranges' time zone.
 pub(super) fn end_of_range(ranges: &[TimeRange], zone: &str, unix_ms: i64) -> Result<i64, String> {
-    let offset_at = |unix: i64| {
-        utc_offset(zone, unix).ok_or_else(|| format!("the time zone {zone:?} is not known"))
+    let offset_at = |unix_secs: i64| {
+        utc_offset(zone, unix_secs).ok_or_else(|| format!("the time zone {zone:?} is not known"))
     };
-    let unix = unix_ms.div_euclid(1000);
-    let offset = offset_at(unix)?;
-    let mut longest = None;
+    let unix_secs = unix_ms.div_euclid(1000);
+    let offset = offset_at(unix_secs)?;
+
+    let mut longest_remaining = None;
     for TimeRange { start, end } in ranges {
         let (start, end) = (seconds_of(start).zip(seconds_of(end)))
             .ok_or_else(|| format!("the times {start:?} and {end:?} are not like 08:30:00"))?;
         // A range whose end is before its start includes midnight.
-        let [length, elapsed] = [end, unix + offset].map(|at| (at - start).rem_euclid(DAY_SECONDS));
-        longest = longest.max((elapsed < length).then_some(length - elapsed));
+        let length = (end - start).rem_euclid(DAY_SECONDS);
+        let elapsed = (unix_secs + offset - start).rem_euclid(DAY_SECONDS);
+        if elapsed < length {
+            longest_remaining = longest_remaining.max(Some(length - elapsed));
+        }
     }
-    let end = unix + longest.ok_or("it is not valid at this time of day")?;
+
+    let end = unix_secs + longest_remaining.ok_or("it is not valid at this time of day")?;
     // Daylight saving time can begin or end within the range.
     let end = end - (offset_at(end)? - offset);
-    Ok(end.max(unix + 1) * 1000)
+    Ok(end.max(unix_secs + 1) * 1000)
 }
 
 /// Parses `HH:MM:SS` into the seconds since midnight.

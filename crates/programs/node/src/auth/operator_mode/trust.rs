@@ -38,7 +38,6 @@ struct OperatorKey {
 
 impl Trust {
     pub(super) fn read(config: &OperatorModeConfig, domain: &str) -> Result<Self, AuthConfigError> {
-        let error = |key| move |message: String| AuthConfigError::new(key, &message);
         let is_enabled = !config.operators.is_empty() || !config.account_keys.is_empty();
         if !is_enabled && !config.accounts.is_empty() {
             let message =
@@ -53,6 +52,8 @@ impl Trust {
             let message = format!("the time zone {:?} is not known", config.time_zone);
             return Err(AuthConfigError::new("operator_mode.time_zone", &message));
         }
+
+        let error = |key| move |message: String| AuthConfigError::new(key, &message);
         let operators =
             operator_keys(&config.operators).map_err(error("operator_mode.operators"))?;
         let jwts = account_jwts(&config.accounts).map_err(error("operator_mode.accounts"))?;
@@ -63,6 +64,7 @@ impl Trust {
                 tracing::warn!("the users of {account} cannot log in: {reason}");
             }
         }
+
         let time_zone = config.time_zone.clone();
         let domain = domain.to_owned();
         Ok(Self { is_enabled, accounts, time_zone, domain })
@@ -71,6 +73,7 @@ impl Trust {
 
 /// Decodes an item of the configuration that is a JWT or the path of one.
 fn read_item(item: &str) -> Result<Jwt, String> {
+    // Every JWT starts with the Base64 encoding of `{"`.
     if item.starts_with("eyJ") {
         return Jwt::verify(item).map_err(|reason| format!("an inline JWT is invalid: {reason}"));
     }
@@ -103,10 +106,14 @@ fn read_directory(directory: &Path, depth: usize, jwts: &mut Vec<Jwt>) -> Result
         if name.as_encoded_bytes().starts_with(b".") || (is_account && name == "users") {
             continue;
         }
+
         if path.is_dir() && depth < DIRECTORY_DEPTH_MAX {
             read_directory(&path, depth + 1, jwts)?;
         } else if path.extension().is_some_and(|extension| extension == "jwt") {
-            jwts.extend(Some(read_file(&path)?).filter(is_account_jwt));
+            let jwt = read_file(&path)?;
+            if is_account_jwt(&jwt) {
+                jwts.push(jwt);
+            }
         }
     }
     Ok(())
@@ -116,6 +123,7 @@ fn is_account_jwt(jwt: &Jwt) -> bool {
     jwt.kind == "account" && is_key(&jwt.subject, &KeyPairType::Account)
 }
 
+/// Returns the keys that can issue accounts. An item is a public key, a JWT or the path of one.
 fn operator_keys(items: &[String]) -> Result<BTreeMap<String, OperatorKey>, String> {
     let mut keys = BTreeMap::new();
     for item in items {
@@ -123,16 +131,21 @@ fn operator_keys(items: &[String]) -> Result<BTreeMap<String, OperatorKey>, Stri
             keys.entry(item.clone()).or_default();
             continue;
         }
+
         let jwt = read_item(item)?;
         let claims: OperatorClaims = jwt.claims()?;
         let is_self_signed = jwt.issuer == jwt.subject || claims.signing_keys.contains(&jwt.issuer);
         if jwt.kind != "operator" || !is_self_signed {
             return Err(format!("the JWT of {:?} is not that of an operator", jwt.name));
         }
+
         let key =
             OperatorKey { validity: jwt.validity(), is_strict: claims.strict_signing_key_usage };
-        let own = Some(jwt.subject).filter(|_| !key.is_strict);
-        keys.extend(claims.signing_keys.into_iter().chain(own).map(|signer| (signer, key)));
+        keys.extend(claims.signing_keys.into_iter().map(|signer| (signer, key)));
+        // A strict operator issues accounts only with its signing keys.
+        if !key.is_strict {
+            keys.insert(jwt.subject, key);
+        }
     }
     Ok(keys)
 }
@@ -159,15 +172,21 @@ fn trusted_accounts(
     operators: &BTreeMap<String, OperatorKey>,
     account_keys: &[String],
 ) -> BTreeMap<String, Account> {
-    let issuer_of = |jwt: &Jwt| {
+    let trusted_issuer = |jwt: &Jwt| {
+        if let Some(operator) = operators.get(&jwt.issuer) {
+            return Some(*operator);
+        }
+        // An account in `account_keys` can issue its own JWT.
         let is_listed = jwt.issuer == jwt.subject && account_keys.contains(&jwt.subject);
-        operators.get(&jwt.issuer).copied().or_else(|| is_listed.then(OperatorKey::default))
+        is_listed.then(OperatorKey::default)
     };
-    jwts.sort_by_key(|jwt| (issuer_of(jwt).is_some(), jwt.issued_at));
+    // The JWT that counts comes last, so it replaces the others below.
+    jwts.sort_by_key(|jwt| (trusted_issuer(jwt).is_some(), jwt.issued_at));
+
     let listed = account_keys.iter().map(|key| (key.clone(), Account::without_limits(key)));
     let mut accounts: BTreeMap<_, _> = listed.collect();
     for jwt in jwts {
-        let operator = issuer_of(&jwt);
+        let operator = trusted_issuer(&jwt);
         let issuer = jwt.issuer.clone();
         let mut account = Account::from_jwt(jwt);
         if let Some(operator) = operator {
@@ -182,25 +201,28 @@ fn trusted_accounts(
     accounts
 }
 
-/// Gives each account its own tenant.
+/// Gives each account its own tenant: the one that `items` map it to, or one named after its key.
 fn assign_tenants(
     accounts: &mut BTreeMap<String, Account>,
     items: &[String],
 ) -> Result<(), String> {
     let mut mapped = BTreeMap::new();
     for item in items {
-        let pair = item.split_once("->").map(|(key, tenant)| (key.trim(), tenant.trim()));
-        let is_valid = |(key, tenant): &(&str, &str)| {
-            is_key(key, &KeyPairType::Account) && security::check_name(tenant).is_ok()
-        };
         let invalid =
             "expected items such as \"ABC... -> fleet\", with the public key of an account";
-        let (key, tenant) = pair.filter(is_valid).ok_or(invalid)?;
+        let (key, tenant) = item.split_once("->").ok_or(invalid)?;
+        let key = key.trim();
+        let tenant = tenant.trim();
+        if !is_key(key, &KeyPairType::Account) || security::check_name(tenant).is_err() {
+            return Err(invalid.to_owned());
+        }
+
         let tenant = if tenant == security::DEFAULT_TENANT { "" } else { tenant };
         if mapped.insert(key, tenant).is_some() {
             return Err(format!("the account {key} is listed twice"));
         }
     }
+
     let mut used = BTreeSet::new();
     for (key, account) in accounts {
         let tenant = mapped.get(key.as_str()).copied().unwrap_or(key.as_str());

@@ -66,12 +66,14 @@ impl ClusterSource {
         let ids = [0].into_iter().chain(data_shards.iter().copied());
         let mut leaders = try_join_all(ids.map(|shard| self.connect(shard))).await?;
         execute(&mut leaders, &Step::Prepare { url: url.to_owned() }).await?;
+
         let began = Instant::now();
         execute(&mut leaders, &Step::Pause).await?;
         // Shard 0 is paused, so its list is the one that the backup will contain.
         if self.data_shards()? != data_shards {
             return Err(io::Error::other("a data shard has been added"));
         }
+
         let paused_ms = began.elapsed().as_millis();
         execute(&mut leaders, &Step::Resume).await?;
         tracing::info!("paused the writes of {} shards for {paused_ms} ms", leaders.len());
@@ -85,6 +87,7 @@ impl ClusterSource {
             let node = self.node.name().to_owned();
             return Ok(ShardLeader { shard, node, channel: Channel(Box::new(ours)) });
         }
+
         let stream =
             self.node.connect_to_leader(Purpose::Backup, shard).await.map_err(|error| {
                 let advice = "`robust-ctl cluster status` shows its state";

@@ -21,6 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn start(shards: &Shards, shard: u16, mut channel: Channel) -> io::Result<()> {
     let journal = shards.engine(shard).and_then(|engine| object_storage::journal(&engine));
     let stores = shards.stores.clone();
+
     let serve = move || {
         let served = new_runtime().and_then(|runtime| {
             runtime.block_on(async {
@@ -45,18 +46,23 @@ async fn follow(
     channel: &mut Channel,
 ) -> io::Result<Answer> {
     let out_of_order = || io::Error::other("the steps of the backup are out of order");
+
     let Step::Prepare { url } = channel.receive().await? else { return Err(out_of_order()) };
-    let backups = stores.backups.clone().filter(|it| it.repository().store().url() == url);
+    let backups =
+        stores.backups.clone().filter(|backups| backups.repository().store().url() == url);
     let backups = backups.ok_or_else(|| {
         io::Error::other(format!("its backup.url is not {url}; set the same value on all nodes"))
     })?;
     let journal = journal.ok_or_else(|| io::Error::other("the node does not lead the shard"))?;
     let tier = if shard == 0 { stores.tier() } else { stores.opened_shard_tier(shard) };
     let source = ShardSource::new(shard, journal, tier).map_err(io::Error::other)?;
+
     let Step::Pause = next_step(channel).await? else { return Err(out_of_order()) };
     let paused = source.pause(PAUSE_MAX).map_err(io::Error::other)?;
+
     let Step::Resume = next_step(channel).await? else { return Err(out_of_order()) };
     let pinned = paused.resume().map_err(io::Error::other)?;
+
     let Step::Upload(options) = next_step(channel).await? else { return Err(out_of_order()) };
     upload(backups, pinned, options, channel).await
 }
@@ -77,20 +83,24 @@ async fn upload(
     let state = Arc::new((AtomicU64::new(0), AtomicBool::new(false)));
     let shared = state.clone();
     let mut task = tokio::task::spawn_blocking(move || {
-        let (unreported, is_abandoned) = &*shared;
+        let (unreported_bytes, is_abandoned) = &*shared;
         backups.repository().upload(&pinned, &options, &|bytes| {
-            unreported.fetch_add(bytes, Ordering::Relaxed);
+            unreported_bytes.fetch_add(bytes, Ordering::Relaxed);
             match is_abandoned.load(Ordering::Relaxed) {
                 true => Err(BackupError::Refused("the coordinator has given up".to_owned())),
                 false => Ok(()),
             }
         })
     });
-    let (unreported, is_abandoned) = &*state;
+
+    let (unreported_bytes, is_abandoned) = &*state;
     loop {
         let finished = timeout(PROGRESS_INTERVAL, &mut task).await;
-        let sent = channel.send(&Answer::Progress(unreported.swap(0, Ordering::Relaxed))).await;
-        sent.inspect_err(|_| is_abandoned.store(true, Ordering::Relaxed))?;
+        let progress = Answer::Progress(unreported_bytes.swap(0, Ordering::Relaxed));
+        if let Err(error) = channel.send(&progress).await {
+            is_abandoned.store(true, Ordering::Relaxed);
+            return Err(error);
+        }
         if let Ok(copy) = finished {
             return copy?.map(Answer::Uploaded).map_err(io::Error::other);
         }

@@ -64,7 +64,7 @@ impl FailureAlarm {
                 && latest.started_ms >= since_ms
                 && let OperationState::Failed(reason) = latest.state
             {
-                self.update(2.0, reason);
+                self.update(AlarmSample::FAULT_LOAD, reason);
             } else if success_ms != known_success_ms {
                 self.update(0.0, "a backup has succeeded".to_owned());
             }
@@ -88,29 +88,25 @@ pub fn start_schedule(
     monitor: Arc<HealthMonitor>,
     context: &ServiceContext,
 ) {
-    let backups = stores.backups.clone();
-    let Some((backups, interval)) = backups.zip(config.backup.interval.0) else { return };
+    let Some(backups) = stores.backups.clone() else { return };
+    let Some(interval) = config.backup.interval.0 else { return };
     let interval = Duration::from_millis(interval.0);
     let kind = BackupKind::Scheduled { keep: config.backup.keep as usize };
+
     context.spawn(FailureAlarm(monitor).follow(backups.clone()));
     context.spawn(async move {
-        let running = Arc::new(());
+        // This value is dropped with the task, which `WhileLeading` detects.
+        let alive_while_leading = Arc::new(());
         let mut delay = FIRST_DELAY;
         loop {
             tokio::time::sleep(delay.min(interval)).await;
-            // A closing kernel would wait for a blocking task of its runtime, and so for the store.
-            let (sender, loaded) = tokio::sync::oneshot::channel();
-            let loading = backups.clone();
-            let _ = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
-                loading.load_last_success();
-                sender.send(())
-            });
-            let _ = loaded.await;
+            load_last_success(backups.clone()).await;
+
             let now_ms = driver::read_clocks().unix_ms;
             let age_ms = now_ms.unsigned_abs().saturating_sub(backups.last_success_ms());
             delay = interval.saturating_sub(Duration::from_millis(age_ms));
             if delay.is_zero() {
-                let schedule = Arc::downgrade(&running);
+                let schedule = Arc::downgrade(&alive_while_leading);
                 let source = Arc::new(WhileLeading { source: source.clone(), schedule });
                 let request =
                     BackupRequest::Create { source, kind, cluster_id: cluster_id.clone() };
@@ -121,4 +117,15 @@ pub fn start_schedule(
             }
         }
     });
+}
+
+/// Reads the time of the last backup from the store. After a failure, the known time stays in use.
+async fn load_last_success(backups: Arc<Backups>) {
+    // A closing kernel would wait for a blocking task of its runtime, and so for the store.
+    let (sender, loaded) = tokio::sync::oneshot::channel();
+    let _ = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
+        backups.load_last_success();
+        sender.send(())
+    });
+    let _ = loaded.await;
 }

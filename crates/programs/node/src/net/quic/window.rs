@@ -82,11 +82,13 @@ impl Window {
             state.relayed = 0;
         }
         state.relayed += bytes;
+
         let size = (state.size * GROWTH_FACTOR).min(WINDOW_MAX);
         let added = (size - state.size) as usize;
         if added == 0 || state.relayed < state.size as usize || !self.pool.has_room(added) {
             return None;
         }
+
         state.size = size;
         state.since = now;
         state.relayed = 0;

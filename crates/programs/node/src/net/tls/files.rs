@@ -113,14 +113,10 @@ impl PemFiles {
         {
             let chain = certificates(CERTIFICATES, certificate_path, certificate)?;
             expiries.push(expiry(CERTIFICATES, certificate_path, &chain)?);
-            certified_keys.push(Arc::new(certified(
-                chain,
-                key,
-                certificate_path,
-                key_path,
-                &provider,
-            )?));
+            let certified_key = certified(chain, key, certificate_path, key_path, &provider)?;
+            certified_keys.push(Arc::new(certified_key));
         }
+
         let versions: &[_] = match config.min_version {
             TlsVersion::Tls12 => &[&TLS13, &TLS12],
             TlsVersion::Tls13 => &[&TLS13],
@@ -133,6 +129,7 @@ impl PemFiles {
         let clients = self.client_verification(config, provider, &mut expiries)?;
         let server = server.with_client_cert_verifier(clients.verifier.clone());
         let mut server = server.with_cert_resolver(Arc::new(SniResolver(certified_keys)));
+
         // Session resumption uses tickets, so the server stores no session state. A resumed session
         // is not verified again, so each version of the files has its own ticket keys.
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -149,16 +146,19 @@ impl PemFiles {
         expiries: &mut Vec<Expiry>,
     ) -> Result<ClientVerification, TlsConfigError> {
         let mode = config.client_certificates;
-        let mut list_expiries = Vec::new();
-        let Some(text) = self.client_ca.as_ref().filter(|_| mode != ClientCertificates::None)
-        else {
+        let client_ca =
+            if mode == ClientCertificates::None { None } else { self.client_ca.as_ref() };
+        let Some(text) = client_ca else {
             let verifier = WebPkiClientVerifier::no_client_auth();
             let revoked = RevocationIndex::default();
-            return Ok(ClientVerification { verifier, revoked, list_expiries });
+            return Ok(ClientVerification { verifier, revoked, list_expiries: Vec::new() });
         };
+
         let path = config.client_ca_file.as_str();
         let mut authorities = certificates(CLIENT_CA_FILE, path, text)?;
         expiries.push(expiry(CLIENT_CA_FILE, path, &authorities)?);
+
+        let mut list_expiries = Vec::new();
         let mut lists = RevocationLists::default();
         for (file, name) in self.crls.iter().zip(&config.crl_files) {
             let added = lists.add(file, &authorities, &provider);
@@ -167,6 +167,7 @@ impl PemFiles {
         }
         lists.remove_revoked(&mut authorities);
         let (lists, revoked) = lists.finish();
+
         let roots = roots(CLIENT_CA_FILE, path, authorities)?;
         let mut builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
         if mode == ClientCertificates::Optional {
@@ -264,6 +265,7 @@ fn expiry(
     }
 }
 
+/// Pairs a chain with its private key. The paths are used only in errors.
 fn certified(
     chain: Vec<CertificateDer<'static>>,
     key: &[u8],
@@ -276,6 +278,7 @@ fn certified(
             "no private key found; expected an unencrypted PEM file with \"BEGIN PRIVATE KEY\"";
         config_error(KEYS, key_path, reason)
     })?;
+
     CertifiedKey::from_der(chain, key, provider).map_err(|error| {
         let reason = if matches!(error, Error::InconsistentKeys(_)) {
             format!("the key does not match the certificate in {certificate_path}")

@@ -58,27 +58,34 @@ impl RevocationLists {
         authorities: &[CertificateDer<'_>],
         provider: &CryptoProvider,
     ) -> Result<i64, String> {
-        let found: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(file).collect();
-        let mut found = found.map_err(|error| format!("invalid PEM file: {error}"))?;
-        if found.is_empty() {
-            found.push(file.to_vec().into());
+        let pem_lists: Result<Vec<_>, _> =
+            CertificateRevocationListDer::pem_slice_iter(file).collect();
+        let mut encoded_lists = pem_lists.map_err(|error| format!("invalid PEM file: {error}"))?;
+        // A file without a PEM section is read as DER.
+        if encoded_lists.is_empty() {
+            encoded_lists.push(file.to_vec().into());
         }
-        let mut due = i64::MAX;
-        for der in found {
+
+        let mut earliest_update = i64::MAX;
+        for der in encoded_lists {
             let (_, list) = CertificateRevocationList::from_der(&der).map_err(
                 |_| "no revocation list found; expected DER, or PEM with \"BEGIN X509 CRL\"",
             )?;
             check_list(&list, authorities, provider)?;
+
             let RevocationIndex { hasher, serials, .. } = &mut self.index;
             let issuer = list.issuer().as_raw();
             let entries = list.iter_revoked_certificates();
             serials.extend(entries.map(|entry| hasher.hash_one((issuer, entry.serial()))));
-            due = list.next_update().map_or(due, |time| due.min(time.timestamp()));
+
+            if let Some(next_update) = list.next_update() {
+                earliest_update = earliest_update.min(next_update.timestamp());
+            }
             let issued_at = list.last_update().timestamp();
             let number = list.crl_number().cloned();
             self.lists.push(RevocationList { der, issued_at, number });
         }
-        Ok(due)
+        Ok(earliest_update)
     }
 
     /// Removes the revoked authorities and those below them, because rustls does not check whether
@@ -118,6 +125,7 @@ fn check_list(
              `crlnumber`"
         ));
     }
+
     let has_signed = |issuer: X509Certificate<'_>| {
         let key = &issuer.public_key().subject_public_key.data;
         let signed = list.tbs_cert_list.as_ref();
@@ -126,8 +134,10 @@ fn check_list(
         algorithms.any(|algorithm| algorithm.verify_signature(key, signed, signature).is_ok())
     };
     let parsed = authorities.iter().filter_map(|der| parse(der));
-    let mut issuers = parsed.filter(|one| one.subject().as_raw() == name.as_raw()).peekable();
-    if issuers.peek().is_some() && !issuers.any(has_signed) {
+    let mut issuers =
+        parsed.filter(|authority| authority.subject().as_raw() == name.as_raw()).peekable();
+    let is_issuer_known = issuers.peek().is_some();
+    if is_issuer_known && !issuers.any(has_signed) {
         return Err(format!("the list of {name} is not signed by that CA in tls.client_ca_file"));
     }
     Ok(())

@@ -24,6 +24,7 @@ pub(super) fn server() -> Arc<ServerConfig> {
             ),
             Err(error) => tracing::error!("failed to generate a self-signed certificate: {error}"),
         }
+
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions")

@@ -32,8 +32,10 @@ fn read_keys(config: &SecurityConfig) -> Result<Keys, String> {
             .map(Option::unwrap_or_default)
             .map_err(|reason| format!("security.{name}: {reason}"))
     };
+
     let mut given = read("encryption_key", &config.encryption_key)?;
-    if split(&given).ne([&given[..]]) && !given.is_empty() {
+    let is_single_key = split(&given).eq([&given[..]]);
+    if !given.is_empty() && !is_single_key {
         return Err("security.encryption_key: it must not contain spaces or commas".to_owned());
     }
     if let Some((program, arguments)) = config.encryption_key_command.split_first() {
@@ -45,9 +47,12 @@ fn read_keys(config: &SecurityConfig) -> Result<Keys, String> {
         given = run(program, arguments)
             .map_err(|reason| format!("security.encryption_key_command: {program} {reason}"))?;
     }
+
+    // The command can print several keys. The first is current, and the others are previous ones.
     let previous = read("previous_encryption_keys", &config.previous_encryption_keys)?;
     let previous: Vec<_> = split(&given).skip(1).chain(split(&previous)).collect();
-    Keys::new(split(&given).next(), &previous, false)
+    let allow_unencrypted = false;
+    Keys::new(split(&given).next(), &previous, allow_unencrypted)
         .map_err(|reason| format!("[security]: {reason}"))
 }
 
@@ -154,16 +159,21 @@ impl SecretKeys {
         self.keys.current_id().is_some() || broker::server_value(engine, KEY_CHECK).is_some()
     }
 
+    /// Fails if a stored secret cannot be decrypted, unless such secrets are to be ignored.
     fn check(&self, engine: &dyn Engine, shard: ShardId) -> Result<(), SecretError> {
         let unreadable = RefCell::new(Vec::new());
         let inspect = |owner: &str, stored: &str| {
-            unreadable.borrow_mut().extend(self.open(owner, stored).err());
+            if let Err(reason) = self.open(owner, stored) {
+                unreadable.borrow_mut().push(reason);
+            }
+            // The secret stays unchanged.
             None
         };
         if self.is_in_use(engine) {
             each_secret(engine, shard, &inspect).map_err(|error| SecretError(error.to_string()))?;
             inspect(KEY_CHECK, &stored_check(engine));
         }
+
         for reason in unreadable.into_inner() {
             if !self.ignores_unreadable {
                 return Err(SecretError(reason));
@@ -173,26 +183,32 @@ impl SecretKeys {
         Ok(())
     }
 
-    /// Returns the number of changed secrets.
+    /// Encrypts the secrets with the current key, and returns the number of changed ones.
     fn rewrite(&self, engine: &dyn Engine, shard: ShardId) -> Result<usize, OpenError> {
         if !self.is_in_use(engine) {
             return Ok(0);
         }
-        let is_current = self.open(KEY_CHECK, &stored_check(engine)).is_ok_and(|it| it.is_current);
-        if !is_current && let Ok(check) = self.seal(KEY_CHECK, KEY_CHECK.to_owned()) {
+
+        // The key check is a known text that is stored encrypted, and so shows which key was used.
+        let check_has_current_key =
+            self.open(KEY_CHECK, &stored_check(engine)).is_ok_and(|check| check.is_current);
+        if !check_has_current_key && let Ok(check) = self.seal(KEY_CHECK, KEY_CHECK.to_owned()) {
             broker::put_server_value(engine, KEY_CHECK, check.into())?;
         }
-        let count = Cell::new(0);
+
+        let reencrypted = Cell::new(0);
+        // The closure returns the new stored form of a secret, or `None` to leave it unchanged.
         each_secret(engine, shard, &|owner, stored| {
             let opened = self.open(owner, stored).ok().filter(|opened| !opened.is_current)?;
-            count.set(count.get() + 1);
+            reencrypted.set(reencrypted.get() + 1);
             self.seal(owner, opened.secret).ok()
         })?;
+
         // The files can also have secrets that were deleted before the key changed.
-        if count.get() > 0 || !is_current {
+        if reencrypted.get() > 0 || !check_has_current_key {
             broker::erase_replaced_secrets(engine);
         }
-        Ok(count.get())
+        Ok(reencrypted.get())
     }
 }
 
@@ -212,6 +228,7 @@ impl SecretCipher for SecretKeys {
         let Some(text) = stored.strip_prefix(PREFIX) else {
             return Ok(OpenedSecret { secret: stored.to_owned(), is_current: current.is_none() });
         };
+
         let sealed = STANDARD.decode(text).unwrap_or_default();
         let id = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
         let secret =

@@ -44,7 +44,11 @@ impl<'a> Destination<'a> {
             TryLockError::WouldBlock => io::Error::other(in_use),
             TryLockError::Error(error) => error,
         })?;
-        let (lock, mut names) = (files.lock(LOCK_FILE), files.list("")?);
+
+        // Take the lock now but check the result later, so that a directory with data is reported
+        // as not empty even if a server holds its lock.
+        let lock = files.lock(LOCK_FILE);
+        let mut names = files.list("")?;
         names.retain(|name| name != LOCK_FILE && name != RESTORE_MARKER);
         let has_shards = directories.root().exists();
         if !files.exists(RESTORE_MARKER)? && (has_shards || !names.is_empty()) {
@@ -55,6 +59,8 @@ impl<'a> Destination<'a> {
         let _lock = lock.map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock { io::Error::other(in_use) } else { error }
         })?;
+
+        // The marker becomes durable before any other change.
         File::create(config.data_dir.join(RESTORE_MARKER))?;
         directory.sync_all()?;
         names.iter().try_for_each(|name| files.remove(name))?;

@@ -9,7 +9,7 @@ use broker::LogOwner;
 use clap::Args;
 use serde_json::json;
 use storage::batch::{self, BatchHeader, RecordView};
-use storage::{LogId, StoredBatch};
+use storage::{LogId, StoredBatch, StoredCursor};
 use storage_journal::inspect::{Contents, DataDir};
 
 use super::{
@@ -59,6 +59,7 @@ impl DumpArgs {
     }
 }
 
+/// Prints the selected records or rows. Returns `true` if no corruption was found.
 pub(in crate::cli) fn run(
     data_dir: &DataDir,
     selector: &DumpSelector,
@@ -68,11 +69,13 @@ pub(in crate::cli) fn run(
     for corruption in contents.corruptions() {
         print_error(&format!("{corruption}; the output ends before the corrupt data"));
     }
+
     let owners = owners(&contents);
     let logs = select_logs(&contents, &owners, selector.log.as_deref())?;
     let remaining = selector.limit.unwrap_or(u64::MAX);
     let mut dump =
         Dump { selector, owners, remaining, intact: contents.corruptions().is_empty(), out };
+
     match selector.table.as_deref() {
         None => dump.records(&contents, &logs)?,
         Some(CURSORS) => dump.cursors(&contents, &logs)?,
@@ -90,6 +93,7 @@ fn select_logs(
 ) -> Result<Vec<LogId>, CommandError> {
     let all: Vec<LogId> = contents.logs().iter().map(|log| log.log).collect();
     let Some(selector) = log else { return Ok(all) };
+
     let number = selector.parse::<u64>().ok().map(LogId);
     let is_selected = |log: &LogId| {
         let named = owners.get(log).is_some_and(|owner| match owner {
@@ -100,15 +104,16 @@ fn select_logs(
         });
         named || number == Some(*log)
     };
-    let found: Vec<LogId> = all.into_iter().filter(is_selected).collect();
-    if found.is_empty() {
+
+    let selected: Vec<LogId> = all.into_iter().filter(is_selected).collect();
+    if selected.is_empty() {
         let line = format!(
             "log {selector:?} not found; `robust-server storage inspect` lists the logs and their \
              ids"
         );
         return Err(CommandError::Failed(line));
     }
-    Ok(found)
+    Ok(selected)
 }
 
 struct Dump<'a, W> {
@@ -122,30 +127,34 @@ struct Dump<'a, W> {
 }
 
 impl<W: Write> Dump<'_, W> {
+    /// Prints the records that the logs have on the local disk.
+    /// Unreadable data is reported and clears `self.intact`, but is not an error.
     fn records(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         let summaries: BTreeMap<_, _> =
             contents.logs().into_iter().map(|summary| (summary.log, summary)).collect();
         for log in logs {
             let summary = &summaries[log];
             let from = self.selector.from.max(summary.first_local);
-            if from > self.selector.from.max(summary.bounds.first) {
+            let first_wanted = self.selector.from.max(summary.bounds.first);
+            if from > first_wanted {
                 print_error(&format!(
                     "the records of log {} below offset {from} are only in the object tier, and are \
                      not printed",
                     log.0
                 ));
             }
-            let mut failed = None;
-            let mut take = |batch: &StoredBatch| match self.batch(*log, from, batch) {
+
+            let mut output_error = None;
+            let mut print_batch = |batch: &StoredBatch| match self.batch(*log, from, batch) {
                 Ok(()) if self.remaining > 0 => ControlFlow::Continue(()),
                 Ok(()) => ControlFlow::Break(()),
                 Err(error) => {
-                    failed = Some(error);
+                    output_error = Some(error);
                     ControlFlow::Break(())
                 }
             };
-            let read = contents.read(*log, from, &mut take);
-            if let Some(error) = failed {
+            let read = contents.read(*log, from, &mut print_batch);
+            if let Some(error) = output_error {
                 return Err(error.into());
             }
             if let Err(error) = read {
@@ -156,6 +165,8 @@ impl<W: Write> Dump<'_, W> {
         Ok(())
     }
 
+    /// Prints the records of a batch from the offset `from`. Only a failed output is an error.
+    /// An undecodable batch clears `self.intact`.
     fn batch(&mut self, log: LogId, from: u64, batch: &StoredBatch) -> io::Result<()> {
         if BatchHeader::decode(&batch.bytes).is_ok_and(|header| header.is_control()) {
             return Ok(());
@@ -171,11 +182,13 @@ impl<W: Write> Dump<'_, W> {
                 return Ok(());
             }
         };
+
         for record in records.iter().filter(|record| record.offset >= from) {
             if self.remaining == 0 {
                 return Ok(());
             }
             self.remaining -= 1;
+
             let index = usize::try_from(record.offset - batch.base).unwrap_or(usize::MAX);
             let subject = batch.subjects.of(index).map(ToString::to_string).unwrap_or_default();
             match self.selector.format.output {
@@ -224,17 +237,20 @@ impl<W: Write> Dump<'_, W> {
             );
             return Err(CommandError::Failed(line));
         }
+
         let mut from = Vec::new();
         loop {
             let page = contents.rows(table, &from, PAGE_ROWS);
             let Some((last, _)) = page.last() else { return Ok(()) };
             // The smallest key after the last key of this page.
             from = [last.as_ref(), &[0]].concat();
+
             for (key, value) in &page {
                 if self.remaining == 0 {
                     return Ok(());
                 }
                 self.remaining -= 1;
+
                 match self.selector.format.output {
                     OutputFormat::Text => {
                         writeln!(self.out, "{table} {} {}", text(key), text(value))?
@@ -252,11 +268,14 @@ impl<W: Write> Dump<'_, W> {
 
     fn cursors(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         let all = contents.cursors(b"", usize::MAX);
-        for (name, log, state) in all.iter().filter(|(_, log, _)| logs.contains(log)) {
+        for StoredCursor { name, log, state } in
+            all.iter().filter(|cursor| logs.contains(&cursor.log))
+        {
             if self.remaining == 0 {
                 return Ok(());
             }
             self.remaining -= 1;
+
             let done: Vec<_> = state.acked.iter().map(|range| [range.start, range.end]).collect();
             let in_flight = state.pending.len();
             match self.selector.format.output {
@@ -287,6 +306,7 @@ impl<W: Write> Dump<'_, W> {
             let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX);
             for reference in contents.references(*queue, 0, limit) {
                 self.remaining -= 1;
+
                 let owner = self.owners.get(queue);
                 match self.selector.format.output {
                     OutputFormat::Text => writeln!(

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::cli::print_error;
 
+/// Prints the inventory. Returns `true` if no corruption was found.
 pub(super) fn run(
     data_dir: &DataDir,
     format: FormatArgs,
@@ -42,6 +43,7 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
             "created_ms": segment.wall_ms,
         })
     });
+
     let manifest = inventory.manifest.as_ref().map(|manifest| {
         json!({
             "directory_id": hex::encode(manifest.dir_id),
@@ -54,6 +56,7 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
         .tables
         .iter()
         .map(|table| json!({ "file": table.file, "bytes": table.bytes, "rows": table.entries }));
+
     let data_files = inventory.data_files.iter().map(|file| {
         json!({
             "files": file.files,
@@ -67,6 +70,7 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
     let pool = inventory.pool.iter();
     let rows: Map<String, Value> =
         inventory.rows.iter().map(|(name, count)| (name.clone(), json!(count))).collect();
+
     json!({
         "segments": segments.collect::<Vec<_>>(),
         "durable_lsn": inventory.durable_lsn,
@@ -131,8 +135,10 @@ fn as_text(
             time(segment.wall_ms)
         )?;
     }
+
     let free: u64 = inventory.pool.iter().map(|(_, bytes)| bytes).sum();
     writeln!(out, "pool: {} free segments, {free} bytes", inventory.pool.len())?;
+
     match &inventory.manifest {
         None => writeln!(out, "manifest: none (nothing has been flushed yet)")?,
         Some(manifest) => writeln!(
@@ -144,11 +150,13 @@ fn as_text(
             manifest.wal_oldest
         )?,
     }
+
     writeln!(out, "state tables: {}", inventory.tables.len())?;
     for table in &inventory.tables {
         let rows = table.entries.map_or("unreadable".to_owned(), |rows| format!("{rows} rows"));
         writeln!(out, "  {}  {} bytes  {rows}", table.file, table.bytes)?;
     }
+
     writeln!(out, "data files: {}", inventory.data_files.len())?;
     for file in &inventory.data_files {
         writeln!(
@@ -162,6 +170,7 @@ fn as_text(
             file.dead
         )?;
     }
+
     logs_as_text(inventory, owners, out)
 }
 
@@ -186,6 +195,7 @@ fn logs_as_text(
             log.extents
         )?;
     }
+
     writeln!(out, "tables: {}", inventory.rows.len())?;
     for (name, rows) in &inventory.rows {
         writeln!(out, "  {name}  {rows} rows")?;

@@ -28,12 +28,14 @@ pub(super) fn run(
     let path = &loaded.config.data_dir;
     let name = loaded.config.data_dir.display();
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
     become_owner(path).map_err(CommandError::Failed)?;
     // Check the path first, because opening it for writing would create it.
     let files = RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
     DataDir::open(Arc::new(files)).map_err(|error| failed(one_line(error)))?;
+
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
     let options = journal_options(&loaded.config.storage).map_err(failed)?;
     let repaired = storage_journal::repair(Arc::new(files), options)
@@ -59,6 +61,7 @@ pub(super) fn run(
         writeln!(out, "{:#}", json!({ "repaired": repaired.is_some(), "damage": damage }))?;
         return Ok(true);
     }
+
     for damage in &damage {
         writeln!(out, "{}", damage.describe(owner(damage).map(ToString::to_string).as_deref()))?;
     }
@@ -81,11 +84,13 @@ pub(super) fn detach(
     let path = &loaded.config.data_dir;
     let name = loaded.config.data_dir.display();
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
     become_owner(path).map_err(CommandError::Failed)?;
     // Check the path first, because opening it for writing would create it.
     RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
+
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
     let options = journal_options(&loaded.config.storage).map_err(failed)?;
     storage_journal::detach(Arc::new(files), options).map_err(|error| failed(error.to_string()))?;
@@ -93,6 +98,7 @@ pub(super) fn detach(
     for line in detach_data_shards(&loaded.config).map_err(failed)? {
         writeln!(out, "{name}: {line}")?;
     }
+
     writeln!(
         out,
         "{name}: belongs to no cluster; found one with [cluster] in the configuration and \
@@ -107,16 +113,17 @@ pub(super) fn detach(
 fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
     use broker_api::ShardId;
 
-    let open = |path: &std::path::Path| -> Result<Arc<dyn Engine>, String> {
+    let detach_and_open = |path: &std::path::Path| -> Result<Arc<dyn Engine>, String> {
         let files = Arc::new(RealFs::open(path).map_err(one_line)?);
         let options = || journal_options(&config.storage);
         storage_journal::detach(files.clone(), options()?).map_err(|error| error.to_string())?;
         let engine = storage_journal::JournalEngine::open_inline(files, options()?);
         Ok(Arc::new(engine.map_err(|error| error.to_string())?))
     };
+
     let directories = node::registry::shard_directories::ShardDirectories::new(config);
     // The listing completes interrupted deletions, so it needs the lock that this engine holds.
-    let meta = open(&config.data_dir)?;
+    let meta = detach_and_open(&config.data_dir)?;
     let present = directories.list().map_err(one_line)?;
     let used = cluster::used_data_shards(&*meta).map_err(one_line)?;
     if let Some(shard) = used.into_iter().find(|shard| !present.contains(shard)) {
@@ -127,13 +134,15 @@ fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
             directories.path(shard).display()
         ));
     }
+
     let mut engines = broker::ShardEngines::from([(ShardId::META, meta)]);
     let mut lines = vec![];
     for shard in present {
-        let engine = open(&directories.path(shard));
+        let engine = detach_and_open(&directories.path(shard));
         engines.insert(ShardId(shard), engine.map_err(|error| format!("shard {shard}: {error}"))?);
         lines.push(format!("detached the replica of shard {shard}"));
     }
+
     if engines.len() > 1 {
         lines.extend(broker::reconcile_shards(&engines).map_err(one_line)?);
     }

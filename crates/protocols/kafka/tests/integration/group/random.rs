@@ -245,7 +245,7 @@ impl Model {
 
     fn join_request(&self, member: usize, version: i16) -> JoinGroupRequest {
         // JoinGroup has no instance ID before version 5.
-        let group_instance_id = instance(member).filter(|_| version >= 5);
+        let group_instance_id = if version >= 5 { instance(member) } else { None };
         let protocol = JoinGroupRequestProtocol { name: "range".into(), ..Default::default() };
         JoinGroupRequest {
             group_id: "g".into(),

@@ -184,8 +184,8 @@ fn request(api: ApiKey, version: i16, seed: u64) -> AnyRequest {
 
 #[test]
 fn every_advertised_version_gets_a_well_formed_response() {
-    for (api, first, last) in advertised() {
-        for version in first..=last {
+    for (api, versions) in advertised() {
+        for version in versions {
             for seed in 0..60 {
                 let mut client = TestClient::new();
                 let request = request(api, version, seed);
@@ -239,7 +239,9 @@ fn api_versions_lists_the_advertised_ranges() {
         .iter()
         .map(|one| (one.api_key, one.min_version, one.max_version))
         .collect();
-    let expected: Vec<_> = advertised().map(|(api, min, max)| (api.number(), min, max)).collect();
+    let expected: Vec<_> = advertised()
+        .map(|(api, versions)| (api.number(), *versions.start(), *versions.end()))
+        .collect();
     assert_eq!(advertised_ranges, expected);
     // Clients detect some features by the minimum version.
     assert!(

@@ -9,16 +9,16 @@ use futures_util::future::try_join_all;
 use kafka_codec::Uuid;
 use serde::{Deserialize, Serialize};
 use service::LocalClient;
-use service::task::{CheckpointSlot, TaskError, encode_position};
+use service::task::{BookmarkSlot, TaskError, encode_position};
 
 use super::{LocalTopic, Origin};
 use crate::kafka::batches::{COPIED_BYTES_MAX, Cursor};
 use crate::kafka::source::{KafkaSource, MissingTopic, bootstrap, read_metadata};
 
 /// The key does not name the connector, so another one can continue a copy.
-const CHECKPOINT_KEY: &str = "kafka-copy";
+const BOOKMARK_KEY: &str = "kafka-copy";
 
-/// The checkpoint of a partition.
+/// The bookmark of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Position {
     topic_id: Option<[u8; 16]>,
@@ -27,7 +27,7 @@ struct Position {
 
 /// A local partition.
 pub(super) struct Partition {
-    pub(super) slot: CheckpointSlot,
+    pub(super) slot: BookmarkSlot,
     stored: Option<Position>,
 }
 
@@ -39,7 +39,7 @@ impl Partition {
     ) -> Result<Self, TaskError> {
         let operation = format!("read the checkpoint of topic {}", topic.name);
         let partition = PartitionRef { stream: StreamRef::Id(topic.status.id), partition };
-        let read = CheckpointSlot::read(client, partition, CHECKPOINT_KEY.into()).await;
+        let read = BookmarkSlot::read(client, partition, BOOKMARK_KEY.into()).await;
         let (slot, value) = read.map_err(|error| TaskError::failed(&operation, error))?;
         let stored = value.as_deref().map(serde_json::from_slice).transpose();
         Ok(Self { slot, stored: stored.map_err(|error| TaskError::failed(&operation, error))? })
@@ -102,7 +102,8 @@ impl<'a> TopicCopy<'a> {
     /// Stores the result of one fetch, and returns the number of its records.
     pub(super) async fn advance(&mut self) -> Result<u64, TaskError> {
         let Self { origin, client, name, source, partitions } = self;
-        // The first write of a partition has no batches, so that it sets the remote log start.
+        // Fetch nothing until every partition has a stored position. The first write must have no
+        // batches, so that it sets the remote log start.
         let fetched = match partitions.iter().all(|partition| partition.stored.is_some()) {
             true => source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?,
             false => Vec::new(),
@@ -118,7 +119,7 @@ impl<'a> TopicCopy<'a> {
         }
 
         let mut memory = origin.context.memory(&origin.definition.tenant);
-        // The broker makes a copy of each batch.
+        // Charge twice the size, because the broker makes a copy of each batch.
         if let Some(memory) = &mut memory {
             memory.set(2 * bytes);
         }

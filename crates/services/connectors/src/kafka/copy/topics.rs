@@ -1,4 +1,5 @@
 //! Creates the local topics, gives them the remote partitions and configs, and promotes them.
+//! A promoted topic has stopped being a copy of the remote one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -50,7 +51,8 @@ pub(super) async fn find_copies<'a>(
             Err(error) => return Err(TaskError::failed(format!("describe topic {name}"), error)),
         };
 
-        // A promoted topic is no longer marked as a copy, but it still has its checkpoints.
+        // A topic that is not marked as a copy is either promoted or unrelated. Skip a promoted
+        // one, which still has its bookmarks, and reject an unrelated one.
         if topic.status.retention.rules.as_ref().is_some_and(|rules| rules.is_copy) {
             copies.push(topic);
         } else if !Partition::read(client, &topic, 0).await?.slot.exists() {
@@ -75,34 +77,13 @@ pub(super) async fn copy_settings<'a>(
 
     let connection = &mut bootstrap(&origin.definition.remote, &origin.client_id).await?;
     for name in missing {
-        let rules = Some(Arc::new(RecordRules { is_copy: true, ..RecordRules::inherited() }));
-        let empty = Retention { rules, ..Retention::default() };
-        let (declaration, unknown) = describe(origin, connection, name, &empty).await?;
-        let status = change(client, name, Call::declare_stream(declaration)).await?;
-        if !unknown.is_empty() {
-            let label = origin.monitor.label();
-            let unknown = unknown.join(", ");
-            tracing::warn!(
-                "{label} does not copy these unknown configs of topic {name}: {unknown}"
-            );
-        }
+        let status = create_copy(origin, connection, client, name).await?;
         topics.push(LocalTopic { name, status });
     }
 
     for LocalTopic { name, status } in &mut topics {
         let (wanted, _) = describe(origin, connection, name, &status.retention).await?;
-        if wanted.partitions < status.partitions {
-            return Err(TaskError(format!(
-                "topic {name} has more partitions here than its origin, so keys would change their \
-                 partition; delete the local topic to copy it again"
-            )));
-        }
-        if wanted.partitions > status.partitions {
-            let stream = StreamRef::Id(status.id);
-            let total = wanted.partitions;
-            let add = AddPartitions { stream, total, dry_run: false };
-            *status = change(client, name, Call::add_partitions(add)).await?;
-        }
+        match_partitions(client, name, status, wanted.partitions).await?;
 
         // The topic is altered only if either side has changed since the last time.
         let mut config =
@@ -118,6 +99,46 @@ pub(super) async fn copy_settings<'a>(
 
     topics.sort_by_key(|topic| topic.name);
     Ok(topics)
+}
+
+/// Creates the local copy of a topic with the settings that it has at the origin.
+async fn create_copy(
+    origin: &Origin,
+    connection: &mut Connection<'_>,
+    client: &LocalClient,
+    name: &str,
+) -> Result<StreamStatus, TaskError> {
+    let rules = Some(Arc::new(RecordRules { is_copy: true, ..RecordRules::inherited() }));
+    let empty = Retention { rules, ..Retention::default() };
+    let (declaration, unknown) = describe(origin, connection, name, &empty).await?;
+    let status = change(client, name, Call::declare_stream(declaration)).await?;
+    if !unknown.is_empty() {
+        let label = origin.monitor.label();
+        let unknown = unknown.join(", ");
+        tracing::warn!("{label} does not copy these unknown configs of topic {name}: {unknown}");
+    }
+    Ok(status)
+}
+
+/// Grows a local topic to `total` partitions and updates `status`. Fails if it already has more.
+async fn match_partitions(
+    client: &LocalClient,
+    name: &str,
+    status: &mut StreamStatus,
+    total: u32,
+) -> Result<(), TaskError> {
+    if total < status.partitions {
+        return Err(TaskError(format!(
+            "topic {name} has more partitions here than its origin, so keys would change their \
+                 partition; delete the local topic to copy it again"
+        )));
+    }
+    if total > status.partitions {
+        let stream = StreamRef::Id(status.id);
+        let add = AddPartitions { stream, total, dry_run: false };
+        *status = change(client, name, Call::add_partitions(add)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the declaration of a remote topic, and the names of its unknown configs. The settings

@@ -275,6 +275,7 @@ impl Directory {
     }
 
     /// Notes the start or the end of a request. The end of an outdated request changes nothing.
+    /// `cursor.is_waiting` is `true` at the start, and `false` at the end.
     fn set_cursor(&self, site: &str, cursor: Cursor) {
         let mut sites = lock(&self.sites);
         let Some(listed) = sites.get_mut(site) else { return };
@@ -315,7 +316,7 @@ impl Directory {
 
         for (site, id, measured) in due {
             let lag = measured.measure(client).await;
-            // The download can have moved during the measurement.
+            // Keep the result only if the download has not moved during the measurement.
             if let Some(listed) = lock(&self.sites).get_mut(&site)
                 && let Some(cursor) = listed.member.cursors.get_mut(&id)
                 && cursor.position == measured.position
@@ -370,7 +371,7 @@ impl Directory {
 
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            // A new tenant of the same name has another broker.
+            // Compare the tenant brokers by identity, because a new tenant can have the same name.
             let tenant_exists = broker().is_some_and(|current| current.ptr_eq(&original_broker));
             let Some(directory) = directory.upgrade() else { return };
             if !tenant_exists {
@@ -383,23 +384,27 @@ impl Directory {
                 store_at = Instant::now() + directory.selections.store(&client).await;
             }
             directory.measure(&client, 1).await;
+            directory.announce_changes(&client).await;
+        }
+    }
 
-            let mut events = Vec::new();
-            for (name, listed) in lock(&directory.sites).iter() {
-                let site = describe((name, listed));
-                let previous = listed.member.announced;
-                // After a restart of the hub, a site gets time to return before it is offline.
-                let is_known =
-                    listed.member.has_attached || listed.unlinked_at.elapsed() >= RETURN_TIME;
-                if is_known && site.state != previous && events.len() < EVENTS_MAX {
-                    events.push(Box::pin(directory.announce(&client, site, previous)));
-                }
+    /// Publishes the states that differ from the announced ones, for up to [`EVENTS_MAX`] sites.
+    async fn announce_changes(&self, client: &LocalClient) {
+        let mut events = Vec::new();
+        for (name, listed) in lock(&self.sites).iter() {
+            let site = describe((name, listed));
+            let previous = listed.member.announced;
+            // After a restart of the hub, a site gets time to return before it is offline.
+            let is_known =
+                listed.member.has_attached || listed.unlinked_at.elapsed() >= RETURN_TIME;
+            if is_known && site.state != previous && events.len() < EVENTS_MAX {
+                events.push(Box::pin(self.announce(client, site, previous)));
             }
-            if let Err(error) = try_join_all(events).await
-                && WARNINGS.admit(now_ms()).is_some()
-            {
-                tracing::warn!("the new state of a site is announced later: {error}");
-            }
+        }
+        if let Err(error) = try_join_all(events).await
+            && WARNINGS.admit(now_ms()).is_some()
+        {
+            tracing::warn!("the new state of a site is announced later: {error}");
         }
     }
 }

@@ -88,7 +88,7 @@ impl Site {
 
     /// Downloads the records of a filter whenever the link is up. Never returns.
     async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
-        // The download reports the error if its checkpoint cannot be read.
+        // The download reports the error if its bookmark cannot be read.
         self.set_losses(&filter, stored_losses(&uplink.client, &filter).await.unwrap_or_default());
 
         let mut backoff = retries();
@@ -97,7 +97,8 @@ impl Site {
             connected(&mut uplink).await;
             let on_progress = |losses| {
                 self.set_losses(&filter, losses);
-                // The first response has no records, so it does not show that the site can store them.
+                // After a rejection, clear the error only at the second response. The first has no
+                // records, so it does not show that the site can store them.
                 if was_rejected {
                     was_rejected = false;
                 } else {

@@ -16,7 +16,7 @@ fn found(offsets: &[u64], remaining: u64, end: u64) -> FoundRecords {
 
 /// Returns the next offset, the number of records and the dropped ranges.
 fn extend(found: FoundRecords, range: Range<u64>, bytes: usize) -> (u64, usize, Vec<(u64, u64)>) {
-    let mut batch = Batch { room: 999, ..Batch::default() };
+    let mut batch = Batch { encoded_bytes_max: 999, ..Batch::default() };
     let next = batch.extend(found, range, bytes);
     let dropped = batch.dropped.ranges.iter().map(|range| (range.start, range.end));
     (next, batch.records.len(), dropped.collect())
@@ -51,11 +51,11 @@ fn batch_size_settles_at_the_transfer_time() {
 #[test]
 fn batch_stays_within_the_limits_of_a_frame() {
     let record_bytes = size_bound(&Subject::NONE, &Record::default());
-    for (step, room, records) in
+    for (step, encoded_bytes_max, records) in
         [(1, 1 << 30, RECORDS_MAX), (2, 1 << 30, RUNS_MAX), (1, 3 * record_bytes, 3)]
     {
         let offsets: Vec<_> = (0..5_000).step_by(step).collect();
-        let mut batch = Batch { room, ..Batch::default() };
+        let mut batch = Batch { encoded_bytes_max, ..Batch::default() };
 
         batch.extend(found(&offsets, 0, 5_000), 0..u64::MAX, usize::MAX);
 

@@ -70,7 +70,7 @@ pub(super) fn decode(
         read_entries(&mut fields, block).ok_or("the batches in a column do not match its block")?;
 
     let bad = "the subjects in a column do not match its block";
-    // The column of an extent with one subject has no runs of subjects.
+    // An extent with one subject stores no runs of subjects, so each batch is one span.
     let spans = if subjects == 1 {
         entries
             .iter()
@@ -88,6 +88,7 @@ fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntr
     let count = usize::try_from(block.batches).ok().filter(|n| *n <= fields.rest.len() / 4)?;
     let mut entries: Vec<BatchEntry> = Vec::with_capacity(count);
 
+    // Each batch is stored as differences to the previous one, and the first one to the block.
     let mut timestamp_ms = block.max_timestamp_ms;
     let mut appended_ms = block.appended_ms;
     let mut records = 0_u64;
@@ -131,6 +132,7 @@ fn spans(
                 subject = u32::try_from(fields.next()?).ok().filter(|id| *id < subjects)?;
             }
 
+            // The span ends with the run or with the batch, whichever ends first.
             let last = batch_entry.last.min(first.saturating_add(left_in_run - 1));
             if selection.contains(subject) {
                 spans.push(Span { first, last, subject });

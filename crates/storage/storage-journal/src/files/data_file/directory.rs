@@ -9,7 +9,7 @@ use super::ExtentMeta;
 /// The size of an entry without its subject.
 const ENTRY_BYTES: usize = 80;
 /// The subject length that marks an extent with several subjects.
-const SEVERAL: u32 = u32::MAX;
+const SEVERAL_SUBJECTS: u32 = u32::MAX;
 
 /// Appends the entry of one extent.
 pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
@@ -24,7 +24,7 @@ pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
     out.put_u32_le(section_length);
 
     match &extent.one_subject {
-        None => out.put_u32_le(SEVERAL),
+        None => out.put_u32_le(SEVERAL_SUBJECTS),
         Some(subject) => {
             let name = subject.as_bytes();
             out.put_u32_le(u32::try_from(name.len()).expect("a subject is at most 64 KiB"));
@@ -68,11 +68,13 @@ fn extent(bytes: &mut Bytes) -> Option<ExtentMeta> {
         one_subject: None,
     };
 
-    let length = bytes.get_u32_le();
-    if length != SEVERAL {
-        let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;
+    let subject_length = bytes.get_u32_le();
+    if subject_length != SEVERAL_SUBJECTS {
+        let subject_length = usize::try_from(subject_length)
+            .ok()
+            .filter(|subject_length| *subject_length <= bytes.len())?;
         // Copy the name, so that the subject does not keep the directory buffer alive.
-        let name = Bytes::copy_from_slice(&bytes.split_to(length));
+        let name = Bytes::copy_from_slice(&bytes.split_to(subject_length));
         extent.one_subject = Some(Subject::from_canonical(name).ok()?);
     }
     Some(extent)

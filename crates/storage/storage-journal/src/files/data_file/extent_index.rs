@@ -81,7 +81,7 @@ impl Block {
             ..Self::default()
         };
 
-        // The other fields are not stored.
+        // Compute the positions and the running maximums, which are not stored.
         if let Some(previous) = previous {
             block.position =
                 previous.position.checked_add(u64::from(previous.length) + u64::from(block.gap))?;
@@ -128,6 +128,8 @@ impl SectionDraft<'_> {
     /// Appends the column parts and the section, and returns the section's length. Returns `None`
     /// if a size exceeds the format's limits.
     pub(super) fn put(&self, out: &mut Vec<u8>, id: FileId) -> Option<u32> {
+        // Large columns precede the section. Small ones are its last part, so that one read gets
+        // both.
         let inline = self.columns.len() as u64 <= INLINE_COLUMNS_MAX;
         if !inline {
             out.put_slice(self.columns);

@@ -1,4 +1,7 @@
 //! Reads the batches of an extent by offset and by time.
+//!
+//! An extent holds the batches of one log in checksummed blocks. Each block has a column, which
+//! lists the offsets, times and subjects of its batches.
 
 use std::ops::Range;
 
@@ -74,7 +77,8 @@ impl ExtentReader<'_> {
             Err(error) if self.damage.is_some() && error.is_damage() => {}
             read => return read,
         }
-        // Reading again, block by block, confirms the damage and confines it.
+        // The read has met damage. Read block by block, report the damaged ones, and return the
+        // first intact one.
         for at in self.index.block_at(from)..self.index.blocks.len() {
             if let Some(mut batches) = self.skip_damage(at, || self.block(at))? {
                 batches.retain(|batch| batch.last >= from);
@@ -148,7 +152,8 @@ impl ExtentReader<'_> {
             let read = match self.batches(block, &columns, &data, &mut names, from, max_bytes) {
                 Ok(read) => read,
                 Err(error) if batches.is_empty() => return Err(error),
-                // The next read starts with this block, and reports its error.
+                // Return the batches so far. The next read starts with this block, and reports its
+                // error.
                 Err(_) => break,
             };
             for batch in read {
@@ -159,7 +164,8 @@ impl ExtentReader<'_> {
                 batches.push(batch);
             }
 
-            // The rest of the block did not fit, so no later batch must follow.
+            // Stop if only a part of this block was returned, because the next block would leave a
+            // gap.
             if batches.last().is_some_and(|batch| batch.last < self.index.blocks[block].last) {
                 break;
             }
@@ -179,7 +185,7 @@ impl ExtentReader<'_> {
         timestamp_ms: i64,
     ) -> Result<Option<FlushedBatch>, DataFileError> {
         let blocks = &self.index.blocks;
-        // All earlier blocks have lower timestamps.
+        // Skip the leading blocks in which all timestamps are too low, and those before `from`.
         let first = blocks.partition_point(|block| block.timestamp_so_far_ms < timestamp_ms);
         let first = first.max(self.index.block_at(from));
 
@@ -189,7 +195,7 @@ impl ExtentReader<'_> {
             }
             let matches = |last: Offset, time: i64| last >= from && time >= timestamp_ms;
 
-            // The small column shows whether the block is worth reading. A damaged one is skipped.
+            // Check the small column for a match before reading the block. Skip a damaged block.
             let Some(Columns { entries, .. }) = self.skip_damage(at, || self.column(at))? else {
                 continue;
             };
@@ -225,6 +231,7 @@ impl ExtentReader<'_> {
         let at = self.index.block_at(base);
         let lag_ms =
             self.index.blocks.get(at).map_or(0, |block| block.appended_ms.saturating_sub(clock_ms));
+        // Do not read the column from the disk if the whole block expires soon anyway.
         if lag_ms <= EXPIRY_LAG_MS && matches!(self.index.columns, ColumnsLocation::At(_)) {
             return Ok(Some(base));
         }
@@ -242,7 +249,7 @@ impl ExtentReader<'_> {
         let count = rest.iter().take_while(|block| {
             let first = bytes == 0;
             bytes = bytes.saturating_add(usize::try_from(block.length).unwrap_or(usize::MAX));
-            // The batches of other logs lie in a large gap, so they would be read for nothing.
+            // Stop at a large gap, because it holds the batches of other logs.
             first || (bytes <= max_bytes && block.gap <= block.length / 4)
         });
         start..start + count.count()
@@ -332,6 +339,8 @@ impl ExtentReader<'_> {
         let mut batches: Vec<FlushedBatch> = Vec::with_capacity(entries.len());
         let mut wanted_bytes = 0;
         for batch_entry in entries {
+            // Take this batch's bytes and its spans of subjects from the front of those of the
+            // block.
             let batch_bytes = split_batch(&mut bytes, &batch_entry)
                 .ok_or_else(|| corrupt("the batches do not match the column"))?;
             let span_count = spans.partition_point(|span| span.last <= batch_entry.last);
@@ -346,10 +355,12 @@ impl ExtentReader<'_> {
                 wanted_bytes > max_bytes || self.part.ends_by(previous.last)
             });
             if has_enough {
-                // The remaining batches are only validated.
+                // Continue instead of breaking, so that the remaining batches are validated too.
                 continue;
             }
 
+            // Limit the offsets and subjects to the records that the caller wants. The bytes stay
+            // whole.
             let (base, last) = self.part.narrow(batch_entry.base, batch_entry.last);
             let subjects = self.subjects(batch_spans, base, last, names);
             let subjects = subjects.ok_or_else(|| {
@@ -381,6 +392,7 @@ impl ExtentReader<'_> {
         last: Offset,
         names: &mut Names,
     ) -> Option<Subjects> {
+        // Keep only the spans that overlap `first..=last`.
         let spans = &spans[spans.partition_point(|span| span.last < first)..];
         let spans = &spans[..spans.partition_point(|span| span.first <= last)];
 

@@ -78,7 +78,7 @@ impl ExtentReader<'_> {
             count += count_visible(span, records.hidden);
             ControlFlow::Continue(())
         })?;
-        Ok(scan.skipped.saturating_add(count))
+        Ok(scan.whole_block_records.saturating_add(count))
     }
 
     /// Appends up to `limit` matching offsets in `range` to `out`.
@@ -118,6 +118,7 @@ impl ExtentReader<'_> {
     ) -> Result<Vec<(Subject, Offset)>, DataFileError> {
         let mut last_offsets = vec![None; self.index.subject_count() as usize];
         let mut missing = last_offsets.len();
+        // Scan backward, so that the first visible record of each subject is its last one.
         self.scan_each().backward(|span| {
             if let Some(last_offset) = last_offsets.get_mut(span.subject as usize)
                 && last_offset.is_none()
@@ -172,7 +173,7 @@ impl ExtentReader<'_> {
             selection: SubjectSelection::All,
             ignores_subjects: self.index.subject_count() == 1,
             whole_blocks: false,
-            skipped: 0,
+            whole_block_records: 0,
             chunk: None,
             budget: SCAN_BYTES_MIN,
         }
@@ -215,14 +216,16 @@ struct Scan<'a> {
     /// `true` if blocks that lie entirely within the range may be counted without being scanned.
     whole_blocks: bool,
     /// The number of records in such blocks.
-    skipped: u64,
+    whole_block_records: u64,
     chunk: Option<Chunk>,
     /// The size of the next column read.
     budget: usize,
 }
 
 impl Scan<'_> {
-    /// Visits the selected spans in ascending order, until `visit` breaks.
+    /// Visits the selected spans in ascending order, until `visit` breaks. In a scan that only
+    /// counts, a block whose records all match is not visited but added to
+    /// `self.whole_block_records`.
     fn forward(
         &mut self,
         mut visit: impl FnMut(Span) -> ControlFlow<()>,
@@ -238,7 +241,9 @@ impl Scan<'_> {
                 break;
             }
             if self.can_count_whole(block) {
-                self.skipped = self.skipped.saturating_add(block.records);
+                // The caller only counts, and all records of the block match, so its column is not
+                // read.
+                self.whole_block_records = self.whole_block_records.saturating_add(block.records);
                 continue;
             }
             for span in self.spans(at, block, Direction::Forward)? {
@@ -302,6 +307,7 @@ impl Scan<'_> {
         }
         match self.read_spans(at, direction) {
             Err(error) if self.reader.damage.is_some() && error.is_damage() => {
+                // Read this column alone, to confirm the damage before the block is skipped.
                 let column = self.reader.skip_damage(at, || self.reader.column(at))?;
                 Ok(column.map(|column| column.spans).unwrap_or_default())
             }

@@ -71,7 +71,8 @@ impl ExtentIndex {
             return Some(self.select_range(first..end));
         }
 
-        // The subjects below `a` are a range, but `a-b` sorts between `a` itself and `a/b`.
+        // The subjects below `a` are the range of names that start with `a/`. If `a` itself matches
+        // too, scan instead, because `a-b` sorts between `a` and `a/b`.
         if is_prefix_filter(filter) && !prefix_is_match {
             let bound = |next: u8| self.lower_bound(&[&prefix[..], &[next]].concat());
             return Some(self.select_range(bound(b'/')..bound(b'/' + 1)));
@@ -93,6 +94,7 @@ impl ExtentIndex {
                 break;
             }
             if filter.matches(&self.subject(id)?) {
+                // Set the subject's bit in the bitmap, which grows as needed.
                 let word = usize::try_from(id / 64).ok()?;
                 selection.resize(selection.len().max(word + 1), 0_u64);
                 *selection.get_mut(word)? |= 1 << (id % 64);

@@ -59,7 +59,7 @@ impl Verifier {
 
         let Some(&section) = self.sections.last() else {
             if !self.was_cached {
-                // The next scan then reads from the disk again, and not from memory.
+                // Evict what this scan has loaded, so that the next scan reads from the disk again.
                 self.data_file.data.evict_from_cache();
             }
             return Ok(None);
@@ -97,7 +97,8 @@ impl DataFile {
     fn verify_extents(&self, extents: &[ExtentMeta], corruptions: &mut Corruptions) {
         let mut expected_data = layout::data_start(self.kind());
         let mut expected_index = self.footer.index_start(self.kind());
-        // An adopted segment has other bytes between its batches.
+        // Do not check the data positions of an adopted WAL segment, which has gaps between its
+        // batches.
         let is_dense = self.kind() != DataFileKind::Adopted;
 
         for info in extents {
@@ -105,15 +106,7 @@ impl DataFile {
             let data_end = expected_data.saturating_add(info.bytes);
             match self.index(info.section) {
                 Ok(index) => {
-                    // Columns that are not inline precede their section.
-                    let index_start = match index.columns {
-                        ColumnsLocation::Inline(_) => section_position,
-                        ColumnsLocation::At(position) => position,
-                    };
-                    if index_start != expected_index {
-                        let reason = "an index section is misplaced";
-                        corruptions.push(self.index_file().corruption(index_start, reason));
-                    }
+                    self.verify_index_start(&index, section_position, expected_index, corruptions);
                     if is_dense && index.data() != (expected_data..data_end) {
                         let reason = "an extent is misplaced";
                         corruptions.push(self.data.corruption(index.data().start, reason));
@@ -136,6 +129,25 @@ impl DataFile {
         if expected_index != self.footer.directory {
             let reason = "bytes outside any index section";
             corruptions.push(self.index_file().corruption(expected_index, reason));
+        }
+    }
+
+    /// Checks that the index of an extent, including its columns, begins at `expected`.
+    fn verify_index_start(
+        &self,
+        index: &ExtentIndex,
+        section_position: u64,
+        expected: u64,
+        corruptions: &mut Corruptions,
+    ) {
+        // Columns that are not inline precede their section.
+        let index_start = match index.columns {
+            ColumnsLocation::Inline(_) => section_position,
+            ColumnsLocation::At(position) => position,
+        };
+        if index_start != expected {
+            let reason = "an index section is misplaced";
+            corruptions.push(self.index_file().corruption(index_start, reason));
         }
     }
 

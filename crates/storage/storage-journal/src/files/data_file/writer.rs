@@ -36,7 +36,7 @@ pub struct DataFileWriter {
     id: FileId,
     kind: DataFileKind,
     data: Arc<dyn VfsFile>,
-    /// The index file of a dedicated file.
+    /// The separate index file, which a pack does not have.
     index_file: Option<Arc<dyn VfsFile>>,
     buffer: Vec<u8>,
     /// The number of bytes written, which is the file position of the buffer.
@@ -63,7 +63,7 @@ impl DataFileWriter {
         Ok(Self::on_files(id, kind, data, index_file))
     }
 
-    /// Starts a data file in empty files. Only a dedicated file has an `index_file`.
+    /// Starts a data file. Every kind but a pack has an `index_file`, which must be empty.
     pub(crate) fn on_files(
         id: FileId,
         kind: DataFileKind,
@@ -157,7 +157,7 @@ impl DataFileWriter {
             self.check_first(entry)?;
         }
         let extent = self.extent.get_or_insert_with(|| OpenExtent::new(entry, position));
-        extent.take(entry, position, self.id)
+        extent.add_batch(entry, position, self.id)
     }
 
     /// Indexes a batch, and writes or buffers it.
@@ -219,8 +219,8 @@ impl DataFileWriter {
         self.flush()?;
         let data_end = self.written;
 
-        // The index follows the batches in a pack, and the header in a separate index file.
-        let (file, position) = match &self.index_file {
+        // The index follows the batches, unless it has its own file, where it follows the header.
+        let (file, index_start) = match &self.index_file {
             None => (&self.data, data_end),
             Some(file) => {
                 self.data.fdatasync()?;
@@ -230,12 +230,12 @@ impl DataFileWriter {
             }
         };
 
-        let directory = position + self.index.len() as u64;
+        let directory = index_start + self.index.len() as u64;
         let mut bytes = Vec::new();
         for extent in &mut self.extents {
-            // Until now, the position was relative to the index part.
+            // Turn the position within the index part into a position in the file.
             let (section_position, _) = &mut extent.section;
-            *section_position += position;
+            *section_position += index_start;
             directory::put_extent(&mut bytes, extent);
         }
         let footer = Footer {
@@ -247,7 +247,7 @@ impl DataFileWriter {
         };
         footer.put(&mut bytes, self.id);
 
-        vfs::write_all(file.as_ref(), &self.index, position)?;
+        vfs::write_all(file.as_ref(), &self.index, index_start)?;
         vfs::write_all(file.as_ref(), &bytes, directory)?;
         file.fdatasync()
     }
@@ -332,7 +332,7 @@ impl OpenExtent {
     }
 
     /// Adds the batch at a file position to the last block, or to a new one.
-    fn take(&mut self, entry: &Entry<'_>, position: u64, id: FileId) -> io::Result<()> {
+    fn add_batch(&mut self, entry: &Entry<'_>, position: u64, id: FileId) -> io::Result<()> {
         if self.info.records > 0 && entry.base <= self.info.last {
             return Err(invalid("offsets must be in ascending order"));
         }
@@ -451,6 +451,8 @@ impl OpenExtent {
             columns.extend_from_slice(self.columns.get(draft.entries.clone()).unwrap_or_default());
             if subjects.len() > 1 {
                 let runs = self.subjects.get(draft.subjects.clone()).unwrap_or_default();
+                // The runs number the subjects by first appearance. Store their sorted positions
+                // instead.
                 for &(records, number) in runs {
                     let position = sorted_positions
                         .get(number as usize)
@@ -474,6 +476,7 @@ impl OpenExtent {
         };
         let length = draft.put(index, id).ok_or_else(|| invalid("the index is too long"))?;
 
+        // The section is the last `length` bytes of the index so far.
         self.info.section = (index.len() as u64 - u64::from(length), length);
         self.info.one_subject = match subjects.as_slice() {
             [subject] => Some(subject.clone()),

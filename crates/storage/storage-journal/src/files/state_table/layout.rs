@@ -193,7 +193,8 @@ impl Footer {
         };
 
         let end = footer.index_position.checked_add(footer.index_length)?;
-        // Any two adjacent blocks are together longer than one full block.
+        // Bound the size of the index by the file's length. Any two adjacent blocks are together
+        // longer than one full block, which limits their number.
         let blocks_max = 2 * (length / BLOCK_BYTES as u64) + 2;
         let index_max = blocks_max * (INDEX_ENTRY_BYTES + FENCE_BYTES_MAX) as u64;
         let fits = end == length.checked_sub(FOOTER_BYTES as u64)?

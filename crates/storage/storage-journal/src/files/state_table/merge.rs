@@ -8,9 +8,18 @@ use crate::files::state_table::write::write_results;
 use crate::files::state_table::{Entries, Entry, ReadError, Table, TableStats};
 use crate::fs::vfs::Vfs;
 
+/// Selects what a merge does with the entries that mark removed keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tombstones {
+    /// They stay, and go on hiding their keys in older tables.
+    Keep,
+    /// They are left out.
+    Drop,
+}
+
 /// Writes a table with the newest entry for each key of the input tables.
 ///
-/// Set `drop_tombstones` only if the inputs include the oldest table. Otherwise dropping a
+/// Drop tombstones only if the inputs include the oldest table. Otherwise dropping a
 /// tombstone would bring back the older value.
 ///
 /// # Durability
@@ -23,18 +32,18 @@ use crate::fs::vfs::Vfs;
 pub fn merge<T: Borrow<Table>>(
     vfs: &dyn Vfs,
     newest_first: &[T],
-    drop_tombstones: bool,
+    tombstones: Tombstones,
     id: FileId,
 ) -> io::Result<TableStats> {
-    let entries = merged(newest_first, drop_tombstones);
+    let entries = merged(newest_first, tombstones);
     write_results(vfs, id, entries.map(|entry| entry.map_err(io::Error::from)))
 }
 
 /// Returns the entries that [`merge`] would write.
-pub fn merged<T: Borrow<Table>>(newest_first: &[T], drop_tombstones: bool) -> Merged<'_> {
+pub fn merged<T: Borrow<Table>>(newest_first: &[T], tombstones: Tombstones) -> Merged<'_> {
     let sources =
         newest_first.iter().map(|table| Source { entries: table.borrow().entries(), head: None });
-    Merged { sources: sources.collect(), drop_tombstones, state: State::Fresh }
+    Merged { sources: sources.collect(), tombstones, state: State::Fresh }
 }
 
 /// An iterator over the newest entry for each key, in key order. It ends after the first error.
@@ -42,7 +51,7 @@ pub fn merged<T: Borrow<Table>>(newest_first: &[T], drop_tombstones: bool) -> Me
 pub struct Merged<'a> {
     /// Newest first.
     sources: Vec<Source<'a>>,
-    drop_tombstones: bool,
+    tombstones: Tombstones,
     state: State,
 }
 
@@ -73,8 +82,8 @@ impl Merged<'_> {
         }
 
         loop {
-            // The first of several equal keys is the newest. There are too few tables to need a
-            // heap.
+            // Find the smallest key. Among equal keys, `min_by` returns the first, which is the
+            // newest. There are too few tables to need a heap.
             let heads = self.sources.iter().filter_map(|source| source.head.as_ref());
             let smallest = heads.min_by(|(key, _), (other_key, _)| key.cmp(other_key));
             let Some((key, value)) = smallest.cloned() else { return Ok(None) };
@@ -84,7 +93,8 @@ impl Merged<'_> {
                     source.advance()?;
                 }
             }
-            if value.is_some() || !self.drop_tombstones {
+            let is_tombstone = value.is_none();
+            if !is_tombstone || self.tombstones == Tombstones::Keep {
                 return Ok(Some((key, value)));
             }
         }

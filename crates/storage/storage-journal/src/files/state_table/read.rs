@@ -1,4 +1,7 @@
 //! Scans, point lookups and verification of a state table.
+//!
+//! The index has a fence for each block: the shortest prefix of its first key that is greater than
+//! the previous key, truncated to [`FENCE_BYTES_MAX`].
 
 use std::io;
 use std::sync::Arc;
@@ -203,11 +206,13 @@ impl Table {
         let Some(last) = end.checked_sub(1).and_then(|last| self.index.get(last)) else {
             return Ok(None);
         };
-        if last.fence.len() < FENCE_BYTES_MAX || !key.starts_with(&last.fence) {
+        let is_ambiguous = last.fence.len() >= FENCE_BYTES_MAX && key.starts_with(&last.fence);
+        if !is_ambiguous {
             return Ok(Some(end - 1));
         }
 
-        // The blocks with this truncated fence may start after the key, so their first keys decide.
+        // The key starts with a truncated fence, which several blocks can share. Search them by
+        // their first keys.
         let mut start = self.index.partition_point(|block| block.fence < last.fence);
         while start < end {
             let middle = start + (end - start) / 2;
@@ -288,6 +293,7 @@ impl<'a> Entries<'a> {
             };
 
             match block.next() {
+                // Skip the keys before the start of the range.
                 Ok(Some((key, _))) if self.from.as_ref().is_some_and(|from| key < *from) => {}
                 Ok(Some(entry)) => {
                     self.from = None;

@@ -1,8 +1,8 @@
 //! Recovers the entries of a damaged state table.
 //!
-//! One block can hold the whole catalog and all users, and no other file has a copy. A single
-//! flipped bit in a block is therefore corrected, which CRC-32C permits. Blocks are also read
-//! without the header, the index and the footer.
+//! One block can hold the whole catalog and all users. A single flipped bit in a block is therefore
+//! corrected, which CRC-32C permits. Blocks are also read without the header, the index and the
+//! footer.
 
 use std::io;
 
@@ -105,9 +105,11 @@ fn walk(bytes: &Bytes, footer: Option<Footer>, seed: u32) -> Salvaged {
     // Nothing is lost if the valid blocks end where the index begins.
     let is_complete = match footer {
         Some(footer) => footer.index_position == position as u64,
-        // An empty table has neither blocks nor an index.
+        // Without a footer and a valid block, only a file with the size of an empty table is
+        // complete.
         None if position == HEADER_BYTES => bytes.len() == HEADER_BYTES + FOOTER_BYTES,
-        // The index begins with the position of the first block, and then its length and checksum.
+        // Without a footer, recognize the index by its first entry: the position of the first
+        // block, and then the length and checksum with which that block starts.
         None => {
             u64_at(bytes, position) == Some(HEADER_BYTES as u64)
                 && u64_at(bytes, position + 8) == u64_at(bytes, HEADER_BYTES)

@@ -127,6 +127,8 @@ impl Writer {
             self.close_block(&[])?;
         }
         if self.block_entries == 0 {
+            // Start a block. Its fence is the key prefix that separates it from the previous block
+            // in the index.
             let last = (self.entries > 0).then_some(self.last_key.as_slice());
             self.fence = Bytes::copy_from_slice(fence(last, key));
             self.block.resize(BLOCK_HEADER_BYTES, 0);

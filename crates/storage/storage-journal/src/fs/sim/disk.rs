@@ -179,6 +179,7 @@ impl Disk {
 
     /// Drops the files that are unreachable, even after any crash.
     pub(super) fn reap(&mut self) {
+        // Skip the search unless there are more files than names.
         if self.files.len() <= self.names.files.len() {
             return;
         }
@@ -194,6 +195,7 @@ impl Disk {
         files.retain(|inode, file| {
             let kept = file.handles > 0 || known.contains(inode);
             if !kept {
+                // Save the file's first blocks, to use them later as realistic garbage.
                 garbage.keep(file.volatile().blocks(0, 64 * BLOCK));
             }
             kept

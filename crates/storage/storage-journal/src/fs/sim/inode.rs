@@ -133,43 +133,54 @@ impl Inode {
             return;
         }
 
-        let synced = self.durable.length();
+        let synced_length = self.durable.length();
         if let Some(garbage) = &mut loss.garbage {
-            // These blocks can reappear in other places as garbage with valid checksums.
+            // Remember the unsynced blocks, so that they can reappear elsewhere as garbage with
+            // valid checksums.
             for write in &pending {
                 garbage.keep(self.volatile.blocks(write.position, write.end));
             }
         }
 
-        let length = chosen_length(&pending, synced, loss);
+        let length = chosen_length(&pending, synced_length, loss);
+        // A pending write without bytes is an allocation. Keep its part within the new length.
         for allocation in pending.iter().filter(|write| write.bytes.is_none()) {
             self.durable.reserve(allocation.position.min(length), allocation.end.min(length));
         }
 
         for (sector, writes) in writes_by_sector(&pending, loss) {
-            // A sector keeps the oldest of its writes, up to a random one.
-            let keeps_all = loss.random.chance(loss.percent);
-            let count = if keeps_all {
-                writes.len()
-            } else {
-                loss.random.below(writes.len() as u64) as usize
-            };
-            let surviving = &writes[..count];
-
-            let start = sector * loss.sector;
-            let end = start + loss.sector;
-            let is_uninitialized =
-                start >= synced && surviving.iter().all(|write| write.bytes.is_none());
-            if is_uninitialized && let Some(garbage) = &mut loss.garbage {
-                self.durable.write(start, &garbage.sector(start, loss.sector));
-            }
-            for write in surviving {
-                write.put_within(&mut self.durable, start, end);
-            }
+            self.persist_sector(sector, &writes, synced_length, loss);
         }
 
         self.durable.resize(length);
         self.volatile = self.durable.clone();
+    }
+
+    /// Chooses which pending writes of a sector survive a power loss, and makes them durable.
+    fn persist_sector(
+        &mut self,
+        sector: usize,
+        writes: &[&PendingWrite],
+        synced_length: usize,
+        loss: &mut PowerLoss<'_>,
+    ) {
+        // A sector keeps the oldest of its writes, up to a random one.
+        let keeps_all = loss.random.chance(loss.percent);
+        let count =
+            if keeps_all { writes.len() } else { loss.random.below(writes.len() as u64) as usize };
+        let surviving = &writes[..count];
+
+        let start = sector * loss.sector;
+        let end = start + loss.sector;
+        // A sector beyond the synced length gets garbage if no surviving write has data for it.
+        let is_uninitialized =
+            start >= synced_length && surviving.iter().all(|write| write.bytes.is_none());
+        if is_uninitialized && let Some(garbage) = &mut loss.garbage {
+            self.durable.write(start, &garbage.sector(start, loss.sector));
+        }
+        for write in surviving {
+            write.put_within(&mut self.durable, start, end);
+        }
     }
 }
 

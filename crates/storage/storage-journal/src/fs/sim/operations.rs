@@ -149,6 +149,7 @@ impl Vfs for SimFs {
     }
 
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
+        // `changing_names` checks the directory of a name, so pass an empty name inside `dir`.
         let (mut disk, dies) = self.changing_names(format!("{dir}/").trim_start_matches('/'))?;
         disk.counts.dir_syncs += 1;
         if !dies && disk.fault_fires(Fault::SyncFails) {
@@ -161,7 +162,7 @@ impl Vfs for SimFs {
         disk.pending_names = unsynced;
         for change in synced {
             disk.durable_names.apply(&change);
-            // A file that has been durably renamed to a free one gets garbage as its contents.
+            // If the new name marks the file as free for reuse, replace its contents with garbage.
             if let NameChange::Rename { to, inode, .. } = change
                 && disk.names.files.get(&to) == Some(&inode)
             {
@@ -260,6 +261,7 @@ impl VfsFile for SimFile {
         let free = disk.free_bytes();
         let fitting = disk.file(self.inode)?.volatile().fitting(position, bytes.len(), free);
 
+        // Choose how many bytes reach the file, and what the caller is told.
         let (taken, result) = if dies {
             (random_length(&mut disk).min(fitting), Err(dead()))
         } else if disk.fault_fires(Fault::NoSpace) {

@@ -2,31 +2,31 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::iter::{RecordView, put_varint, records, varlong_bytes, write_varlong};
+use super::iter::{EncodedRecord, RecordView, put_varint, records, varlong_bytes, write_varlong};
 use super::{
-    BROKER_BUILT, BatchError, BatchHeader, CONTROL, HEADER_BYTES, LENGTH_FROM, MAGIC, reseal,
+    BROKER_BUILT, BatchError, BatchHeader, BuiltBy, CONTROL, HEADER_BYTES, LENGTH_FROM, MAGIC,
+    reseal,
 };
 
-/// Builds an uncompressed batch from `(offset, timestamp, tail)` triples in ascending offset order.
+/// Builds an uncompressed batch from records in ascending offset order.
 ///
-/// Offsets can have gaps. `trusted` marks the batch as built by the broker. The result is empty if
-/// there are no records.
+/// Offsets can have gaps. The result is empty if there are no records.
 pub fn build<T: AsRef<[u8]>>(
-    records: impl IntoIterator<Item = (u64, i64, T)>,
-    trusted: bool,
+    records: impl IntoIterator<Item = EncodedRecord<T>>,
+    built_by: BuiltBy,
 ) -> Bytes {
     let mut out = BytesMut::new();
-    build_into(&mut out, records, trusted);
+    build_into(&mut out, records, built_by);
     out.freeze()
 }
 
 /// Like [`build`], but appends the batch to `out`.
 pub fn build_into<T: AsRef<[u8]>>(
     out: &mut (impl BufMut + AsMut<[u8]>),
-    records: impl IntoIterator<Item = (u64, i64, T)>,
-    trusted: bool,
+    records: impl IntoIterator<Item = EncodedRecord<T>>,
+    built_by: BuiltBy,
 ) {
-    let attributes = if trusted { BROKER_BUILT } else { 0 };
+    let attributes = if built_by == BuiltBy::Broker { BROKER_BUILT } else { 0 };
     put_batch(out, records, |header| header.attributes = attributes);
 }
 
@@ -46,12 +46,26 @@ pub(super) fn build_control(base: u64, last: u64, tail: &[u8]) -> Bytes {
     out.freeze()
 }
 
+/// The way a transaction ends. The discriminant is the type of Kafka's control record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransactionOutcome {
+    /// The records are discarded.
+    Abort = 0,
+    /// The records become visible.
+    Commit = 1,
+}
+
 /// Builds the marker that commits or aborts a producer's transaction (KIP-98).
-pub fn marker(producer_id: i64, producer_epoch: i16, is_commit: bool, timestamp_ms: i64) -> Bytes {
+pub fn marker(
+    producer_id: i64,
+    producer_epoch: i16,
+    outcome: TransactionOutcome,
+    timestamp_ms: i64,
+) -> Bytes {
     // The key is [version: i16][type: i16], and the value [version: i16][coordinator epoch: i32].
-    let tail = [8, 0, 0, 0, u8::from(is_commit), 12, 0, 0, 0, 0, 0, 0, 0];
+    let tail = [8, 0, 0, 0, outcome as u8, 12, 0, 0, 0, 0, 0, 0, 0];
     let mut out = BytesMut::new();
-    put_batch(&mut out, [(0, timestamp_ms, tail)], |header| {
+    put_batch(&mut out, [EncodedRecord { offset: 0, timestamp_ms, tail }], |header| {
         let attributes = CONTROL | super::TRANSACTIONAL;
         *header = BatchHeader { attributes, producer_id, producer_epoch, ..*header };
     });
@@ -103,6 +117,7 @@ pub fn rewritten(
     }
 
     let count = u32::try_from(kept.len()).map_err(|_| BatchError::Count)?;
+    // Clear the codec, because the records were written uncompressed.
     let attributes = original.attributes & !super::CODEC_BITS;
     seal(&mut out, &BatchHeader { attributes, count, ..original });
     Ok(Some(out.freeze()))
@@ -198,16 +213,16 @@ fn empty(base: u64) -> BatchHeader {
     }
 }
 
-/// Appends a batch of `(offset, timestamp, tail)` records, or nothing if there are none. `finish`
+/// Appends a batch of records, or nothing if there are none. `finish`
 /// can change the header before it is written.
 fn put_batch<T: AsRef<[u8]>>(
     out: &mut (impl BufMut + AsMut<[u8]>),
-    records: impl IntoIterator<Item = (u64, i64, T)>,
+    records: impl IntoIterator<Item = EncodedRecord<T>>,
     finish: impl FnOnce(&mut BatchHeader),
 ) {
     let start = out.as_mut().len();
     let mut header: Option<BatchHeader> = None;
-    for (offset, timestamp_ms, tail) in records {
+    for EncodedRecord { offset, timestamp_ms, tail } in records {
         // The first record reserves the space of the header, and sets the base of the deltas.
         let header = header.get_or_insert_with(|| {
             out.put_bytes(0, HEADER_BYTES);

@@ -29,6 +29,17 @@ pub struct RecordView {
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
+/// One record of a batch whose key, value and headers are in their stored form.
+#[derive(Clone, Debug)]
+pub struct EncodedRecord<T = Bytes> {
+    /// The offset.
+    pub offset: u64,
+    /// Unix time in milliseconds.
+    pub timestamp_ms: i64,
+    /// The encoded key, value and headers.
+    pub tail: T,
+}
+
 /// Decodes all records of a stored batch with the default decompression limits.
 ///
 /// # Errors
@@ -61,7 +72,7 @@ pub fn records_within(batch: &Bytes, limits: DecodeLimits) -> Result<Vec<RecordV
 /// # Errors
 ///
 /// See [`records`].
-pub fn tails(batch: &Bytes) -> Result<Vec<(u64, i64, Bytes)>, BatchError> {
+pub fn tails(batch: &Bytes) -> Result<Vec<EncodedRecord>, BatchError> {
     tails_within(batch, DecodeLimits::default())
 }
 
@@ -70,16 +81,13 @@ pub fn tails(batch: &Bytes) -> Result<Vec<(u64, i64, Bytes)>, BatchError> {
 /// # Errors
 ///
 /// See [`records`].
-pub fn tails_within(
-    batch: &Bytes,
-    limits: DecodeLimits,
-) -> Result<Vec<(u64, i64, Bytes)>, BatchError> {
+pub fn tails_within(batch: &Bytes, limits: DecodeLimits) -> Result<Vec<EncodedRecord>, BatchError> {
     let header = BatchHeader::decode(batch)?;
     let block = block(batch, &header, limits)?;
     let mut rest = &block[..];
     let next = |_| {
         let RawRecord { offset, timestamp_ms, tail } = RawRecord::read(&mut rest, &header)?;
-        Ok((offset, timestamp_ms, block.slice_ref(tail)))
+        Ok(EncodedRecord { offset, timestamp_ms, tail: block.slice_ref(tail) })
     };
     let tails = (0..header.count).map(next).collect::<Result<_, BatchError>>()?;
     if rest.is_empty() { Ok(tails) } else { Err(BatchError::Count) }

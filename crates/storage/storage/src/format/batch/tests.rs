@@ -35,8 +35,12 @@ fn tail(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(&[u8], Option<&[u8
 fn client(codec: Codec, values: &[&[u8]], change: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let records = values.iter().enumerate();
     let plain = build(
-        records.map(|(n, value)| (n as u64, 100 + n as i64, tail(None, Some(value), &[]))),
-        false,
+        records.map(|(n, value)| EncodedRecord {
+            offset: n as u64,
+            timestamp_ms: 100 + n as i64,
+            tail: tail(None, Some(value), &[]),
+        }),
+        BuiltBy::Client,
     );
     let body = compression::encode(codec, &plain[HEADER_BYTES..]).expect("memory");
     let mut bytes = [&plain[..HEADER_BYTES], &body].concat();
@@ -59,11 +63,15 @@ fn batch_preserves_nulls_and_header_order() {
         [(b"a", Some(b"")), (b"a", None), (b"", Some(b"\xff\x00"))];
     let batch = build(
         [
-            (7, 50, tail(None, Some(b""), &headers)),
-            (9, 40, tail(Some(b""), None, &[])),
-            (12, i64::MAX, tail(Some(b"k"), Some(b"v"), &[])),
+            EncodedRecord { offset: 7, timestamp_ms: 50, tail: tail(None, Some(b""), &headers) },
+            EncodedRecord { offset: 9, timestamp_ms: 40, tail: tail(Some(b""), None, &[]) },
+            EncodedRecord {
+                offset: 12,
+                timestamp_ms: i64::MAX,
+                tail: tail(Some(b"k"), Some(b"v"), &[]),
+            },
         ],
-        true,
+        BuiltBy::Broker,
     );
     assert!(is_broker_built(&batch));
     let header = BatchHeader::decode(&batch).expect("valid");
@@ -82,7 +90,14 @@ fn batch_preserves_nulls_and_header_order() {
 
 #[test]
 fn batch_matches_golden_bytes() {
-    let batch = build([(1, 1_000, tail(Some(b"k"), Some(b"v"), &[(b"h", None)]))], false);
+    let batch = build(
+        [EncodedRecord {
+            offset: 1,
+            timestamp_ms: 1_000,
+            tail: tail(Some(b"k"), Some(b"v"), &[(b"h", None)]),
+        }],
+        BuiltBy::Client,
+    );
     let expected: &[u8] = &[
         0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 61, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
         0, 0, 0, 3, 232, 0, 0, 0, 0, 0, 0, 3, 232, 255, 255, 255, 255, 255, 255, 255, 255, 255,
@@ -165,7 +180,13 @@ fn check_enforces_batch_record_and_decompression_limits() {
 #[test]
 fn check_limits_keys_and_headers() {
     let limits = CheckLimits { message_bytes: 100, headers: 4, ..CheckLimits::default() };
-    let result = |tail: Bytes| check(&build([(0, 0, tail)], false), &limits).map(|_| ());
+    let result = |tail: Bytes| {
+        check(
+            &build([EncodedRecord { offset: 0, timestamp_ms: 0, tail }], BuiltBy::Client),
+            &limits,
+        )
+        .map(|_| ())
+    };
     let long = vec![7; 100 + RECORD_METADATA_BYTES];
     let empty: (&[u8], Option<&[u8]>) = (b"", None);
     assert_eq!(result(tail(Some(&long[..1_000]), Some(&long[..100]), &[empty; 4])), Ok(()));
@@ -181,7 +202,14 @@ fn check_limits_the_memory_of_decoded_records_and_headers() {
     let empty: (&[u8], Option<&[u8]>) = (b"", None);
     let result = |records: u64, headers: usize| {
         let tail = tail(None, None, &vec![empty; headers]);
-        check(&build((0..records).map(|at| (at, 0, &tail)), false), &limits).map(|_| ())
+        check(
+            &build(
+                (0..records).map(|at| EncodedRecord { offset: at, timestamp_ms: 0, tail: &tail }),
+                BuiltBy::Client,
+            ),
+            &limits,
+        )
+        .map(|_| ())
     };
     assert_eq!(result(10, 0), Ok(()));
     assert_eq!(result(11, 0), Err(BatchError::TooLarge(decoded_bytes)));
@@ -245,13 +273,14 @@ proptest! {
         let input: Vec<_> = records.iter().map(|(gap, time, key, value)| {
             let at = offset;
             offset += gap + 1;
-            (at, *time, tail(key.as_deref(), value.as_deref(), &[(b"h", key.as_deref())]))
+            let tail = tail(key.as_deref(), value.as_deref(), &[(b"h", key.as_deref())]);
+            EncodedRecord { offset: at, timestamp_ms: *time, tail }
         }).collect();
-        let batch = build(input.iter().cloned(), true);
+        let batch = build(input.iter().cloned(), BuiltBy::Broker);
         let read = super::records(&batch).expect("valid");
         prop_assert_eq!(read.len(), records.len());
-        for ((read, (at, ..)), (_, time, key, value)) in read.iter().zip(&input).zip(&records) {
-            prop_assert_eq!(read.offset, *at);
+        for ((read, given), (_, time, key, value)) in read.iter().zip(&input).zip(&records) {
+            prop_assert_eq!(read.offset, given.offset);
             prop_assert_eq!(read.key.as_deref(), key.as_deref());
             prop_assert_eq!(read.value.as_deref(), value.as_deref());
             prop_assert_eq!(read.headers[0].1.as_deref(), key.as_deref());

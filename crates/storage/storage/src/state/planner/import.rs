@@ -25,6 +25,8 @@ impl<P: Location> Planner<'_, P> {
 
         // The lowest offset that the next extent or batch can have.
         let mut next = part.offsets.start;
+        // Evicted records are only in the object store. This engine must have adopted their
+        // objects, and recently enough.
         if let Some(evicted) = &part.evicted {
             let age_ms = self.clock_ms.saturating_sub(evicted.clock_ms);
             if !evicted.is_adopted || age_ms > EvictedRecords::IMPORT_WITHIN_MS {
@@ -65,7 +67,8 @@ impl<P: Location> Planner<'_, P> {
         }
         self.advance(log, part.offsets.end);
 
-        // The last part repeats the hidden offsets of the whole log, so only new ones are stored.
+        // Store only the deleted and the excluded offsets (transaction markers and aborted records)
+        // that the log lacks, because the last part repeats those of the whole log.
         let known =
             self.state.existing(log).map(|log| log.hidden_from_search()).unwrap_or_default();
         let new_ranges = |encoded: &[u8], known: &OffsetSet| {
@@ -78,7 +81,8 @@ impl<P: Location> Planner<'_, P> {
         self.delete(log, new_ranges(&part.deleted, known.deleted()), None);
         self.change(log, |row| row.first = row.first.max(part.first.min(row.next)));
 
-        // Only the part that completes the copy has the writers and the rows of the log.
+        // Only the last part has the table rows of the log and the state of its writers: producers,
+        // open transactions and message ids.
         let Some(state) = part.state else { return };
         self.push_mutation(Mutation::SetWriters {
             log,

@@ -126,7 +126,8 @@ impl<P: Location> Planner<'_, P> {
 
         let mut is_repeated = false;
         if let Body::Batch { producer: Some(producer), .. } = &append.body {
-            // No limit can reject a marker, because it makes the log readable again.
+            // Accept a transaction marker even in a full log, because readers cannot pass the open
+            // transaction until the marker ends it.
             if producer.kind.is_marker() && append.targets.is_empty() {
                 return Ok(());
             }
@@ -177,6 +178,8 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Checks the sequence of a batch. Returns `true` if the log already has the batch.
+    /// A new batch is recorded in `overlay`, so that the next one of the write is checked against
+    /// it.
     fn check_producer(
         &self,
         log: LogId,
@@ -189,7 +192,8 @@ impl<P: Location> Planner<'_, P> {
         match ProducerState::check_sequence(window, producer) {
             SequenceCheck::Fenced => Err(SubmitError::Fenced),
             SequenceCheck::OutOfOrder => Err(SubmitError::OutOfOrder),
-            // The batches in the overlay have no offsets yet, which `check_duplicate` needs.
+            // Skip `check_duplicate` if this write has an earlier batch of the producer. It needs
+            // the offset of the original, and the batches of this write have none yet.
             SequenceCheck::Duplicate(..) if overlay.windows.contains_key(&key) => Ok(true),
             SequenceCheck::Duplicate(base, _) => {
                 self.check_duplicate(log, producer, base)?;

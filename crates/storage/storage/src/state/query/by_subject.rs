@@ -68,14 +68,15 @@ impl<P: Location> Log<P> {
 
         // A longer range costs more to scan, which justifies examining more subjects.
         let affordable = usize::try_from((end - range.start) / OFFSETS_PER_EXAMINED);
-        let examined = affordable.unwrap_or(usize::MAX).clamp(EXAMINED_MIN, EXAMINED_MAX);
-        let Some(slots) = self.subjects.few_matching(filter, examined) else {
+        let examined_max = affordable.unwrap_or(usize::MAX).clamp(EXAMINED_MIN, EXAMINED_MAX);
+        let Some(slots) = self.subjects.few_matching(filter, examined_max) else {
             return SearchScope::Unknown;
         };
 
-        // Each subject adds all its offsets, or else only the bounds of the range that has them.
+        // Collect the exact offsets of each subject, if they are known and few. For any other
+        // subject, collect only its two bounds. The result is then the range around all of them.
         let mut offsets = Vec::new();
-        let mut is_complete = true;
+        let mut has_exact_offsets = true;
         for slot in slots {
             let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
             let is_short = slot.history.is_none_or(|history| history.len() <= COPIED_OFFSETS_MAX);
@@ -85,14 +86,45 @@ impl<P: Location> Log<P> {
                 offsets.extend(known.filter(|offset| range.contains(offset)));
             } else if first < end {
                 offsets.extend([first.max(range.start), last.min(end - 1)]);
-                is_complete = false;
+                has_exact_offsets = false;
             }
         }
 
         offsets.sort_unstable();
         match offsets[..] {
-            [first, .., last] if !is_complete => SearchScope::Range(first..last + 1),
+            [first, .., last] if !has_exact_offsets => SearchScope::Range(first..last + 1),
             _ => SearchScope::Offsets(offsets),
+        }
+    }
+
+    /// Searches the WAL batches that overlap `range` for the last visible record of each subject,
+    /// and sets its `found`. `open` maps the slots to search for to positions in `subjects`.
+    fn find_last_records(
+        &self,
+        range: Range<Offset>,
+        hidden: &DeletedOffsets,
+        mut open: HashMap<u32, usize>,
+        subjects: &mut [UnresolvedSubject],
+    ) {
+        // The scan runs backward, so the first visible record of a subject is its last one.
+        for batch in self.index.below(range.end).rev() {
+            if open.is_empty() || batch.last < range.start {
+                break;
+            }
+            // If few subjects remain, skip the batches that have none of them. Searching a column
+            // for a few slots is much faster than visiting its records.
+            if open.len() <= SEARCHES_MAX && !open.keys().any(|slot| batch.column.contains(*slot)) {
+                continue;
+            }
+            for offset in (batch.base..=batch.last).rev() {
+                let slot = batch.column.of(batch.index(offset));
+                if open.contains_key(&slot)
+                    && !hidden.hides(offset)
+                    && let Some(position) = open.remove(&slot)
+                {
+                    subjects[position].found = Some(offset);
+                }
+            }
         }
     }
 }
@@ -107,7 +139,8 @@ struct UnresolvedSubject {
 }
 
 impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
-    /// See [`Engine::subject`](crate::Engine::subject).
+    /// Returns the offset range of a subject, or `None` if it has no visible record. If the last
+    /// offset in the subject table is outdated, this also corrects the table.
     ///
     /// # Errors
     ///
@@ -127,18 +160,19 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             return Ok(Some(SubjectSpan { first, last }));
         }
 
-        // The table has only an upper bound. Search below it, and store the result for later
-        // queries.
+        // The last record in the subject table is hidden, so search the log for the one before it.
         let before = hidden.stable_limit.map_or(last, |limit| limit.min(last));
         let last_visible = self.last_within(log, &Filter::literal(subject), first..before)?;
-        // A transaction that is open can still make the last record visible.
+        // Store the result for later queries, unless the last record is hidden only by an open
+        // transaction and can still become visible.
         if !hidden.is_unstable(last) {
             self.state_mut().correct_last(log, subject, last, last_visible);
         }
         Ok(last_visible.map(|last| SubjectSpan { first, last }))
     }
 
-    /// See [`Engine::subjects`](crate::Engine::subjects).
+    /// Returns up to `limit` subjects that match `filter` and have a visible record, in order,
+    /// starting after `after`.
     ///
     /// # Errors
     ///
@@ -152,7 +186,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
         let mut spans = Vec::new();
         let mut after = after.cloned();
-        // A listed subject can turn out to have no visible record, so one page may not suffice.
+        // Fetch pages until the limit is reached, because a subject in the table can turn out to
+        // have no visible record.
         while spans.len() < limit {
             let page: Vec<Subject> = {
                 let state = self.state();
@@ -201,7 +236,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 
     /// See [`Engine::note_purged`](crate::Engine::note_purged).
     pub fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
-        // The rollups of a bucket teach the table nothing, and must not take the write lock.
+        // Check under the read lock whether the purge changes the subject table. The frequent
+        // rollups of a key-value bucket do not, and must not take the write lock.
         let slot = self.state().existing(log).and_then(|log| log.slot_starting_in(subject, &range));
         if slot.is_some() {
             self.state_mut().note_purged(log, subject, &range);
@@ -230,8 +266,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(())
     }
 
-    /// Returns the unresolved subjects among `slots` with their last records in the WAL, and the
-    /// offset below which the extents must be searched.
+    /// Picks the unresolved subjects among `slots`, whose last record has been removed, and
+    /// searches the WAL for their new last records. Returns them with the offset below which the
+    /// extents must be searched for those not found.
     fn resolve_in_wal(&self, log: LogId, slots: &[u32]) -> (Vec<UnresolvedSubject>, Offset) {
         let state = self.state();
         let Some(log) = state.existing(log) else { return (Vec::new(), 0) };
@@ -239,7 +276,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 
         let mut subjects = Vec::new();
         // The position in `subjects` of each slot whose last record is not found yet.
-        let mut open = HashMap::new();
+        let mut missing_by_slot = HashMap::new();
         // All records of these subjects are in `start..end`.
         let mut start = Offset::MAX;
         let mut end = 0;
@@ -252,30 +289,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 let range = slot.first.max(hidden.first)..last;
                 start = start.min(range.start);
                 end = end.max(last);
-                open.insert(*index, subjects.len());
+                missing_by_slot.insert(*index, subjects.len());
                 subjects.push(UnresolvedSubject { subject: slot.subject(), range, found: None });
             }
         }
 
-        // The scan runs backward, so the first visible record of a subject is its last one.
-        for batch in log.index.below(end).rev() {
-            if open.is_empty() || batch.last < start {
-                break;
-            }
-            // Searching a column for a few slots is much faster than visiting its records.
-            if open.len() <= SEARCHES_MAX && !open.keys().any(|slot| batch.column.contains(*slot)) {
-                continue;
-            }
-            for offset in (batch.base..=batch.last).rev() {
-                let slot = batch.column.of(batch.index(offset));
-                if open.contains_key(&slot)
-                    && !hidden.hides(offset)
-                    && let Some(position) = open.remove(&slot)
-                {
-                    subjects[position].found = Some(offset);
-                }
-            }
-        }
+        log.find_last_records(start..end, &hidden, missing_by_slot, &mut subjects);
 
         let flushed_end = log.index.last_extent().map_or(0, |extent| extent.last + 1);
         (subjects, flushed_end)
@@ -317,23 +336,23 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         hidden: &DeletedOffsets,
         subjects: &mut [UnresolvedSubject],
     ) -> Result<(), FetchError> {
-        let is_open = |entry: &&mut UnresolvedSubject| {
+        let can_be_in_extent = |entry: &&mut UnresolvedSubject| {
             let overlaps = entry.range.start <= extent.last && entry.range.end > extent.base;
             entry.found.is_none() && overlaps
         };
-        let open: Vec<_> = subjects.iter_mut().filter(is_open).collect();
+        let candidates: Vec<_> = subjects.iter_mut().filter(can_be_in_extent).collect();
         // For many subjects, one list of the extent is cheaper than a search for each.
-        let listed = match open.len() > SEARCHES_MAX {
+        let last_by_subject = match candidates.len() > SEARCHES_MAX {
             true => self.source.last_per_subject(extent, hidden)?,
             false => None,
         };
 
-        for UnresolvedSubject { subject, range, found } in open {
-            *found = match &listed {
-                Some(listed) => listed
+        for UnresolvedSubject { subject, range, found } in candidates {
+            *found = match &last_by_subject {
+                Some(last_by_subject) => last_by_subject
                     .binary_search_by_key(&subject.as_bytes(), |(name, _)| name.as_bytes())
                     .ok()
-                    .map(|position| listed[position].1),
+                    .map(|position| last_by_subject[position].1),
                 None => self.source.last(extent, &Filter::literal(subject), range.end, hidden)?,
             };
         }

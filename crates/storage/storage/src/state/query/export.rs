@@ -14,7 +14,9 @@ use crate::transaction::Isolation;
 const AGE_ERROR_MS: i64 = 1_000;
 
 impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
-    /// See [`Engine::export`](crate::Engine::export).
+    /// Reads one part of a log for another engine to import, including pinned and uncommitted
+    /// records. The last part of a complete copy also has the producer state and table rows of the
+    /// log.
     ///
     /// # Errors
     ///
@@ -25,29 +27,30 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         request: &PartRequest,
         clock_ms: i64,
     ) -> Result<LogPart, ReadError> {
-        let Range { start, end: until } = request.offsets;
+        let Range { start, end: requested_end } = request.offsets;
         let limits = ReadLimits { max_bytes: request.max_bytes, include_pinned: true };
         let stored = self.read_page(id, start, limits, Isolation::Uncommitted, WantedPart::ALL)?;
-        let offsets = start..stored.last().map_or(until, |last| until.min(last.last + 1));
+        let offsets =
+            start..stored.last().map_or(requested_end, |last| requested_end.min(last.last + 1));
 
         let (hidden, state) = {
             let engine = self.state();
             let log = engine.existing(id).ok_or(ReadError::NoLog)?;
-            let is_last_part = request.completes && offsets.end == until;
+            let is_last_part = request.completes && offsets.end == requested_end;
             let state = is_last_part.then(|| CopiedState {
-                writers: writers::encode(log.extra(), until, clock_ms),
+                writers: writers::encode(log.extra(), requested_end, clock_ms),
                 rows: LOG_TABLES.map(|table| engine.get(table, &id.0.to_be_bytes())).into(),
             });
             (log.hidden_from_search(), state)
         };
 
         let mut batches = Vec::new();
-        // One lookup of the append time serves all batches below `known_below`.
+        // One lookup of the append time serves all batches below `time_valid_below`.
         let mut appended_ms = 0;
-        let mut known_below = 0;
-        for batch in stored.iter().filter(|batch| batch.base < until) {
-            if batch.last >= known_below {
-                (appended_ms, known_below) = self.append_time(id, batch.last, clock_ms)?;
+        let mut time_valid_below = 0;
+        for batch in stored.iter().filter(|batch| batch.base < requested_end) {
+            if batch.last >= time_valid_below {
+                (appended_ms, time_valid_below) = self.append_time(id, batch.last, clock_ms)?;
             }
             let age_ms = (clock_ms - appended_ms).max(0);
             let dense = dense_batches(batch, &offsets, &hidden, age_ms);
@@ -56,14 +59,14 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 
         // Records of earlier parts can have been deleted or aborted since they were copied, so the
         // last part describes the whole log.
-        let described = if state.is_some() { 0..until } else { offsets.clone() };
+        let deletions_range = if state.is_some() { 0..requested_end } else { offsets.clone() };
         Ok(LogPart {
             offsets,
             first: hidden.first,
             batches,
             evicted: None,
-            deleted: hidden.deleted().encode(described.clone()),
-            excluded: hidden.excluded.encode(described),
+            deleted: hidden.deleted().encode(deletions_range.clone()),
+            excluded: hidden.excluded.encode(deletions_range),
             state,
         })
     }
@@ -86,7 +89,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             extent
         };
 
-        // The index of a file maps times to offsets, so the reverse needs a binary search.
+        // The index of a file only maps times to offsets, so do a binary search over the time.
+        // Throughout, `offset` and all records below `valid_below` were appended by `high_ms`.
         let mut low_ms = 0_i64;
         let mut high_ms = extent.appended_ms;
         let mut valid_below = extent.last + 1;
@@ -117,7 +121,8 @@ fn dense_batches(
         Subjects::Each(_) => (base..=last).filter_map(subject_at).cloned().collect(),
     };
 
-    // A hidden record can be pinned, so it is copied unless its subject marks it as dead.
+    // Copy hidden records too, because a queue or cursor can pin them. Skip only the dead ones,
+    // whose subject has been replaced by the placeholder `removed_subject`.
     let removed = removed_subject();
     let is_copied = |offset: Offset| {
         let exists =
@@ -135,10 +140,10 @@ fn dense_batches(
     // An imported batch must have one record per offset, so each run of consecutive offsets becomes
     // a batch.
     let mut records = batch::tails(&stored.bytes)?;
-    records.retain(|(offset, ..)| is_copied(*offset));
-    let runs = records.chunk_by(|one, next| one.0 + 1 == next.0).map(|run| CopiedBatch {
-        bytes: batch::build(run.iter().cloned(), batch::is_broker_built(&stored.bytes)),
-        subjects: subjects(run[0].0, run[run.len() - 1].0),
+    records.retain(|record| is_copied(record.offset));
+    let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset).map(|run| CopiedBatch {
+        bytes: batch::build(run.iter().cloned(), batch::BuiltBy::of(&stored.bytes)),
+        subjects: subjects(run[0].offset, run[run.len() - 1].offset),
         age_ms,
     });
     Ok(runs.collect())

@@ -38,7 +38,8 @@ impl<P: Location> Log<P> {
         // This is `None` for a wildcard, and `Some(None)` for a subject that the log lacks.
         let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
         let batches = self.index.from(from).take_while(move |batch| batch.base < end);
-        // Searching a column for one slot is much faster than visiting its records.
+        // For a literal filter, skip the batches that lack its subject. Searching the subject
+        // column of a batch for one slot is much faster than visiting its records.
         let batches = batches.filter(move |batch| match literal {
             Some(Some(slot)) => batch.column.contains(slot),
             Some(None) => false,

@@ -84,7 +84,7 @@ fn name_of<'a>(names: &'a [u8], entry: &Entry) -> &'a [u8] {
 pub(super) struct Entries {
     chunks: Vec<Chunk>,
     /// The numbers of the chunks that are not full.
-    open: Vec<usize>,
+    chunks_with_space: Vec<usize>,
 }
 
 impl Entries {
@@ -113,32 +113,37 @@ impl Entries {
 
     /// Adds a subject without records, and returns its slot.
     pub(super) fn insert(&mut self, name: &[u8]) -> u32 {
-        let number = self.open.pop().unwrap_or(self.chunks.len());
-        if number == self.chunks.len() {
-            // Most logs never need a second chunk.
-            if number == 0 {
-                self.chunks.reserve_exact(1);
-            }
-            self.chunks.push(Chunk::default());
-        }
-
-        let chunk = &mut self.chunks[number];
-        let new_slot = number * CHUNK_SLOTS + chunk.entries.len();
-        let new_slot = u32::try_from(new_slot).expect("fewer subjects than 2^32");
-        let slot = chunk.free.pop().unwrap_or(new_slot);
+        let chunk_index = self.chunks_with_space.pop().unwrap_or_else(|| self.add_chunk());
+        let chunk = &mut self.chunks[chunk_index];
         let entry = Entry { name: push_name(&mut chunk.names, name), ..Entry::default() };
-        match chunk.entries.get_mut(slot as usize % CHUNK_SLOTS) {
-            Some(free) => *free = entry,
-            None => chunk.entries.push(entry),
-        }
+
+        let slot = if let Some(free_slot) = chunk.free.pop() {
+            chunk.entries[free_slot as usize % CHUNK_SLOTS] = entry;
+            free_slot
+        } else {
+            let new_slot = chunk_index * CHUNK_SLOTS + chunk.entries.len();
+            chunk.entries.push(entry);
+            if chunk.is_full() {
+                // Release the spare capacity of the names: a clone allocates only their length.
+                chunk.names = chunk.names.clone();
+            }
+            u32::try_from(new_slot).expect("fewer subjects than 2^32")
+        };
 
         if !chunk.is_full() {
-            self.open.push(number);
-        } else if slot == new_slot {
-            // The chunk has just reached its full size, and a copy has no spare capacity.
-            chunk.names = chunk.names.clone();
+            self.chunks_with_space.push(chunk_index);
         }
         slot
+    }
+
+    /// Adds an empty chunk, and returns its number.
+    fn add_chunk(&mut self) -> usize {
+        // Allocate room for only one chunk at first, because most logs never need a second.
+        if self.chunks.is_empty() {
+            self.chunks.reserve_exact(1);
+        }
+        self.chunks.push(Chunk::default());
+        self.chunks.len() - 1
     }
 
     /// Frees an occupied slot whose subject is idle.
@@ -147,7 +152,7 @@ impl Entries {
         let number = slot as usize / CHUNK_SLOTS;
         let chunk = &mut self.chunks[number];
         if chunk.is_full() {
-            self.open.push(number);
+            self.chunks_with_space.push(number);
         }
 
         chunk.entries[slot as usize % CHUNK_SLOTS].name = FREE;

@@ -87,7 +87,7 @@ impl Histories {
     pub(super) fn push_back(&mut self, slot: u32, offset: Offset) {
         self.offsets.entry(slot).or_default().push_back(offset);
         self.slots.insert(offset, slot);
-        if self.before(slot, Offset::MAX).len() >= PAGE_OFFSETS {
+        if self.page_offsets(slot, Offset::MAX).len() >= PAGE_OFFSETS {
             self.pages.insert((slot, offset + 1));
             self.changed.push((slot, offset + 1));
         }
@@ -96,7 +96,7 @@ impl Histories {
     /// Adds the oldest offset of a slot.
     pub(super) fn push_front(&mut self, slot: u32, offset: Offset) {
         let mut end = self.page_after(slot, 0);
-        if self.before(slot, end.unwrap_or(Offset::MAX)).len() >= PAGE_OFFSETS {
+        if self.page_offsets(slot, end.unwrap_or(Offset::MAX)).len() >= PAGE_OFFSETS {
             end = Some(offset + 1);
             self.pages.insert((slot, offset + 1));
         }
@@ -128,16 +128,18 @@ impl Histories {
                 offsets.shrink_to_fit();
             }
 
-            // A page is removed when it is empty. Otherwise its row stays as it is.
+            // Remove the pages that have become empty. The others need no rewrite, because loading
+            // a page drops the offsets of removed records.
             let mut from = range.start;
             while from < range.end
-                && let Some(end) = self.page_after(slot, from)
+                && let Some(page_end) = self.page_after(slot, from)
             {
-                if self.before(slot, end).next().is_none() {
-                    self.pages.remove(&(slot, end));
-                    self.changed.push((slot, end));
+                let is_page_empty = self.page_offsets(slot, page_end).next().is_none();
+                if is_page_empty {
+                    self.pages.remove(&(slot, page_end));
+                    self.changed.push((slot, page_end));
                 }
-                from = end;
+                from = page_end;
             }
         }
 
@@ -157,7 +159,7 @@ impl Histories {
     }
 
     /// Iterates over the offsets of a slot between `end` and the page before it.
-    fn before(&self, slot: u32, end: Offset) -> impl ExactSizeIterator<Item = Offset> {
+    fn page_offsets(&self, slot: u32, end: Offset) -> impl ExactSizeIterator<Item = Offset> {
         let start = self.pages.range((slot, 0)..(slot, end)).next_back().map_or(0, |(_, at)| *at);
         let offsets = self.get(slot).map(|all| all.range(positions(all, &(start..end))));
         offsets.unwrap_or_default().copied()
@@ -165,12 +167,12 @@ impl Histories {
 
     /// Returns the offsets of a slot that are in no page.
     pub(in crate::state) fn newest(&self, slot: u32) -> Vec<Offset> {
-        self.before(slot, Offset::MAX).collect()
+        self.page_offsets(slot, Offset::MAX).collect()
     }
 
     /// Returns the offsets of a page, if it exists.
     pub(in crate::state) fn page(&self, slot: u32, end: Offset) -> Option<Vec<Offset>> {
-        self.pages.contains(&(slot, end)).then(|| self.before(slot, end).collect())
+        self.pages.contains(&(slot, end)).then(|| self.page_offsets(slot, end).collect())
     }
 
     /// Iterates over the slot and the end offset of each page.

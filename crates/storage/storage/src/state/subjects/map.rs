@@ -91,21 +91,24 @@ impl SubjectMap {
         self.entries.get_mut(slot).map(change);
     }
 
-    /// Records a visible record of a slot, and returns `true` if the slot became dirty. See
-    /// [`SubjectTable::add_record`](super::SubjectTable::add_record).
+    /// Notes a new visible record of a subject, and returns `true` if its slot became dirty, so
+    /// that the next checkpoint must store it.
     pub(super) fn add_record(
         &mut self,
         slot: u32,
         offset: Offset,
-        limit: u32,
+        max_per_subject: u32,
         hidden: &DeletedOffsets,
     ) -> bool {
         let Some(entry) = self.entries.get_mut(slot) else { return false };
-        if entry.end == 0 {
+        // `entry.end` is the last offset of the subject plus 1, or 0 if it has no record.
+        let is_first_record = entry.end == 0;
+        if is_first_record {
             entry.first = offset;
         }
 
-        if limit > 1 {
+        // A limit per subject above 1 needs a history, which lists the offsets of the subject.
+        if max_per_subject > 1 {
             if self.histories.get(slot).is_some() {
                 self.histories.push_back(slot, offset);
             } else if let Some(last) = entry.end.checked_sub(1)
@@ -173,13 +176,14 @@ impl SubjectMap {
         }
     }
 
-    /// Frees the idle subjects, unless they are few.
+    /// Frees the idle subjects, unless they are few. A subject is idle if it has no visible record
+    /// and no WAL batch refers to it.
     pub(super) fn sweep(&mut self) {
         if self.idle.len() <= IDLE_KEPT {
             return;
         }
 
-        // Many slots leave the ordered list in one pass at the end, and a few by a search each.
+        // Remove a few slots from `in_order` one by one. For many, one pass at the end is cheaper.
         let is_one_pass = self.idle.len() > self.by_hash.len() / PASS_RATIO;
         for slot in std::mem::take(&mut self.idle) {
             // The subject can have new records, or be listed twice and already be freed.

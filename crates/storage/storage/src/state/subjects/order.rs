@@ -47,7 +47,7 @@ impl SlotOrder {
 
         if slots.len() >= RUN_SLOTS_MAX {
             let upper = slots.split_off(RUN_SLOTS_MAX / 2);
-            // The copy has no spare capacity.
+            // Release the spare capacity of the lower half: a clone allocates only its length.
             *slots = slots.clone();
             self.runs.insert(run + 1, upper);
         }
@@ -90,7 +90,8 @@ impl SlotOrder {
     ) -> impl Iterator<Item = Option<u32>> + use<'a> {
         let mut position = self.seek(entries, first_reachable(filter).as_bytes());
         if let Some(after) = after {
-            // The separator sorts first, so no name lies between `after` and this one.
+            // Skip `after` itself by seeking to `after/`. That is the next possible name, because
+            // the separator sorts first.
             position = position.max(self.seek(entries, &[after.as_bytes(), b"/"].concat()));
         }
 

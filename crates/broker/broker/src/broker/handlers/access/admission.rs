@@ -10,8 +10,8 @@ use model::record::Exchange;
 use storage::LogId;
 
 use crate::broker::borrow::{Admission, SessionHandler, StateMemory};
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::context::metrics::add;
@@ -78,7 +78,7 @@ impl StateMemory {
     }
 }
 
-impl BrokerState {
+impl TenantState {
     /// Logs the requests that were rejected and the state that was discarded since the last call.
     pub(crate) fn log_rejections(&mut self, cx: &RequestContext<'_>) {
         let counters = &cx.shared.counters;
@@ -253,7 +253,7 @@ impl SessionHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Counts bytes that the engine can keep in memory, and measures that memory when enough have
     /// been added.
     pub(crate) fn count_unmeasured(&mut self, cx: &RequestContext<'_>, bytes: usize) {
@@ -276,14 +276,15 @@ impl BrokerHandle {
         has_session_state: bool,
     ) -> Result<(), RequestError> {
         let resources = &cx.shared.resources;
-        // Retained messages and the records of memory streams stay in memory.
+        // Count the record too, because retained messages and memory streams keep it in memory.
         let record_bytes = message.record.size();
         let subject_bytes = message.subject().map_or(0, |subject| subject.as_bytes().len());
         self.count_unmeasured(cx, ROW_BYTES + 2 * subject_bytes + record_bytes);
 
         let needs_memory = |log, subject| {
             let limit = cx.engine().retention(log).and_then(|policy| policy.max_per_subject);
-            limit > Some(SHORT_HISTORY_MAX) || !views::has_subject(cx.engine(), log, subject)
+            let has_long_history = limit.is_some_and(|records| records > SHORT_HISTORY_MAX);
+            has_long_history || !views::has_subject(cx.engine(), log, subject)
         };
         let limit = if resources.are_subjects_full()
             && let Some(log) = log

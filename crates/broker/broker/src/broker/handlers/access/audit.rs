@@ -4,7 +4,7 @@ use broker_api::{BindTarget, Binding, ConnId, Publish};
 use model::record::{Address, Record};
 
 use crate::auth::audit::{AuditBatch, details};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::ids::QueueId;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
@@ -14,8 +14,10 @@ use crate::routing::groups::queue_label;
 /// The approximate size of a published event in bytes.
 const EVENT_BYTES: usize = 256;
 
-impl BrokerHandle {
-    /// Delivers stored events. `last` is their last offset in the audit stream, if that exists.
+impl TenantHandle {
+    /// Runs when a batch of audit events has been written. It wakes the readers of the audit
+    /// stream, and publishes the events to the subscribers of the audit subject. `last` is the
+    /// offset of the last event, or `None` if there is no audit stream.
     pub(crate) fn on_audit_stored(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -26,7 +28,7 @@ impl BrokerHandle {
             cx.shared.audit.on_stored(batch);
         }
         if !cx.shared.shards.is_home() {
-            // The readers and subscribers are at the home of the default tenant.
+            // Forward the events to the home shard, which has the readers and subscribers.
             cx.shared.send_stored_audit(&batch.events);
             return;
         }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use broker_api::{
     Authenticate, Authenticated, ConnId, Credentials, Limit, Notice, Reply, RequestError,
+    VerifiedLogin,
 };
 use bytes::Bytes;
-use security::{BanTarget, Change, DEFAULT_TENANT, Identity, Quota, RateLimit};
+use security::{AccessPolicy, BanTarget, Change, DEFAULT_TENANT, Identity, Quota, RateLimit};
 
 use crate::auth::AuthEvent;
 use crate::auth::audit::{AuditEvent, AuditKind};
@@ -17,13 +18,25 @@ use crate::auth::authorizer::authenticated_reply;
 use crate::auth::authorizer::login::{LoginEffect, LoginOrigin, NewLogin};
 use crate::auth::principal::Principal;
 use crate::auth::verified_login::{check_login, describe_login};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::event::{BrokerEvent, EventKind};
 use crate::request_context::RequestContext;
 
-impl BrokerHandle {
+/// Checks that a login which an earlier leader has verified is still valid.
+fn recheck_verified(
+    cx: &RequestContext<'_>,
+    policy: &AccessPolicy,
+    login: &VerifiedLogin,
+) -> AuthResult {
+    match cx.shared.login_status(&login.identity) {
+        LoginStatus::Revoked => AuthResult::Failure(Some(login.identity.user.to_string())),
+        LoginStatus::Valid | LoginStatus::Outdated => check_login(policy, login, cx.now.unix_ms),
+    }
+}
+
+impl TenantHandle {
     /// Returns the rate limits of a connection, which are the anonymous ones until it authenticates.
     pub fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
         self.broker.shared.authorizer.rate_limits(conn)
@@ -107,26 +120,14 @@ impl BrokerHandle {
         let policy = cx.shared.authorizer.policy();
         let has_users = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
         let authenticator = cx.shared.authenticator.as_ref().filter(has_users);
-        // This is the user name of a client whose credentials need no verification, because it has
-        // none or no user exists.
+        // Decide whether the client can skip verification: it has sent no credentials, or the
+        // server has no users. `claimed_user` is then the name that it gives, which can be empty.
+        // It is `None` if the credentials must be verified.
         let claimed_user = match &request.credentials {
             Credentials::None => Some(Bytes::new()),
-            // The client has logged in with an earlier leader.
             Credentials::Verified(login) => {
-                let result = match cx.shared.login_status(&login.identity) {
-                    LoginStatus::Revoked => {
-                        AuthResult::Failure(Some(login.identity.user.to_string()))
-                    }
-                    LoginStatus::Valid | LoginStatus::Outdated => {
-                        check_login(&policy, login, cx.now.unix_ms)
-                    }
-                };
-                let client = request.client;
-                let completion =
-                    AuthCompletion { reply_to, client, result, policy, is_resumed: true };
-                // The dispatcher must see the result, to move the connection to its tenant.
-                self.authenticating.insert(conn);
-                cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
+                let result = recheck_verified(cx, &policy, login);
+                self.resume_login(cx, reply_to, request.client, result, policy);
                 return;
             }
             Credentials::Password { user, .. } if authenticator.is_none() => Some(user.clone()),
@@ -144,7 +145,8 @@ impl BrokerHandle {
             | Credentials::Sasl { .. } => None,
         };
 
-        // A renewal needs credentials, even on a listener that accepts anonymous clients.
+        // Accept such a client only if its listener requires no login and it has no user yet.
+        // Renewing a login always needs verified credentials.
         if let Some(user) = claimed_user
             && cx.shared.authorizer.is_authenticated(conn)
             && !self.has_user(conn)
@@ -168,6 +170,21 @@ impl BrokerHandle {
             events.post(worker, BrokerEvent(event.into()));
         };
         authenticator.authenticate(auth_request, Box::new(post_result));
+    }
+
+    /// Completes the authentication of a client that has logged in with an earlier leader.
+    fn resume_login(
+        &mut self,
+        cx: &RequestContext<'_>,
+        reply_to: ReplyTo,
+        client: Bytes,
+        result: AuthResult,
+        policy: AccessPolicy,
+    ) {
+        let completion = AuthCompletion { reply_to, client, result, policy, is_resumed: true };
+        self.authenticating.insert(reply_to.conn);
+        // Post the result, because the dispatcher must see it to move the connection to its tenant.
+        cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
     }
 
     /// Accepts a client under the user name that it presents. It keeps the anonymous permissions.
@@ -198,7 +215,7 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         completion: AuthCompletion,
     ) {
-        let AuthCompletion { reply_to, client, mut result, policy: verified, is_resumed } =
+        let AuthCompletion { reply_to, client, mut result, policy: policy_at_start, is_resumed } =
             completion;
         let conn = reply_to.conn;
         let was_authenticating = self.authenticating.remove(&conn);
@@ -208,9 +225,9 @@ impl BrokerHandle {
 
         let policy = cx.shared.authorizer.policy();
         if let AuthResult::Success(identity, _) = &result
-            && policy.password_id(identity) != verified.password_id(identity)
+            && policy.password_id(identity) != policy_at_start.password_id(identity)
         {
-            // The password has changed meanwhile, so the client must try again.
+            // The password has changed during the verification, so make the client try again.
             result = AuthResult::Unavailable;
         }
 
@@ -260,10 +277,12 @@ impl BrokerHandle {
         is_resumed: bool,
     ) -> Result<(), RequestError> {
         let shared = cx.shared;
-        // A reconnecting client takes its session over from a connection that may be dead.
+        // Check the tenant's share of connections, but only at the first login. Leave this
+        // connection out of the count, and also the previous owner of its session, which it is
+        // about to replace.
         let former = self.broker.lock().sessions.owner_of(&client);
-        let has_connection = is_resumed || shared.authorizer.principal(conn).is_some();
-        if !has_connection {
+        let was_admitted = is_resumed || shared.authorizer.principal(conn).is_some();
+        if !was_admitted {
             let own_connections = if former.is_some() { 2 } else { 1 };
             shared.check_connection_share(conn, own_connections)?;
         }
@@ -320,7 +339,8 @@ impl BrokerHandle {
             BanTarget::Client(client) => {
                 let mut banned =
                     authorizer.connections_of(|principal| principal.client == client.as_bytes());
-                // An anonymous client has its id only as the name of its session.
+                // Also kick the owner of the session with this name, because an anonymous client
+                // has its id only there.
                 if let Some(owner) = self.broker.lock().sessions.owner_of(client.as_bytes()) {
                     banned.push(owner);
                 }

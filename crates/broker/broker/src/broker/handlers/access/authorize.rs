@@ -19,14 +19,11 @@ use security::{Action, Decision, FilterCoverage, Identity, Permissions, Resource
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    DeniedSubjects, MatchedBytes, PermissionChecks, RequiredPermission, check_matching_cost,
-    describe_permission, grant_name, is_inbox, is_reserved, resource_of, symbols,
+    DeniedSubjects, MatchedBytes, PermissionChecks, check_matching_cost, check_publish_address,
+    describe_permission, grant_name, inbox_named, is_inbox, is_reserved, resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::records::check_publish_address;
-use crate::broker::handlers::queue::inbox_named;
-use crate::broker::handlers::queue::stream_queue::is_stream_queue;
+use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::message::detached_address;
 use crate::context::metrics::add;
@@ -40,7 +37,7 @@ use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::target::is_private;
 use crate::sharding::shards::placement::is_routed_write;
 use crate::streams::gate::{self, Access};
-use crate::streams::registry::stream_name;
+use crate::streams::registry::{is_stream_queue, stream_name};
 use crate::streams::sources::unchanged;
 
 /// Tells a connection that its request is denied. For a publish without an id, that is a notice.
@@ -62,7 +59,7 @@ pub(crate) fn reject_denied(
     cx.reject(reply_to, error);
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Checks the permissions that a request needs, and records a denial in the audit log.
     pub(crate) fn authorize(
         &mut self,
@@ -72,8 +69,8 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         let authorizer = &cx.shared.authorizer;
         let mut permissions = self.permissions.get(authorizer, conn);
-        // A response can have its own permissions. They do not apply to a schedule, which could
-        // direct the message to other subjects.
+        // Use the client's separate permissions for responses, if it has any. Do not use them for a
+        // response with a schedule, which could direct the message to other subjects.
         if let Request::Publish(Publish { is_response: true, extras, .. }) = request
             && extras.stream_write.as_ref().is_none_or(|write| write.schedule.is_none())
             && let Some(for_responses) = permissions.for_responses()
@@ -103,12 +100,17 @@ impl BrokerHandle {
                 check_command(cx, conn, &permissions, command)
                     .and_then(|()| self.check_commit(cx, &permissions, command))
             }
-            // A site writes streams by name, which no permission for subjects would restrict.
+            // Explicit permissions, which imply no access to APIs, must grant the sync service by
+            // name. Its callers write to streams directly, so grants on subjects do not apply.
             Request::Service(ServiceRequest::Call(call))
                 if permissions.is_explicit() && call.service == broker_api::SYNC_SERVICE =>
             {
-                let required = (Action::Publish, ResourceKind::Subject, &b"$SYNC/REQUEST"[..]);
-                check_permission(&permissions, required)
+                check_permission(
+                    &permissions,
+                    Action::Publish,
+                    ResourceKind::Subject,
+                    b"$SYNC/REQUEST",
+                )
             }
             // A service authorizes its own calls, and a shared consumer is authorized where it is
             // looked up. Only routers send requests for shards.
@@ -148,7 +150,7 @@ impl BrokerHandle {
                 self.check_append_denies(cx, permissions, stream)
             }
             WriteRequest::Records(write) => self.check_write(cx, conn, permissions, write),
-            WriteRequest::ReadCheckpoint(read) => self.permission_handler().check_stream(
+            WriteRequest::ReadBookmark(read) => self.permission_handler().check_stream(
                 permissions,
                 Action::Publish,
                 &read.partition.stream,
@@ -176,35 +178,12 @@ impl BrokerHandle {
         if permissions.is_explicit()
             && let Some((kind, name)) = resource_of(&publish.to)
         {
-            check_permission(permissions, (Action::Publish, kind, name))?;
+            check_permission(permissions, Action::Publish, kind, name)?;
         }
 
         let target = cx.shared.aliases.resolve(&publish.to);
         let address = target.as_ref().map_or(&publish.to, |target| &target.address);
-        if let Some((kind, name)) = resource_of(address) {
-            // A reply through an alias can also use the grants of the client that has asked for it.
-            let label = grant_name(kind, name);
-            let of_requester = target.as_ref().map_or(Decision::NoMatch, |target| {
-                requester_permissions(cx, target).decide(Action::Publish, kind, &label)
-            });
-            let of_publisher = permissions.decide(Action::Publish, kind, &label);
-            let allowed = match (of_publisher, of_requester) {
-                (Decision::Denied, _) => false,
-                (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
-                | (Decision::NoMatch, Decision::Allowed) => true,
-                (Decision::Allowed, Decision::Denied)
-                | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
-                    // The requester's own inbox or queue needs no grant, because only the responder
-                    // knows it.
-                    let requester = target.as_ref().and_then(|target| target.requester);
-                    is_inbox(address)
-                        || self.permission_handler().is_exclusive_queue_of(requester, address)
-                }
-            };
-            if !allowed || is_reserved(kind, name) {
-                return Err(describe_permission((Action::Publish, kind, name)));
-            }
-        }
+        self.check_destination(cx, permissions, address, target.as_deref())?;
 
         for extra in publish.extras.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
             check_publish_address(permissions, extra)?;
@@ -213,7 +192,45 @@ impl BrokerHandle {
         if let Some(write) = &publish.extras.stream_write {
             self.check_schedule(cx, permissions, write.schedule.as_ref())?;
         }
+        // Pass the resolved alias on, so that the publish goes to the address that was checked.
         cx.reply_target = target;
+        Ok(())
+    }
+
+    /// Checks the address of a publish. `alias` is the reply alias that has led to it, if any.
+    #[inline(always)]
+    fn check_destination(
+        &self,
+        cx: &RequestContext<'_>,
+        permissions: &Permissions,
+        address: &Address,
+        alias: Option<&ReplyTarget>,
+    ) -> Result<(), String> {
+        let Some((kind, name)) = resource_of(address) else { return Ok(()) };
+
+        // A reply through an alias can also use the grants of the client that has asked for it.
+        let label = grant_name(kind, name);
+        let of_requester = alias.map_or(Decision::NoMatch, |alias| {
+            requester_permissions(cx, alias).decide(Action::Publish, kind, &label)
+        });
+        let of_publisher = permissions.decide(Action::Publish, kind, &label);
+        let allowed = match (of_publisher, of_requester) {
+            (Decision::Denied, _) => false,
+            (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
+            | (Decision::NoMatch, Decision::Allowed) => true,
+            (Decision::Allowed, Decision::Denied)
+            | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
+                // The grants do not allow it. Still permit an inbox or the requester's exclusive
+                // queue, because only the responder knows such an address.
+                let requester = alias.and_then(|alias| alias.requester);
+                is_inbox(address)
+                    || self.permission_handler().is_exclusive_queue_of(requester, address)
+            }
+        };
+
+        if !allowed || is_reserved(kind, name) {
+            return Err(describe_permission(Action::Publish, kind, name));
+        }
         Ok(())
     }
 
@@ -243,7 +260,7 @@ impl BrokerHandle {
             self.permission_handler().check_stream(permissions, Action::Consume, &stream)?;
         }
         for group in &uncommitted.groups {
-            check_permission(permissions, (Action::Consume, ResourceKind::Group, group))?;
+            check_permission(permissions, Action::Consume, ResourceKind::Group, group)?;
         }
         Ok(())
     }
@@ -261,7 +278,7 @@ impl BrokerHandle {
         }
 
         for (publish, names) in atomic.publishes.iter().zip(&atomic.queues) {
-            // The message reaches these queues even if their bindings are gone.
+            // Check the queues found earlier too: the message reaches them even without a binding.
             if let Some(names) = names
                 && denies::restricts_routes(permissions)
             {
@@ -291,7 +308,7 @@ impl PermissionHandler<'_> {
                 self.check_access(permissions, &tail.stream, Access::Replay(&tail.filter))
             }
             ReadRequest::CountReceivers(to) => match resource_of(to) {
-                Some((kind, name)) => check_permission(permissions, (Action::Consume, kind, name)),
+                Some((kind, name)) => check_permission(permissions, Action::Consume, kind, name),
                 None => Ok(()),
             },
             ReadRequest::ApiCall(broker_api::ApiCall::Attempt(action, stream)) => {
@@ -337,7 +354,7 @@ impl PermissionHandler<'_> {
         match request {
             QueueRequest::Declare(Declare::Exchange(exchange)) => {
                 let name = &exchange.name;
-                check_permission(permissions, (Action::Create, ResourceKind::Exchange, name))?;
+                check_permission(permissions, Action::Create, ResourceKind::Exchange, name)?;
                 check_exchange_options(cx, permissions, exchange)
             }
             QueueRequest::Declare(Declare::Queue(queue)) => {
@@ -346,7 +363,7 @@ impl PermissionHandler<'_> {
             }
             QueueRequest::Delete(delete) => self.check_delete(permissions, delete),
 
-            // Like any inbox, it needs no grant for its subject.
+            // The client's own temporary topic is an inbox, so check only the binding's target.
             QueueRequest::Bind(binding) if self.binds_own_temporary_topic(conn, binding) => {
                 check_bind_target(permissions, binding)
             }
@@ -357,7 +374,7 @@ impl PermissionHandler<'_> {
             QueueRequest::Unbind(binding) => self.check_unbind(permissions, binding),
             QueueRequest::ListBindings(binding) => check_bind(permissions, binding),
 
-            // Only those who know an inbox can ask whether it has a subscriber.
+            // An inbox needs no grant, because only those who know its name can ask about it.
             QueueRequest::Describe(name) if inbox_named(name).is_some() => Ok(()),
             QueueRequest::Describe(name) => check_describe(permissions, ResourceKind::Queue, name),
             QueueRequest::DescribeExchange(name) => {
@@ -388,7 +405,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         stream: &StreamDeclaration,
     ) -> Result<(), String> {
-        check_permission(permissions, (Action::Create, ResourceKind::Stream, &stream.name))?;
+        check_permission(permissions, Action::Create, ResourceKind::Stream, &stream.name)?;
         check_capture(permissions, &stream.filters)?;
         check_republish(permissions, &stream.options)?;
         check_transform(permissions, &stream.options)?;
@@ -415,7 +432,7 @@ impl PermissionHandler<'_> {
     }
 
     fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), String> {
-        check_permission(permissions, (Action::Delete, ResourceKind::Exchange, name))?;
+        check_permission(permissions, Action::Delete, ResourceKind::Exchange, name)?;
         denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
     }
 
@@ -431,7 +448,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         queue: &Bytes,
     ) -> Result<(), String> {
-        check_permission(permissions, (Action::Consume, ResourceKind::Queue, queue))?;
+        check_permission(permissions, Action::Consume, ResourceKind::Queue, queue)?;
         self.check_stream_of_queue(permissions, Action::Consume, queue)?;
         if !denies::has_deny(permissions, Action::Consume) {
             return Ok(());
@@ -453,8 +470,11 @@ impl PermissionHandler<'_> {
                 && is_stream_queue(catalog, &stream.name)
                 && !gate::can_publish(permissions, &subject)
             {
-                let required = (Action::Publish, ResourceKind::Subject, subject.as_bytes());
-                return Err(describe_permission(required));
+                return Err(describe_permission(
+                    Action::Publish,
+                    ResourceKind::Subject,
+                    subject.as_bytes(),
+                ));
             }
             added.retain(|filter| !stream.filters.contains(filter));
         }
@@ -474,10 +494,11 @@ impl PermissionHandler<'_> {
         };
         let old = self.current_options(stream);
 
-        // A request with more sources is rejected anyway.
+        // Check only new or changed sources. A request above the limit is rejected later anyway.
         let sources = sources.sources.iter().take(broker_api::SOURCES_MAX);
         for source in sources.filter(|source| unchanged(old.as_deref(), source).is_none()) {
-            // As with the stream's own transform, readers take a copy for a message to its subject.
+            // A transform needs the permission to publish to its destination, because readers
+            // cannot tell a copy from a message that was published there.
             let rules = source.transforms.iter().take(broker_api::CONSUMER_FILTERS_MAX);
             for rule in rules.filter(|rule| rule.source_text() != rule.destination_text()) {
                 check_publish_filter(permissions, rule.destination())?;
@@ -486,7 +507,7 @@ impl PermissionHandler<'_> {
             if !source.is_local() {
                 continue;
             }
-            // The readers of the copy would not need the permission for the audit log.
+            // Never copy the audit log, because readers of the copy would bypass its permission.
             if source.stream == AUDIT_STREAM {
                 return Err(format!("copy stream {AUDIT_STREAM}"));
             }
@@ -588,10 +609,10 @@ fn check_session_request(
 fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> Result<(), String> {
     match request {
         AccessRequest::DescribePolicy => {
-            check_permission(permissions, (Action::Describe, ResourceKind::Admin, b"users"))
+            check_permission(permissions, Action::Describe, ResourceKind::Admin, b"users")
         }
         AccessRequest::ChangePolicy(_) => {
-            check_permission(permissions, (Action::Alter, ResourceKind::Admin, b"users"))
+            check_permission(permissions, Action::Alter, ResourceKind::Admin, b"users")
         }
         AccessRequest::Authenticate(_) | AccessRequest::SelectTenant(_) => Ok(()),
     }
@@ -620,7 +641,7 @@ fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result
         let has_deny = permissions.has_deny(Action::Publish, kind)
             || (kind == ResourceKind::Exchange && permissions.has_key_deny(Action::Publish));
         if !is_private(to) && has_deny {
-            return Err(describe_permission((Action::Publish, kind, b"**")));
+            return Err(describe_permission(Action::Publish, kind, b"**"));
         }
     }
     check_publish_filter(permissions, to)
@@ -638,13 +659,9 @@ pub(crate) fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Re
     denies::check_filter(permissions, Action::Publish, to)?;
     match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
         FilterCoverage::Full if !is_audit_filter(to) => Ok(()),
-        FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => {
-            Err(describe_permission((
-                Action::Publish,
-                ResourceKind::Subject,
-                to.to_string().as_bytes(),
-            )))
-        }
+        FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => Err(
+            describe_permission(Action::Publish, ResourceKind::Subject, to.to_string().as_bytes()),
+        ),
     }
 }
 
@@ -668,7 +685,8 @@ pub(crate) fn check_subscribe_request(
     let Subscribe { exchange, filter, group, .. } = subscribe;
     let key = group.as_ref().map(|group| group_key(group, filter));
     denies::check_subscription(permissions, filter, key.as_ref())?;
-    // Other users can read the queue of a group, and only the default tenant has the events.
+    // Refuse audit events to a group, because other users can read its queue, and to a named
+    // tenant, because only the default tenant has the events.
     if is_audit_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
         return Err(format!("consume subject {filter} in a group or a tenant"));
     }
@@ -677,21 +695,22 @@ pub(crate) fn check_subscribe_request(
     }
 
     let queue_group = key.as_ref().and_then(group_name);
+    // Explicit permissions require a grant even for an inbox, so check them before its exemption.
     if permissions.is_explicit()
         && permissions.forbids_subscription(&symbols(filter), queue_group.as_deref())
     {
         let filter = filter.to_string();
-        let required = (Action::Consume, ResourceKind::Subject, filter.as_bytes());
-        return Err(describe_permission(required));
+        return Err(describe_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()));
     }
 
     if is_unique_inbox(subscribe) {
         return Ok(());
     }
-    // Group members are not authorized per message, because a message denied to the chosen member
-    // would be lost. They need permission for the whole filter.
-    let denied = if group.is_some() { DeniedSubjects::Reject } else { DeniedSubjects::Skip };
-    check_subscribe(permissions, exchange, filter, denied)
+    // Require a group member to be permitted the whole filter, because a message denied to the
+    // chosen member would be lost. Any other subscriber just skips the denied messages.
+    let on_denied_subject =
+        if group.is_some() { DeniedSubjects::Reject } else { DeniedSubjects::Skip };
+    check_subscribe(permissions, exchange, filter, on_denied_subject)
 }
 
 /// Returns `true` if a subscription is to an inbox with an unguessable name, which needs no grant.
@@ -734,9 +753,9 @@ fn check_declare_view(
     permissions: &Permissions,
     view: &broker_api::ViewDeclaration,
 ) -> Result<(), String> {
-    check_permission(permissions, (Action::Create, ResourceKind::Stream, &view.name))?;
+    check_permission(permissions, Action::Create, ResourceKind::Stream, &view.name)?;
     if permissions.denies(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM) {
-        return Err(describe_permission((Action::Consume, ResourceKind::Stream, DEFAULT_STREAM)));
+        return Err(describe_permission(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM));
     }
     check_capture(permissions, std::slice::from_ref(&view.filter))
 }
@@ -749,9 +768,9 @@ fn check_command(
     command: &broker_api::CoordinatorCommand,
 ) -> Result<(), String> {
     let check_group =
-        |action| check_permission(permissions, (action, ResourceKind::Group, &command.key));
+        |action| check_permission(permissions, action, ResourceKind::Group, &command.key);
     let check_schema =
-        |action| check_permission(permissions, (action, ResourceKind::Schema, &command.key));
+        |action| check_permission(permissions, action, ResourceKind::Schema, &command.key);
     let check_settings = |action| check_administration(cx, conn, permissions, action, b"config");
 
     match command.operation {
@@ -771,7 +790,7 @@ fn check_command(
             let action = Action::Describe;
             let kind = ResourceKind::TransactionalId;
             let is_allowed = permissions.allows_all(action, kind);
-            if is_allowed { Ok(()) } else { Err(describe_permission((action, kind, b"**"))) }
+            if is_allowed { Ok(()) } else { Err(describe_permission(action, kind, b"**")) }
         }
         Operation::DescribeTransaction => {
             check_describe(permissions, ResourceKind::TransactionalId, &command.key)
@@ -785,23 +804,24 @@ fn check_transactional_id(permissions: &Permissions, id: &[u8]) -> Result<(), St
     let kind = ResourceKind::TransactionalId;
     match id {
         [] if permissions.allows_all(action, kind) => Ok(()),
-        [] => Err(describe_permission((action, kind, b"**"))),
-        id => check_permission(permissions, (action, kind, id)),
+        [] => Err(describe_permission(action, kind, b"**")),
+        id => check_permission(permissions, action, kind, id),
     }
 }
 
 fn check_queue(permissions: &Permissions, action: Action, name: &Bytes) -> Result<(), String> {
-    check_permission(permissions, (action, ResourceKind::Queue, name))?;
+    check_permission(permissions, action, ResourceKind::Queue, name)?;
     denies::check_queue(permissions, action, name)
 }
 
 pub(crate) fn check_permission(
     permissions: &Permissions,
-    required: RequiredPermission<'_>,
+    action: Action,
+    kind: ResourceKind,
+    name: &[u8],
 ) -> Result<(), String> {
-    let (action, kind, name) = required;
     let is_allowed = permissions.allows(action, kind, &grant_name(kind, name));
-    if is_allowed { Ok(()) } else { Err(describe_permission(required)) }
+    if is_allowed { Ok(()) } else { Err(describe_permission(action, kind, name)) }
 }
 
 /// Checks the describe permission. Any other permission on the resource implies it, unless
@@ -820,7 +840,7 @@ pub(crate) fn check_describe(
             others.into_iter().any(|action| permissions.allows(action, kind, &label))
         }
     };
-    if allowed { Ok(()) } else { Err(describe_permission((Action::Describe, kind, name))) }
+    if allowed { Ok(()) } else { Err(describe_permission(Action::Describe, kind, name)) }
 }
 
 fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> Result<(), String> {
@@ -840,7 +860,7 @@ fn check_dead_letter(
     match dead_letter {
         None => Ok(()),
         Some(DeadLetter::To(address)) => match resource_of(address) {
-            Some((kind, name)) => check_permission(permissions, (Action::Publish, kind, name)),
+            Some((kind, name)) => check_permission(permissions, Action::Publish, kind, name),
             None => Ok(()),
         },
         Some(DeadLetter::Within { exchange, .. }) => {
@@ -853,7 +873,7 @@ fn check_dead_letter(
             Ok(())
         }
         Some(DeadLetter::ByName) => {
-            Err(describe_permission((Action::Publish, ResourceKind::Queue, b"**")))
+            Err(describe_permission(Action::Publish, ResourceKind::Queue, b"**"))
         }
     }
 }
@@ -892,7 +912,7 @@ fn check_bind_target(permissions: &Permissions, binding: &Binding) -> Result<(),
         BindTarget::Queue(name) if permissions.allows(Action::Alter, ResourceKind::Queue, name) => {
         }
         BindTarget::Queue(name) => {
-            check_permission(permissions, (Action::Publish, ResourceKind::Queue, name))?
+            check_permission(permissions, Action::Publish, ResourceKind::Queue, name)?
         }
         BindTarget::Exchange(name) => {
             check_exchange(permissions, Action::Publish, &exchange_named(name))?
@@ -914,9 +934,9 @@ fn check_subscribe(
     let filter = filter.to_string();
     Err(match exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX)) {
         Some(exchange) => {
-            describe_permission((Action::Consume, ResourceKind::Exchange, exchange.as_bytes()))
+            describe_permission(Action::Consume, ResourceKind::Exchange, exchange.as_bytes())
         }
-        None => describe_permission((Action::Consume, ResourceKind::Subject, filter.as_bytes())),
+        None => describe_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()),
     })
 }
 
@@ -929,10 +949,10 @@ fn check_exchange(
     match exchange.name() {
         Some(name) => {
             let name = name.strip_prefix(EXCHANGE_PREFIX).unwrap_or(name);
-            check_permission(permissions, (action, ResourceKind::Exchange, name.as_bytes()))
+            check_permission(permissions, action, ResourceKind::Exchange, name.as_bytes())
         }
         None if permissions.allows_all(action, ResourceKind::Subject) => Ok(()),
-        None => Err(describe_permission((action, ResourceKind::Subject, b"**"))),
+        None => Err(describe_permission(action, ResourceKind::Subject, b"**")),
     }
 }
 
@@ -948,7 +968,7 @@ fn check_attach(
         == Decision::Denied
         || authorizer.is_banned(|bans| bans.has_client(name, cx.now.unix_ms));
     if denied || !authorizer.is_authenticated(conn) {
-        Err(describe_permission((Action::Consume, ResourceKind::Session, name)))
+        Err(describe_permission(Action::Consume, ResourceKind::Session, name))
     } else {
         Ok(())
     }
@@ -966,6 +986,6 @@ fn check_administration(
     let is_open = !authorizer.has_users() && authorizer.user(conn).is_none();
     match is_open && permissions.allows_all_streams(Action::Alter) {
         true => Ok(()),
-        false => check_permission(permissions, (action, ResourceKind::Admin, area)),
+        false => check_permission(permissions, action, ResourceKind::Admin, area),
     }
 }

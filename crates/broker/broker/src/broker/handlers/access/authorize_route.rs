@@ -10,18 +10,17 @@ use crate::auth::creators::{Creator, DeadLetterCreators};
 use crate::auth::denies;
 use crate::auth::permissions::is_inbox;
 use crate::broker::borrow::PermissionHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::route::resolve_header_bindings;
-use crate::broker::handlers::queue::dead_letter::routing_headers_of;
+use crate::broker::handle::TenantHandle;
 use crate::context::ids::QueueId;
 use crate::queues::dead_letters::PendingDeadLetter;
-use crate::request_context::RequestContext;
+use crate::request_context::{RequestContext, routing_headers_of};
 use crate::routing::bindings::declared_name;
+use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::groups::is_shared_queue;
 use crate::routing::target::subject_of_stream;
 use crate::streams::registry::stream_name;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Checks the route and the reply address of a message that is published to `to`. `publisher`
     /// is `None` for a will or a delayed message.
     #[inline(always)]
@@ -37,7 +36,8 @@ impl BrokerHandle {
             return Ok(());
         }
 
-        // Otherwise a responder would publish to the denied address for the requester.
+        // Check the reply address too, so that a client cannot make a responder publish to an
+        // address that the client itself is denied.
         if let Some(reply_to) = publish.record.properties.as_ref().and_then(|p| p.reply_to.as_ref())
             && !is_inbox(reply_to)
             && !self.permission_handler().is_exclusive_queue_of(publisher, reply_to)
@@ -96,7 +96,7 @@ impl BrokerHandle {
             }
         }
 
-        // The declarer of the queue has chosen only the destination.
+        // Check the destination also for the queue's declarer, who has chosen only that.
         let mut creators = authors.iter().chain(declarer);
         creators.all(|creator| self.authorize_destination(cx, creator, copy, extra))
     }
@@ -131,7 +131,8 @@ impl BrokerHandle {
         self.check_routes(cx, permissions, address, &[], routing_headers)
     }
 
-    /// Like [`Self::check_route`], for a message with extra addresses.
+    /// Fails if a deny forbids publishing to `address`, to an `extra` address, or to any exchange
+    /// or queue that the message would reach through bindings.
     fn check_routes(
         &mut self,
         cx: &RequestContext<'_>,
@@ -146,22 +147,22 @@ impl BrokerHandle {
             denies::check_routing_key(permissions, to)?;
         }
 
-        let (subject, is_declared) = routing_key_of(address);
+        let (routing_key, is_declared_exchange) = routing_key_of(address);
         // The route of a subject is looked up only if a deny can apply to its bindings.
-        let is_plain_subject = !is_declared && matches!(address, Address::Subject(..));
+        let is_plain_subject = !is_declared_exchange && matches!(address, Address::Subject(..));
         if is_plain_subject && !denies::restricts_bindings(permissions) {
             return Ok(());
         }
 
         let check =
-            |kind, name: &[u8]| denies::check_name(permissions, (Action::Publish, kind, name));
+            |kind, name: &[u8]| denies::check_name(permissions, Action::Publish, kind, name);
         let route = self.route_with(cx, address, extra);
         let (queues, chained_routes) = resolve_header_bindings(&route, routing_headers, None);
-        for part in std::iter::once(&route).chain(&chained_routes) {
-            for bound in &part.bound_exchanges {
+        for reached_route in std::iter::once(&route).chain(&chained_routes) {
+            for bound in &reached_route.bound_exchanges {
                 match declared_name(bound) {
                     Some(name) => check(ResourceKind::Exchange, name)?,
-                    None => check(ResourceKind::Subject, subject)?,
+                    None => check(ResourceKind::Subject, routing_key)?,
                 }
                 for to in addresses() {
                     denies::check_routing_key_in(permissions, bound, to)?;
@@ -191,18 +192,19 @@ impl PermissionHandler<'_> {
             return Ok(());
         }
 
-        let (subject, is_declared) = routing_key_of(address);
+        let (routing_key, is_declared_exchange) = routing_key_of(address);
         let check =
-            |kind, name: &[u8]| denies::check_name(permissions, (Action::Publish, kind, name));
+            |kind, name: &[u8]| denies::check_name(permissions, Action::Publish, kind, name);
         let state = self.broker.lock();
         for queue in queues.iter().filter_map(|id| state.queues.get(*id)) {
             let name = &queue.declaration.name;
             if !is_shared_queue(name) {
                 check(ResourceKind::Queue, name)?;
-            } else if is_declared {
-                // The members of a shared subscription receive the routing key as the subject.
+            } else if is_declared_exchange {
+                // This is a shared subscription on a declared exchange. Also check the routing key
+                // as a subject, because the members receive it as one.
                 denies::check_queue(permissions, Action::Publish, name)?;
-                check(ResourceKind::Subject, subject)?;
+                check(ResourceKind::Subject, routing_key)?;
             }
             // A stream queue stores the message in its stream, under the subject of that stream.
             if queue.declaration.options().is_stream

@@ -11,12 +11,12 @@ use security::{Action, Permissions, ResourceKind};
 use crate::auth::denies;
 use crate::auth::permissions::{can_receive, describe_permission};
 use crate::auth::principal::Principal;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::delayed::drop_due;
 use crate::request_context::RequestContext;
 use crate::streams::schedules::{ScheduleRun, parse_schedule};
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Checks the schedules among records that a client writes together. They can be copies, which
     /// no session has parsed.
     pub(crate) fn check_written_schedules(
@@ -49,7 +49,7 @@ impl BrokerHandle {
     ) -> Result<(), String> {
         let Some(ScheduleSubjects { target, source, .. }) = schedule else { return Ok(()) };
         let denied = |action, subject: &Subject| {
-            describe_permission((action, ResourceKind::Subject, subject.as_bytes()))
+            describe_permission(action, ResourceKind::Subject, subject.as_bytes())
         };
 
         if !permissions.allows(Action::Publish, ResourceKind::Subject, target.as_bytes()) {

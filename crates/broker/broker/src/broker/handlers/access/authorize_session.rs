@@ -25,7 +25,7 @@ impl SessionHandler<'_> {
             return Ok(());
         }
 
-        // A grant for the name gives a user the offline session of any other.
+        // A logged-in user can take another user's offline session with a grant for its name.
         let permissions = authorizer.permissions(conn);
         let is_offline = session.owner.is_none();
         if user.is_some()
@@ -35,12 +35,14 @@ impl SessionHandler<'_> {
             return Ok(());
         }
 
-        // Without that grant, the session must be anonymous or unused, or have the user's own name.
+        // Otherwise a client that may use sessions can take this one in three cases: its creator
+        // was anonymous, it is not in use, or its name is the client's user name.
         if can_use_session(&permissions) {
             let Some(creator) = &session.user else { return Ok(()) };
             let is_in_use = match session.owner {
                 Some(owner) => can_use_session(&authorizer.permissions(owner)),
-                // The grants of an external user are unknown while it is offline.
+                // An offline session with subscriptions counts as used without a check, because
+                // the grants of an external user are unknown while it is offline.
                 None => {
                     self.sessions.subscriptions(id) > 0
                         || can_use_session(&authorizer.compile(&Identity::builtin(creator), name))
@@ -51,7 +53,7 @@ impl SessionHandler<'_> {
             }
         }
 
-        let required = describe_permission((Action::Consume, ResourceKind::Session, name));
+        let required = describe_permission(Action::Consume, ResourceKind::Session, name);
         let creator = session.user.as_ref().map(|creator| format!(" of user {creator}"));
         let creator = creator.unwrap_or_default();
         Err(format!("{required}{creator}; robust-ctl session delete {} ends it", id.0))

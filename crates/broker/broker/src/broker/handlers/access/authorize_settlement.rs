@@ -40,7 +40,7 @@ impl SettlementCheck {
     ) -> bool {
         let conn = self.conn;
         *self.is_allowed.entry(id).or_insert_with(|| {
-            // A consumer is cancelled when it loses its permission.
+            // A running consumer proves the permission, because it is cancelled when that is lost.
             if queues.consumers_of(conn).any(|(_, consumed)| consumed == id) {
                 return true;
             }
@@ -78,7 +78,7 @@ pub(crate) fn check_consumer(
     queue: &Bytes,
 ) -> Result<(), String> {
     if !can_consume(permissions, queue) {
-        return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
+        return Err(describe_permission(Action::Consume, ResourceKind::Queue, queue));
     }
     denies::check_queue_sources(catalog, permissions, queue)
 }

@@ -38,10 +38,10 @@ use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::principal::user_name;
 use crate::broker::borrow::SessionHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::stream::register_capture;
+use crate::broker::handle::TenantHandle;
+use crate::broker::handlers::capture::register_capture;
 use crate::broker::handlers::stream::rules::without_denied_rules;
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
@@ -52,7 +52,7 @@ use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
 use crate::streams::registry::store_stream;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Authorizes this worker's affected connections again after a policy change.
     pub(crate) fn reauthorize(
         &mut self,
@@ -92,7 +92,7 @@ impl BrokerHandle {
         debug_assert_eq!(conn.worker, cx.worker, "a worker caches only its own permissions");
         let permissions = self.permissions.get(&cx.shared.authorizer, conn);
 
-        // What a link was told depends on its permissions, so it must connect again.
+        // Make a leaf link reconnect, because what it was told depends on its old permissions.
         if cx.shared.router.is_link(conn) {
             cx.sink.notice(conn, Notice::Kicked);
         }
@@ -100,10 +100,12 @@ impl BrokerHandle {
         let mut state = self.broker.lock();
         let mut ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
         let temporary = state.temporary_queues(cx, conn);
-        // The consumers come first, because their check needs the bindings.
+        // Cancel consumers before unbinding temporary queues, because the check of a consumer reads
+        // its queue's bindings.
         let cancelled = state.cancel_denied_consumers(cx, conn, &permissions, &temporary);
         state.requeue_denied_deliveries(cx, conn, &permissions);
-        // This follows the requeue, so that an auto-delete queue counts all messages that end with it.
+        // Tell the queues only after the requeue. An auto-delete queue ends with its last consumer,
+        // and must count the requeued messages among those that it drops.
         for (number, queue) in cancelled {
             state.queue_handler().on_consumer_left(cx, queue);
             state.queues.schedule_dispatch(cx, queue);
@@ -132,7 +134,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TenantState {
     /// Returns the connections that wait for the records of a stream, possibly more than once.
     fn readers(&self) -> impl Iterator<Item = ConnId> {
         let tail_readers = self.tail_readers.iter().map(|((conn, _), _)| conn);
@@ -375,9 +377,10 @@ impl SessionHandler<'_> {
 
         let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         for (number, durable) in session.iter().flat_map(|session| session.subscriptions.iter()) {
-            // A shared subscription only loses its consumer, because its queue and all waiting
-            // messages would be deleted with the last member.
-            if durable.queue().is_none() {
+            // Do not end a shared subscription, because ending the last one would delete its queue
+            // with all waiting messages. A deny only cancels its consumer of that queue.
+            let is_shared = durable.queue().is_some();
+            if !is_shared {
                 check(*number, &durable.filter, None);
             }
         }

@@ -23,7 +23,7 @@ use super::reply::{reject_publish, reject_write};
 use super::route::{
     RouteOutcome, RoutedPublish, admit, counted_exchange, has_no_readers, is_for_subscribers,
 };
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
@@ -31,7 +31,7 @@ use crate::context::tables::write_error;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::limits::commit_charge::CommitCharge;
 use crate::publish::pending::{PendingPublish, PublishOptions, PublishOrigin, QueueOrder};
-use crate::publish::pending_atomic::{PendingAtomic, PendingCounts};
+use crate::publish::pending_atomic::{PendingAtomic, PendingCounts, PendingSettlement};
 use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
@@ -111,7 +111,11 @@ impl AtomicPlan {
                 if let (Settlement::Ack, Some(offset)) = (settle.outcome, delivery.queue_offset()) {
                     acknowledged.entry(delivery.queue).or_default().push(offset);
                 }
-                pending.deliveries.push((tag, delivery, settle.outcome));
+                pending.deliveries.push(PendingSettlement {
+                    tag,
+                    delivery,
+                    outcome: settle.outcome,
+                });
             }
         }
 
@@ -132,7 +136,7 @@ impl AtomicPlan {
 
 /// Replaces the value of a message with its copy in the record that `append` stores, if that frees the
 /// value and the record has little else. Returns the freed bytes.
-fn share_value(message: &mut Arc<Message>, append: Option<&Op>) -> Option<usize> {
+fn point_value_at_encoded_copy(message: &mut Arc<Message>, append: Option<&Op>) -> Option<usize> {
     let Op::Append(Append { body: Body::Record(stored), .. }) = append? else { return None };
     let value = Arc::get_mut(message)?.record.value.as_mut()?;
     if !value.is_unique() || stored.tail.len() > value.len() + value.len() / 16 {
@@ -164,7 +168,7 @@ fn check_request(publishes: &[Publish]) -> Result<(), RequestError> {
     Ok(())
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Executes an [`AtomicPublish`].
     pub(crate) fn publish_atomic(
         &mut self,
@@ -177,7 +181,9 @@ impl BrokerHandle {
         }
     }
 
-    /// Returns `Ok` if the write was submitted, or if routing has already rejected the request.
+    /// Routes all messages of a transaction, and submits them with its settlements as one write.
+    /// The caller must reject the request on `Err`. `Ok` means that the write was submitted, or
+    /// that routing has already sent a rejection.
     fn begin_atomic(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -187,9 +193,10 @@ impl BrokerHandle {
         check_request(&publishes)?;
         let conn = reply_to.conn;
         let mut plan = AtomicPlan::of_transaction(cx, &publishes);
-        // One message takes no more memory than an ordinary publish, and settlements free memory.
-        let needs_admission = publishes.len() > 1;
-        // After a handover or a lost permission, a message that the client got is no longer its own.
+        // Check the memory only for several messages. One takes no more than an ordinary publish.
+        let must_check_memory = publishes.len() > 1;
+        // Reject the request if it settles a delivery that the connection no longer has, as after
+        // a handover or a lost permission.
         if !settlements.is_empty() && !self.broker.lock().queues.has_deliveries(conn, &settlements)
         {
             return Err(RequestError::OutOfRange);
@@ -211,7 +218,8 @@ impl BrokerHandle {
 
             let found = found_queues.get(index).and_then(Option::as_deref);
             let unroutable = publish.unroutable;
-            let Some(routed) = self.route_member(cx, reply_to, publish, found)? else {
+            let Some(routed) = self.route_atomic_message(cx, reply_to, publish, found)? else {
+                // Routing has already sent the rejection.
                 return Ok(());
             };
             let queues = routed.targets.accepted.len();
@@ -220,21 +228,43 @@ impl BrokerHandle {
             }
             plan.count(&routed, unroutable);
             self.plan_with_copies(cx, conn, routed, &mut plan)?;
-            // The copies for stream queues can exhaust the memory before the plan is complete.
-            if needs_admission && let Some(charge) = &plan.charge {
+            // Check after each message, because copies for stream queues can exhaust the memory.
+            if must_check_memory && let Some(charge) = &plan.charge {
                 charge.check()?;
             }
         }
 
+        let pending =
+            self.complete_plan(cx, reply_to, &mut plan, delayed, settlements, must_check_memory)?;
+        self.submit_atomic(cx, plan, pending, Some(result));
+        Ok(())
+    }
+
+    /// Reserves memory and room in the queues for a transaction, and adds its delayed messages and
+    /// settlements to the plan. Returns the state that waits for the write.
+    fn complete_plan(
+        &self,
+        cx: &RequestContext<'_>,
+        reply_to: ReplyTo,
+        plan: &mut AtomicPlan,
+        delayed: Vec<Publish>,
+        settlements: Vec<Settle>,
+        must_check_memory: bool,
+    ) -> Result<PendingAtomic, RequestError> {
+        let conn = reply_to.conn;
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
-        // The lock makes a tenant's concurrent commits ask for their memory one after the other.
+
+        // Check the memory under the lock, so that a tenant's concurrent commits do so one at a
+        // time.
         if let Some(mut charge) = plan.charge.take() {
             for publish in &delayed {
+                // Count the encoded record as replacing the message, with the same size.
                 charge.add_message(publish.record.memory(), publish.record.memory());
             }
+            // Also charge the buffer in which the engine collects the records for its commit.
             charge.add_group();
-            if needs_admission {
+            if must_check_memory {
                 charge.check()?;
             }
             pending.charge = Some(charge);
@@ -248,7 +278,7 @@ impl BrokerHandle {
             publish.queues_mut().reservation = Some(reservation);
         }
 
-        // `accept_delayed` checks the space for only one message at a time.
+        // Check the space for all delayed messages together. `accept_delayed` checks each alone.
         if delayed.len() > 1 {
             let bytes = delayed.iter().map(|publish| publish.record.size()).sum();
             state.scheduler.check_space(cx, bytes)?;
@@ -269,25 +299,22 @@ impl BrokerHandle {
             }
         }
 
-        // This follows all checks, so that a rejected request leaves the deliveries outstanding.
+        // Take the deliveries only after all checks, so that a rejection leaves them unsettled.
         plan.add_settlements(&mut state.queues, settlements, &mut pending);
-        drop(state);
-
-        self.submit_atomic(cx, plan, pending, Some(result));
-        Ok(())
+        Ok(pending)
     }
 
     /// Routes one message of an [`AtomicPublish`]. Returns `None` if that has rejected the request.
-    fn route_member(
+    fn route_atomic_message(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         publish: Publish,
-        found: Option<&[FoundQueue]>,
+        found_queues: Option<&[FoundQueue]>,
     ) -> Result<Option<RoutedPublish>, RequestError> {
         let options = PublishOptions::of(PublishOrigin::Transaction);
         let route = self.route_of(cx, &publish);
-        match self.route_publish(cx, Some(reply_to), options, publish, &route, found) {
+        match self.route_publish(cx, Some(reply_to), options, publish, &route, found_queues) {
             RouteOutcome::Stopped => Ok(None),
             RouteOutcome::Live { message, chained_routes } => Ok(Some(RoutedPublish {
                 reply_to: Some(reply_to),
@@ -302,7 +329,7 @@ impl BrokerHandle {
             }
             RouteOutcome::Persist(mut routed, options) => {
                 if !routed.is_persistent() && routed.targets.accepted.is_empty() {
-                    // Routing may have left the message in its read buffer.
+                    // Copy the message out of its read buffer, where routing may have left it.
                     routed.message = detached(&routed.message);
                 }
                 match self.capacity_error(cx, &routed, &options) {
@@ -353,7 +380,7 @@ impl BrokerHandle {
             let names = self.broker.lock().queues.take_stream_targets(&mut routed.targets, taken);
             let captured = shared_route(&routed.route, &routed.chained_routes).stream.as_ref();
             for name in &names {
-                // The stream that captures the subject stores the message itself.
+                // Make no copy for the stream that captures the subject, which stores the original.
                 if captured.is_some_and(|stream| stream.name == *name) {
                     continue;
                 }
@@ -373,23 +400,30 @@ impl BrokerHandle {
         mut routed: RoutedPublish,
         AtomicPlan { write, stored_bytes, stored_bytes_max, charge, .. }: &mut AtomicPlan,
     ) -> Result<(), RequestError> {
-        let shared = shared_route(&routed.route, &routed.chained_routes);
-        let (log, _) = target_log(cx, &routed.message, shared, || Some(self.publisher_hash(conn)));
+        let shared_exchange_route = shared_route(&routed.route, &routed.chained_routes);
+        let (log, _) = target_log(cx, &routed.message, shared_exchange_route, || {
+            Some(self.publisher_hash(conn))
+        });
         routed.reply_to = Some(ReplyTo::silent(conn));
-        let first_op = write.ops.len();
+        let first_new_op = write.ops.len();
         let mut publish = self.plan_message(cx, write, routed, log, &PublishOptions::default())?;
 
+        // Update the memory charged to a transaction. Each new append holds an encoded copy of the
+        // record. The message can often use the value in that copy, which frees its own.
         if let Some(charge) = charge {
-            // Each new append has an encoded copy of the record.
-            let encoded_bytes = (write.ops.len() - first_op) * publish.message.record.memory();
-            let freed_bytes = share_value(&mut publish.message, write.ops.get(first_op));
+            let new_appends = write.ops.len() - first_new_op;
+            let encoded_bytes = new_appends * publish.message.record.memory();
+            let freed_bytes =
+                point_value_at_encoded_copy(&mut publish.message, write.ops.get(first_new_op));
             charge.add_message(encoded_bytes, freed_bytes.unwrap_or(0));
         }
 
         if publish.record.log().is_some() {
             *stored_bytes += publish.message.record.memory();
         }
-        if write.stored > 1 && *stored_bytes > *stored_bytes_max {
+        // A single message is exempt from the limit. `plan_message` has already counted this one.
+        let stores_several_messages = write.stored > 1;
+        if stores_several_messages && *stored_bytes > *stored_bytes_max {
             return Err(RequestError::Limit(Limit::BytesPerWrite));
         }
         write.push_publish(publish);
@@ -433,16 +467,18 @@ impl BrokerHandle {
             state.queues.count_stream_append(cx, id);
         }
 
-        // A single message with copies sends its own reply, and has nothing to settle.
+        // Only a transaction has a `reply`. Any other atomic write is a single message with copies
+        // for stream queues, which replies by itself and has nothing to settle.
         let Some((slot, result)) = write.reply else { return };
         if let Some(at_ms) = write.first_due_ms {
             state.scheduler.on_stored(cx, &mut state.timers, at_ms);
         }
         let deliveries =
-            write.deliveries.into_iter().map(|(_, delivery, outcome)| (delivery, outcome));
+            write.deliveries.into_iter().map(|settled| (settled.delivery, settled.outcome));
         state.delivery_handler().settle_taken(cx, conn, deliveries);
 
-        // An empty publish takes the reply through the reorder buffer, behind the messages.
+        // The reply must follow the transaction's messages through the reorder buffer. That buffer
+        // holds only publishes, so attach the reply to an empty one.
         let message = Message::new(Address::shared(Subject::NONE), Record::default(), None);
         let mut reply = PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new());
         reply.reply_to = Some(write.reply_to);
@@ -462,13 +498,14 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             // A delivery that cannot return to its connection returns to its queue.
             let mut orphans = Vec::new();
-            for (tag, delivery, _) in write.deliveries {
+            for PendingSettlement { tag, delivery, .. } in write.deliveries {
                 if let Some(orphan) = state.queues.return_delivery(conn, tag, delivery) {
                     orphans.push(orphan);
                 }
             }
             let requeued = orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue));
             state.delivery_handler().settle_taken(cx, conn, requeued);
+            // Complete the reply's slot with nothing, so that later publishes do not wait for it.
             if let Some((slot, _)) = write.reply {
                 state.delivery_handler().complete_reorder_slot(cx, slot, Vec::new());
             }

@@ -15,7 +15,7 @@ use super::builder::{WriteBuilder, pending_publish, spool_log};
 use super::persist::{has_copies, publish_facts, target_log};
 use super::reply::reject_publish;
 use super::route::{RoutedPublish, is_stored_in};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ConnectionSink;
 use crate::publish::durability::decide_durability;
 use crate::publish::pending::{
@@ -32,7 +32,7 @@ const RECEIVERS_MAX: usize = 32;
 /// batch whose other records fit.
 const RECORD_BYTES_MAX: usize = 16 * 1024;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Starts to collect publishes, so that they are stored with one write. The caller must call
     /// [`Self::end_batch`] before it waits for input or events.
     pub fn begin_batch(&mut self) {
@@ -75,13 +75,14 @@ impl BrokerHandle {
             return None;
         }
 
-        // The remaining conditions describe what a batch can store, and do not affect the guarantees.
+        // The durability allows a batch. Also require a plain record that needs no other write,
+        // because a batch stores only records.
         let is_single_record = !message.record.retain
             && dead_letter.is_none()
             && extras.session_state.is_none()
             && extras.stream_write.is_none()
             && extras.extra_addresses.is_empty()
-            // During a broadcast, a publisher is limited by the number of its writes (ADR 49).
+            // Do not batch during a broadcast, which limits publishers by their writes (ADR 49).
             && cx.shared.broadcast_bytes.load(Ordering::Relaxed) == 0
             && !self.order.has_held(reply_to.conn)
             && is_plain_record(cx, message);
@@ -89,21 +90,37 @@ impl BrokerHandle {
             return None;
         }
 
-        if !targets.accepted.is_empty() {
-            // A batch does not keep the headers, which a blocked publish needs to be routed again.
-            let can_retry = extras.routing_headers.is_empty() || !block_when_full;
-            if !can_retry || has_copies(routed, options) {
-                return None;
-            }
-            return Some((reply_to.conn, queued_log(cx, routed)?));
+        let has_queues = !targets.accepted.is_empty();
+        if !has_queues {
+            let log = self.stream_batch_log(cx, reply_to.conn, routed, options)?;
+            return Some((reply_to.conn, log));
         }
 
+        // Exclude a publish that can block and has routing headers, because its retry needs the
+        // headers, and a batch does not keep them.
+        let can_retry = extras.routing_headers.is_empty() || !block_when_full;
+        if !can_retry || has_copies(routed, options) {
+            return None;
+        }
+        Some((reply_to.conn, queued_log(cx, routed)?))
+    }
+
+    /// Returns the log of a publish that enters no queue, if its stream and route allow a batch.
+    #[inline]
+    fn stream_batch_log(
+        &self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        routed: &RoutedPublish,
+        options: &PublishOptions,
+    ) -> Option<LogId> {
+        let RoutedPublish { message, route, .. } = routed;
         let checks_each_record = match &route.stream {
             Some(stream) => stream.checks_each_record,
             None => cx.shared.default_discards_new.load(Ordering::Relaxed),
         };
         let is_plain = !checks_each_record
-            && extras.routing_headers.is_empty()
+            && options.extras.routing_headers.is_empty()
             && route.queues.is_empty()
             && route.conditional.is_empty()
             && route.large.is_none()
@@ -112,19 +129,18 @@ impl BrokerHandle {
             return None;
         }
 
-        // The previous publish has the same log if it has the same subject, publisher and key. A
-        // route with a subject belongs to that subject alone.
+        // Reuse the log of the previous publish if it has the same subject, publisher and key. The
+        // subjects are equal if both use the same route and that route is for a single subject.
         let neighbor = self.batch.last().filter(|last| {
             Arc::ptr_eq(&last.route, route)
                 && route.subject.is_some()
-                && last.conn() == Some(reply_to.conn)
+                && last.conn() == Some(conn)
                 && last.message.record.key == message.record.key
         });
-        let log = match neighbor {
+        match neighbor {
             Some(neighbor) => neighbor.record.log(),
-            None => target_log(cx, message, route, || Some(self.publisher_hash(reply_to.conn))).0,
-        };
-        Some((reply_to.conn, log?))
+            None => target_log(cx, message, route, || Some(self.publisher_hash(conn))).0,
+        }
     }
 
     /// Adds a publish that [`Self::batch_target`] has accepted to the batch.
@@ -145,6 +161,7 @@ impl BrokerHandle {
         }
 
         let is_queued = !routed.targets.accepted.is_empty();
+        // The spool only stores records for queues, so it does not count as a stream.
         let is_spooled = is_queued && cx.shared.spools.contains(&log);
         cx.sink.count_routed(conn, usize::from(!is_spooled), usize::from(is_queued));
 
@@ -160,7 +177,24 @@ impl BrokerHandle {
             self.submit_batch(cx.sink);
         }
 
-        // Adjacent publishes of a connection share their session, their slot and their ticket.
+        self.set_session_and_slot(conn, &mut publish);
+
+        // A ticket keeps the publisher's later unstored messages from reaching subscribers before
+        // this write. A message addressed to a queue has no subscribers, and so needs none.
+        if publish.message.subject().is_some() {
+            self.take_batch_ticket(cx, conn, log);
+        }
+
+        self.batch.push(publish);
+        if self.batch.is_due() {
+            self.submit_batch(cx.sink);
+        }
+    }
+
+    /// Gives a publish its publisher's session, and a slot in the reorder buffer, which keeps the
+    /// order on the way into queues. Adjacent publishes of a connection share both.
+    #[inline]
+    fn set_session_and_slot(&mut self, conn: ConnId, publish: &mut PendingPublish) {
         let previous = self.batch.last().filter(|last| last.conn() == Some(conn));
         if publish.route.may_reach_sessions() {
             publish.session = match previous {
@@ -173,25 +207,21 @@ impl BrokerHandle {
             let slot = previous.and_then(PendingPublish::reorder_slot).unwrap_or_else(reserve);
             queues.order = QueueOrder::Slot(slot);
         }
+    }
 
-        // No subscription can receive a message that is addressed to a queue.
-        if publish.message.subject().is_some()
-            && self.batch.tickets.last().is_none_or(|ticket| ticket.conn != conn)
-        {
-            let is_ordered = cx.shared.worker_of(log) == cx.shared.default_worker();
-            let (ticket, held) = self.order.begin_write(conn, is_ordered);
-            debug_assert!(
-                held.is_empty(),
-                "a publish that follows held messages has its own write"
-            );
-            self.batch.tickets.push(ticket);
-            self.limit_publisher(cx, conn);
+    /// Takes a ticket, which keeps the publisher's later messages behind the write of the batch.
+    /// Adjacent publishes of a connection share one.
+    #[inline]
+    fn take_batch_ticket(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, log: LogId) {
+        if self.batch.tickets.last().is_some_and(|ticket| ticket.conn == conn) {
+            return;
         }
 
-        self.batch.push(publish);
-        if self.batch.is_due() {
-            self.submit_batch(cx.sink);
-        }
+        let is_ordered = cx.shared.worker_of(log) == cx.shared.default_worker();
+        let (ticket, held) = self.order.begin_write(conn, is_ordered);
+        debug_assert!(held.is_empty(), "a publish that follows held messages has its own write");
+        self.batch.tickets.push(ticket);
+        self.limit_publisher(cx, conn);
     }
 
     /// Submits the collected publishes, if there are any.

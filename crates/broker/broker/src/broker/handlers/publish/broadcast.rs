@@ -16,7 +16,7 @@ use model::budget::MemoryClass;
 use storage::LogId;
 
 use super::deliver::position_of;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::connections::ConnectionStates;
 use crate::context::message::detached;
 use crate::context::{Context, EventContext};
@@ -34,10 +34,10 @@ pub(crate) const PUBLISHER_MESSAGES_MAX: usize = 64;
 /// The estimated memory of a queued message without its record.
 const MESSAGE_BYTES: usize = 512;
 
-impl BrokerHandle {
-    /// Takes over the delivery of a message for which [`Self::needs_queue`] holds. `direct` is the
+impl TenantHandle {
+    /// Takes over the delivery of a message for which [`Self::needs_broadcast_order`] holds. `direct` is the
     /// publisher if it is on this worker and has no undelivered messages.
-    pub(super) fn intercept(
+    pub(super) fn deliver_in_broadcast_order(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingPublish,
@@ -52,7 +52,7 @@ impl BrokerHandle {
 
     /// Returns `true` if a message is a broadcast, or may have to wait for one.
     #[inline]
-    pub(crate) fn needs_queue(
+    pub(crate) fn needs_broadcast_order(
         &self,
         route: &Route,
         chained_routes: &[Arc<Route>],
@@ -78,7 +78,9 @@ impl BrokerHandle {
         cx.post(worker, BroadcastEvent::EndWrite(ticket));
     }
 
-    /// Queues a message, or delivers it at once if it is no broadcast and overtakes nothing.
+    /// Delivers a message in order with this worker's broadcasts, which are messages with so many
+    /// receivers that they are delivered in slices. The message waits in `broadcasts` if it is one
+    /// itself or could overtake one, and is otherwise delivered at once.
     pub(crate) fn enqueue_delivery(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -119,11 +121,14 @@ impl BrokerHandle {
             return;
         }
 
+        // Copy the message out of its read buffer, and account for its memory while it waits.
         queued.message = detached(&queued.message);
         charge(cx, 0, queued.bytes);
         self.broadcasts.push(queued, routes);
-        // Each slice follows a confirmation, so an idle queue is started with one from this worker.
-        if self.broadcasts.unconfirmed == 0 {
+        // The next slice is delivered when the previous one is confirmed. If no confirmation is
+        // outstanding, post one to this worker to start the delivery.
+        let is_idle = self.broadcasts.unconfirmed == 0;
+        if is_idle {
             self.broadcasts.unconfirmed = 1;
             cx.post(self.worker, BroadcastEvent::Confirmed);
         }

@@ -2,6 +2,9 @@
 //!
 //! This module alone decides which queues get a stored reference, when they need a copy in the spool,
 //! and when a write must be synced for them.
+//!
+//! The spool is the internal stream that stores the records of durable queues when they cannot
+//! refer to a record in another stream.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -130,6 +133,7 @@ impl WriteBuilder {
             disable_unauthorized_schedule(cx, address, &mut record, placement.is_rerouted);
             let published = if placement.transformed.is_some() { message.subject() } else { None };
             set_published_subject(&mut record, published);
+            // The queue references go with the copy in the spool, if there is one.
             let queues = if spool.is_some() { &[][..] } else { durable };
             let mut append = record_append(log, address, &record, queues);
             placement.rules.apply(&mut append, &message.address);
@@ -172,6 +176,7 @@ impl WriteBuilder {
     ) {
         let first = &batch.publishes[0];
         let mut targets = Vec::new();
+        // Either all publishes of a batch have queues or none has, so the first decides.
         if first.queues.is_some() {
             self.mode = WriteMode::Durable;
             targets.reserve(records.len());
@@ -186,8 +191,9 @@ impl WriteBuilder {
         self.push_publishes(batch);
     }
 
-    /// Adds a client's batch, which stays opaque. Its durable queues refer to the records with the
-    /// given indexes. Without a `placement`, the batch is not appended to its own log.
+    /// Adds the append of a client's batch, without decoding it. Each durable queue gets references
+    /// to the records at `indexes`. They refer to a copy in the spool if the stream is volatile or
+    /// changes the subject, or if there is no `placement` and thus no append to the stream.
     pub(super) fn push_batch(
         &mut self,
         cx: &RequestContext<'_>,
@@ -251,8 +257,8 @@ impl WriteBuilder {
     }
 }
 
-/// Converts a routed message to a publish without a record, and divides its queues into those that
-/// get a stored reference and the others.
+/// Converts a routed message to a publish that is not stored yet. Its queues are divided into
+/// `durable` ones, which get a stored reference, and `transient` ones, which keep it in memory.
 #[inline(always)]
 pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> PendingPublish {
     let RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter } = routed;
@@ -260,14 +266,19 @@ pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> Pendi
     let mut publish = PendingPublish::unstored(message, route, chained_routes);
     publish.reply_to = reply_to;
 
-    let QueueTargets { accepted: mut durable, rejected, reservation, .. } = targets;
-    if !durable.is_empty() || rejected || dead_letter.is_some() {
+    let QueueTargets { mut accepted, rejected, reservation, .. } = targets;
+    if !accepted.is_empty() || rejected || dead_letter.is_some() {
         // The list is split only if it has both kinds, which saves an allocation otherwise.
-        let transient = match durable.iter().filter(|to| is_stored_in(to, is_stored)).count() {
-            0 => std::mem::take(&mut durable),
-            count if count == durable.len() => Vec::new(),
-            _ => durable.extract_if(.., |to| !is_stored_in(to, is_stored)).collect(),
+        let durable_count = accepted.iter().filter(|to| is_stored_in(to, is_stored)).count();
+        let transient = if durable_count == 0 {
+            std::mem::take(&mut accepted)
+        } else if durable_count == accepted.len() {
+            Vec::new()
+        } else {
+            accepted.extract_if(.., |to| !is_stored_in(to, is_stored)).collect()
         };
+        let durable = accepted;
+
         let rest = QueuedPublish::default();
         let queues =
             QueuedPublish { durable, transient, rejected, reservation, dead_letter, ..rest };

@@ -1,25 +1,30 @@
 //! Handles the commits of each log in order, and delivers the records of a client's batch in slices.
+//!
+//! `budget` is the number of deliveries that the current slice can still make. The spool is the
+//! internal stream that stores a copy of a record for durable queues.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use broker_api::{Appended, Message, Reply, Stored};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
+use storage::batch::BuiltBy;
 use storage::{FailedCondition, LogId, SubmitError, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
 use super::reply::{reject_batch, reply_to_publisher, reported_position};
 use super::republish::CommittedRecord;
 use crate::broker::borrow::DeliveryHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::stream::fetch::RECORD_BYTES;
 use crate::context::Context;
 use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
-use crate::drops::DropSite;
+use crate::drops::DropLocation;
 use crate::event::EventKind;
 use crate::publish::batch::PendingBatch;
 use crate::publish::durability::Visibility;
@@ -37,7 +42,7 @@ use crate::streams::purge::PendingPurge;
 /// The number of deliveries after which a slice ends. A slice has at least one record.
 const SLICE_DELIVERIES: usize = 8_192;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Handles the parts of a completed write, as many as one slice allows now. A part waits while an
     /// earlier batch of its log is being delivered.
     pub(crate) fn on_log_commits(
@@ -45,15 +50,15 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         commits: impl IntoIterator<Item = LogCommit>,
     ) {
-        let mut credit = SLICE_DELIVERIES;
+        let mut budget = SLICE_DELIVERIES;
         for commit in commits {
             let log = commit.log();
-            if credit == 0 && !self.fan_outs.is_suspended(log) {
+            if budget == 0 && !self.fan_outs.is_suspended(log) {
                 self.suspend_fan_out(cx, log, None);
             }
             // `admit` keeps the commit for later if its log is suspended.
             if let Some(commit) = self.fan_outs.admit(commit)
-                && let Some(rest) = self.begin_commit(cx, commit, &mut credit)
+                && let Some(rest) = self.begin_commit(cx, commit, &mut budget)
             {
                 self.suspend_fan_out(cx, log, Some(rest));
             }
@@ -62,7 +67,7 @@ impl BrokerHandle {
 
     /// Delivers the next slice of a log's batch, and then handles the commits that waited for it.
     pub(crate) fn resume_fan_out(&mut self, cx: &mut RequestContext<'_>, log: Option<LogId>) {
-        let mut credit = SLICE_DELIVERIES;
+        let mut budget = SLICE_DELIVERIES;
         let batch = self.fan_outs.take_batch(log);
         let is_broadcast = batch.as_ref().is_some_and(|batch| batch.pending.route.large.is_some());
         if is_broadcast && self.broadcasts.len() >= PUBLISHER_MESSAGES_MAX {
@@ -70,11 +75,11 @@ impl BrokerHandle {
             return;
         }
 
-        let mut rest = batch.and_then(|batch| self.deliver_slice(cx, batch, &mut credit));
-        while rest.is_none() && credit > 0 {
+        let mut rest = batch.and_then(|batch| self.deliver_slice(cx, batch, &mut budget));
+        while rest.is_none() && budget > 0 {
             // If no commit waits, this also ends the suspension of the log.
             let Some(commit) = self.fan_outs.take_commit(log) else { return };
-            rest = self.begin_commit(cx, commit, &mut credit);
+            rest = self.begin_commit(cx, commit, &mut budget);
         }
         self.suspend_fan_out(cx, log, rest);
     }
@@ -89,22 +94,25 @@ impl BrokerHandle {
         cx.shared.post(cx.worker, EventKind::ResumeFanOut(log));
     }
 
-    /// Handles a commit as far as `credit` allows, and returns the unfinished part.
+    /// Handles a completed write to a log, and subtracts the work from `budget`, which counts
+    /// records and deliveries. Only a client's batch can stop when the budget runs out, and its
+    /// undelivered rest is then returned.
     fn begin_commit(
         &mut self,
         cx: &mut RequestContext<'_>,
         commit: LogCommit,
-        credit: &mut usize,
+        budget: &mut usize,
     ) -> Option<BatchDelivery> {
         match commit {
             LogCommit::Publishes(batch) => {
                 let cost = batch.publishes.iter().map(|publish| 1 + receivers(&publish.route));
-                *credit = credit.saturating_sub(cost.sum());
+                // The batch is delivered as a whole, even if it costs more than the credit.
+                *budget = budget.saturating_sub(cost.sum());
                 self.on_batch_committed(cx, *batch);
                 None
             }
             LogCommit::Copied(copied) => {
-                *credit = credit.saturating_sub(1 + copied.messages.len());
+                *budget = budget.saturating_sub(1 + copied.messages.len());
                 self.on_records_copied(cx, &copied);
                 None
             }
@@ -118,7 +126,7 @@ impl BrokerHandle {
             }
             LogCommit::Append(pending) => {
                 let batch = self.on_append_committed(cx, pending)?;
-                self.deliver_slice(cx, batch, credit)
+                self.deliver_slice(cx, batch, budget)
             }
         }
     }
@@ -127,7 +135,8 @@ impl BrokerHandle {
     fn on_batch_committed(&mut self, cx: &mut RequestContext<'_>, mut batch: PendingBatch) {
         batch.assign_offsets();
         let PendingBatch { mut publishes, tickets, visibility, result, .. } = batch;
-        // Only a batch of one can have a retained message, a condition or a duplicate.
+        // Look only at the first publish for a retained message, a condition or a duplicate,
+        // because such a publish is always written alone.
         let first = &publishes[0];
         let retained = if first.retained().is_some() { Some(first.message.clone()) } else { None };
 
@@ -143,6 +152,7 @@ impl BrokerHandle {
                 }
                 self.deliver_committed(cx, publishes, visibility);
             }
+            // The engine could not evaluate the write's condition. Load its subjects, and retry.
             Err(SubmitError::Condition(FailedCondition::Unresolved)) => {
                 self.cancel_slots(cx, &publishes);
                 publishes.into_iter().for_each(|pending| self.resolve_condition(cx, pending));
@@ -155,6 +165,7 @@ impl BrokerHandle {
             }
         }
 
+        // End the pending write of a retained message, whether it has succeeded or not.
         if let Some(message) = &retained
             && let Address::Subject(exchange, subject) = &message.address
         {
@@ -198,22 +209,24 @@ impl BrokerHandle {
         self.finish_publishes(cx, publishes);
     }
 
-    /// Replies to the producer. Returns the records to deliver, if the batch is new.
+    /// Replies to the producer of a batch. Returns the records to deliver, or `None` if the write
+    /// has failed, the batch is a duplicate, or its transaction withholds it.
     fn on_append_committed(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: Box<PendingAppend>,
     ) -> Option<BatchDelivery> {
+        // The transaction must learn the result of its batch or marker, even after a failure.
         let is_withheld = matches!(pending.role, AppendRole::Withheld | AppendRole::Marker(_));
         if is_withheld {
             self.on_transactional_append(cx, &pending);
         }
         if let Err(error) = &pending.result {
             let to = Address::shared(pending.subject.clone());
-            reject_batch(cx, pending.reply_to, DropSite::Address(&to), write_error(error));
+            reject_batch(cx, pending.reply_to, DropLocation::Address(&to), write_error(error));
+            return None;
         }
 
-        // A failed write has no offsets, and ends here.
         let &storage::Appended { base, last, duplicate, .. } = pending.appended()?;
         let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
         let append_time_ms = match batch::BatchHeader::decode(&pending.batch) {
@@ -223,59 +236,72 @@ impl BrokerHandle {
         let appended = Appended { base_offset: base, log_start, duplicate, append_time_ms };
         cx.reply(pending.reply_to, Reply::Appended(appended));
 
-        if duplicate && let Some(queued) = pending.queued() {
-            settle_duplicate(cx, &pending.durable, queued);
-        }
-        if duplicate || is_withheld {
+        if duplicate {
+            if let Some(queued) = pending.queued() {
+                settle_duplicate(cx, &pending.durable, queued);
+            }
             return None;
         }
+        if is_withheld {
+            return None;
+        }
+        Some(self.decode_for_delivery(cx, pending, base..=last))
+    }
 
+    /// Decodes the records of a committed batch, which have the given offsets.
+    #[inline]
+    fn decode_for_delivery(
+        &mut self,
+        cx: &RequestContext<'_>,
+        pending: Box<PendingAppend>,
+        offsets: RangeInclusive<u64>,
+    ) -> BatchDelivery {
         let route = self.append_route(cx, pending.log, &pending.subject);
         let has_receivers = receivers(&route) > 0 || !pending.route.queues.is_empty();
         let records = if !has_receivers {
+            // Skip the decoding. The empty delivery still wakes the readers of the log.
             Vec::new()
         } else if pending.role == AppendRole::Released {
-            // A release can cover a part of a stored batch, which has its base offset in place.
+            // A committed transaction can release only a part of a stored batch, so keep just that
+            // part. The stored batch already has its base offset.
             let mut records = batch::records(&pending.batch).unwrap_or_default();
-            records.retain(|record| (base..=last).contains(&record.offset));
+            records.retain(|record| offsets.contains(&record.offset));
             records
         } else {
-            // The batch was validated before it was written.
-            batch::records(&batch::patched(&pending.batch, base)).unwrap_or_default()
+            // Give the client's batch its base offset. It decodes, because it has been validated.
+            batch::records(&batch::patched(&pending.batch, *offsets.start())).unwrap_or_default()
         };
-        Some(BatchDelivery { pending, records: records.into_iter().enumerate() })
+        BatchDelivery { pending, records: records.into_iter().enumerate() }
     }
 
-    /// Delivers records until `credit` is used up, and returns the rest of the batch.
+    /// Passes records of a committed batch to the subscribers, the stream's republish rule and the
+    /// bound queues, until `budget` is used up. Returns the batch if records remain.
     fn deliver_slice(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut batch: BatchDelivery,
-        credit: &mut usize,
+        budget: &mut usize,
     ) -> Option<BatchDelivery> {
         let pending = &*batch.pending;
         let route = self.append_route(cx, pending.log, &pending.subject);
         let is_stored = pending.role != AppendRole::Unstored;
         let record_cost = 1 + receivers(&route) + pending.durable.len();
-        let records_max = credit.div_ceil(record_cost).max(1);
+        let records_max = budget.div_ceil(record_cost).max(1);
 
         for (index, view) in batch.records.by_ref().take(records_max) {
-            *credit = credit.saturating_sub(record_cost);
-            let is_trusted = false;
-            let (address, record) = storage::record::decode(&pending.subject, &view, is_trusted);
+            // The last record can exceed the credit, because `records_max` is rounded up.
+            *budget = budget.saturating_sub(record_cost);
+            let (address, record) =
+                storage::record::decode(&pending.subject, &view, BuiltBy::Client);
             let message = Arc::new(Message::new(address, record, None));
             let stored = is_stored.then_some((pending.log, view.offset));
-            if self.needs_queue(&route, &[], None) {
-                let record = PendingPublish::unstored(message.clone(), route.clone(), Vec::new());
-                self.enqueue_delivery(cx, &record, &route, stored);
-            } else {
-                self.deliver(cx, &message, &route, stored);
-            }
+            self.deliver_batch_record(cx, &message, &route, stored);
 
             if let Some(stream) = republishing(&route) {
                 let log = pending.log;
                 let offset = view.offset;
-                // All records of a batch have one subject, so each follows its neighbor there.
+                // Find the previous record of the subject. All records of a batch have one subject,
+                // so only the first needs the engine's answer.
                 let previous = match index {
                     0 => pending.appended().and_then(|appended| appended.previous),
                     _ => offset.checked_sub(1),
@@ -290,6 +316,7 @@ impl BrokerHandle {
             }
         }
 
+        // Record the delivered offset after each slice, but wake the readers only after the last.
         let undelivered = batch.records.len() as u64;
         let last_delivered = pending.appended()?.last - undelivered;
         if is_stored {
@@ -300,6 +327,26 @@ impl BrokerHandle {
         }
         self.read_handler().wake_readers(cx, pending.log, pending.batch.len());
         None
+    }
+
+    /// Delivers a record of a batch to its subscribers, without overtaking a broadcast.
+    #[inline(always)]
+    fn deliver_batch_record(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Arc<Route>,
+        stored: Option<(LogId, u64)>,
+    ) {
+        let chained_routes = &[];
+        let direct = None;
+        if self.needs_broadcast_order(route, chained_routes, direct) {
+            // The wrapper needs no storage state, because `stored` has the record's position.
+            let wrapper = PendingPublish::unstored(message.clone(), route.clone(), Vec::new());
+            self.enqueue_delivery(cx, &wrapper, route, stored);
+        } else {
+            self.deliver(cx, message, route, stored);
+        }
     }
 
     /// Deletes the records that a rollup replaces and that the engine has not found. The deletion
@@ -360,30 +407,40 @@ impl DeliveryHandler<'_> {
         offset: u64,
         message: &Arc<Message>,
     ) {
+        // Take the result of the append that has stored the queue references.
         let Some(queued) = pending.queued() else {
             debug_assert!(false, "only a committed batch is delivered");
             return;
         };
+        // Durable queues refer to the copy in the spool if there is one, or else to the record.
         let stored = match pending.spool {
+            // The copy starts with `skipped` undelivered records, which `index` does not count.
             Some(copy) => (copy.log, queued.base + u64::from(copy.skipped) + index as u64),
             None => (pending.log, offset),
         };
 
         // The non-durable queues share one copy of the message.
         let mut in_memory = None;
+        let priority = 0;
         for queue in &pending.route.queues {
             let entry = if !queue.is_durable() {
-                QueueEntry::transient(in_memory.get_or_insert_with(|| detached(message)).clone(), 0)
-            } else if let Ok(nth) = pending.durable.binary_search_by_key(queue, |to| to.queue) {
+                QueueEntry::transient(
+                    in_memory.get_or_insert_with(|| detached(message)).clone(),
+                    priority,
+                )
+            } else if let Ok(queue_index) =
+                pending.durable.binary_search_by_key(queue, |to| to.queue)
+            {
                 // The offsets are ordered by record, and within a record by queue.
-                let queue_offset = queued.queue_offsets.get(index * pending.durable.len() + nth);
-                QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), 0)
+                let queue_offset =
+                    queued.queue_offsets.get(index * pending.durable.len() + queue_index);
+                QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), priority)
             } else {
                 // The queue was full when the batch was written.
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
                 continue;
             };
-            // A producer cannot be told that one queue has rejected one record.
+            // Only count a rejection, because the producer's reply cannot report it.
             if self.push(cx, *queue, entry) == PushResult::Rejected {
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
             }

@@ -10,8 +10,7 @@ use storage::{Op, WriteMode};
 use super::record_rules::check_can_fit;
 use super::reply::reject_publish;
 use crate::auth::permissions::describe_address;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::client_hash;
+use crate::broker::handle::TenantHandle;
 use crate::connections::ConnectionStates;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -24,10 +23,10 @@ use crate::request_context::RequestContext;
 use crate::routing::target::connection_hash;
 use crate::scheduler::message::DelayedMessage;
 use crate::scheduler::{self, DueSource, RETRY_MIN_MS, Scheduler};
-use crate::sessions::Sessions;
+use crate::sessions::{Sessions, client_hash};
 use crate::will::{DueWill, remove_will_op};
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Stores a delayed message, and replies when it is durable.
     pub(crate) fn publish_delayed(
         &self,
@@ -85,7 +84,8 @@ impl BrokerHandle {
         Ok(())
     }
 
-    /// Moves a due will to the scheduler, where it waits for the delay of its publish.
+    /// Hands a will that is due to the scheduler, because its publish has a delay of its own. One
+    /// write stores the delayed message and removes the will's row.
     pub(super) fn postpone_will(&self, cx: &RequestContext<'_>, will: DueWill) {
         let DueWill { publish, principal, row, client } = will;
         let is_will = true;
@@ -98,6 +98,7 @@ impl BrokerHandle {
             client.map(|client| client.hash),
         );
 
+        // Reassemble the will, so that it can be put back for a retry if it is not stored.
         let will = DueWill { publish: message.publish, principal: message.principal, row, client };
         match ops {
             Ok(mut ops) => {
@@ -116,8 +117,9 @@ impl BrokerHandle {
         }
     }
 
-    /// Handles a rejected message that has no client to report to. It is retried if capacity was
-    /// lacking, and is otherwise dropped.
+    /// Handles the rejection of a will or a delayed message, which has no client to report to. It
+    /// is retried after a storage failure, or if its destination is full and it has not expired.
+    /// Otherwise it is dropped.
     pub(super) fn reject_due(
         &self,
         cx: &mut RequestContext<'_>,
@@ -134,6 +136,7 @@ impl BrokerHandle {
         );
         let can_wait = is_storage_failure(rejection)
             || (is_full && expiry.is_none_or(|at_ms| at_ms > cx.now.unix_ms));
+        // Only a message with a stored source (`due`) can be retried.
         let retried = if can_wait { options.due.take() } else { None };
         let Some(source) = retried else {
             drop_due(cx, &message.address, options.due, rejection);

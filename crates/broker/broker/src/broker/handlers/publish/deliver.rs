@@ -6,17 +6,17 @@ use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message};
 use storage::LogId;
 
 use crate::broker::borrow::DeliveryHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::client_hash;
+use crate::broker::handle::TenantHandle;
 use crate::context::ids::SessionId;
 use crate::context::random::next_random;
 use crate::request_context::RequestContext;
 use crate::routing::balance::BalanceStrategy;
 use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route};
+use crate::sessions::client_hash;
 use crate::sessions::waiting::LogPosition;
 use crate::streams::commits::CommitOffsets;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Delivers a message to the subscriptions and sessions of a route, but not to its queues.
     /// Returns the number of receivers.
     #[inline(always)]
@@ -57,8 +57,9 @@ impl BrokerHandle {
         matched
     }
 
-    /// Delivers a message to non-durable subscriptions. Without a `position`, it follows the records
-    /// that the default stream has now.
+    /// Delivers a message to non-durable subscriptions, and returns the number of connections
+    /// reached. `position` orders it among the stored records that a receiver's session delivers.
+    /// `None` places it after the current end of the default stream.
     #[inline(always)]
     pub(super) fn deliver_to_connections(
         &self,
@@ -73,17 +74,19 @@ impl BrokerHandle {
 
         let persistent = message.record.is_persistent();
         let mut matched = 0;
-        for LiveTarget { conn, matched: all, own, mode } in targets {
+        for LiveTarget { conn, matched: all_numbers, own: publisher_numbers, mode } in targets {
             // The publisher gets its own message only through subscriptions without `no_local`.
             let numbers = if message.publisher == Some(*conn) {
-                match own {
-                    Some(own) => own.clone(),
+                match publisher_numbers {
+                    Some(numbers) => numbers.clone(),
                     None => continue,
                 }
             } else {
-                all.clone()
+                all_numbers.clone()
             };
 
+            // These subscriptions track no acknowledgements. Mark a delivery as settled if the
+            // client would otherwise be expected to acknowledge it.
             let settled = persistent && mode.manual_ack;
             if mode.follows_session {
                 let delivery = Delivery { settled, ..live_delivery(message, numbers) };
@@ -113,14 +116,14 @@ impl BrokerHandle {
         }
 
         let (local, remote) = group.split();
-        let position = group.next_position();
+        let round_robin_position = group.next_position();
         let strategy = if group.is_share {
             cx.shared.shared_subscriptions.strategy
         } else {
             BalanceStrategy::RoundRobin
         };
-        let random = next_random(&mut (position as u64));
-        let key = strategy.key(random, message, |conn| {
+        let random = next_random(&mut (round_robin_position as u64));
+        let balancing_key = strategy.key(random, message, |conn| {
             self.broker.inspect(|state| client_hash(&state.connections, &state.sessions, conn))
         });
 
@@ -129,25 +132,32 @@ impl BrokerHandle {
         let local_member = cx.shared.member_limits.choose(|is_below_limit| {
             // The strategy asks for the load of each member, which is `None` if it is not eligible.
             // Live subscriptions all count as idle.
-            let load = |index: usize| {
+            let load_if_eligible = |index: usize| {
                 let member = local.get(index)?;
                 let is_own_message = member.no_local && is_publisher(member);
                 (is_below_limit(member) && !is_own_message).then_some(0)
             };
             let load_unless_paused = |index: usize| {
-                let unacked = load(index)?;
+                let unacked = load_if_eligible(index)?;
                 if is_paused(&local[index]) { None } else { Some(unacked) }
             };
             let index = strategy
-                .choose(local.len(), position, key, load_unless_paused)
-                .or_else(|| strategy.choose(local.len(), position, key, load))?;
+                .choose(local.len(), round_robin_position, balancing_key, load_unless_paused)
+                .or_else(|| {
+                    strategy.choose(
+                        local.len(),
+                        round_robin_position,
+                        balancing_key,
+                        load_if_eligible,
+                    )
+                })?;
             local.get(index)
         });
         if local_member.is_some() {
             return local_member;
         }
 
-        // A message never returns over the link on which it has arrived.
+        // Fall back to a member behind a link, but not the link on which the message has arrived.
         choose_weighted(remote, random, |member| !is_publisher(member) && !is_paused(member))
             .or_else(|| choose_weighted(remote, random, |member| !is_publisher(member)))
     }

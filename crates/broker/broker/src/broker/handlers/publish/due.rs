@@ -7,17 +7,15 @@ use model::record::Address;
 use security::CheckCost;
 
 use super::delayed::drop_due;
-use super::records::check_publish_address;
 use super::route::{RouteOutcome, RoutedPublish, admit};
 use crate::auth::authorizer::PublisherAuthCache;
-use crate::auth::permissions::address_steps;
+use crate::auth::permissions::{address_steps, check_publish_address};
 use crate::auth::principal::Principal;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_headers_of};
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::publish::pending::PublishOptions;
 use crate::queues::room::Reservation;
-use crate::request_context::RequestContext;
+use crate::request_context::{RequestContext, extra_addresses_of, routing_headers_of};
 use crate::routing::bindings::declared_name;
 use crate::routing::router::{count_receivers, shared_route};
 use crate::scheduler::entry::LogEntry;
@@ -34,7 +32,7 @@ enum DueKind {
     Delayed,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
         let state = &mut *self.broker.lock();
         state.scheduler.start_round(cx, &mut state.timers, can_store(cx));
@@ -93,8 +91,10 @@ impl BrokerHandle {
             return;
         };
 
-        // The expiry starts at the first attempt, even if that is late. Retries keep that time.
-        if entry.attempt_ms() == delayed.at_ms
+        // The time to live starts at the first attempt, so extend the expiry by the time that the
+        // attempt is late. Update the entry too, so that retries keep this expiry.
+        let is_first_attempt = entry.attempt_ms() == delayed.at_ms;
+        if is_first_attempt
             && let Some(properties) = &mut delayed.publish.record.properties
             && let Some(expiry) = &mut properties.expires_at_ms
         {
@@ -108,7 +108,8 @@ impl BrokerHandle {
             publish.record.timestamp_ms = cx.now.unix_ms;
         }
 
-        // The stored form has neither the extra addresses nor the routing headers.
+        // Derive the extra addresses and routing headers again, because they are not stored. That
+        // needs a `Message`, so the record moves into one and back.
         let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
         publish.extras.to_mut().extra_addresses = extra_addresses_of(cx, &message);
         let route = self.route_with(cx, &message.address, &publish.extras.extra_addresses);
@@ -123,6 +124,7 @@ impl BrokerHandle {
         self.publish_due(cx, publish, options, kind, publishers);
     }
 
+    /// Authorizes and routes a due message, and then delivers or stores it.
     fn publish_due(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -138,6 +140,7 @@ impl BrokerHandle {
             drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
             return;
         }
+        // Only a will needs admission here. A delayed message was admitted before it was stored.
         if kind == DueKind::Will
             && let Err(rejection) = admit(cx, &mut publish)
         {
@@ -146,7 +149,9 @@ impl BrokerHandle {
         }
 
         let route = self.route_of(cx, &publish);
-        match self.route_publish(cx, None, options, publish, &route, None) {
+        let reply_to = None;
+        let found_queues = None;
+        match self.route_publish(cx, reply_to, options, publish, &route, found_queues) {
             RouteOutcome::Live { message, chained_routes } => {
                 self.deliver_unstored(cx, &message, &route, &chained_routes);
             }
@@ -177,7 +182,8 @@ impl BrokerHandle {
             return;
         }
 
-        // A retry would repeat the message for its other receivers.
+        // Count the loss for a full queue and do not retry, because the other receivers would get
+        // the message twice. Without a source, `drop_due` only counts and logs.
         if routed.targets.rejected {
             let reason = "one of its queues is full; its other receivers get it";
             drop_due(cx, &routed.message.address, None, &reason);

@@ -1,8 +1,9 @@
 //! Handles the results of writes (ADR 104), and the events that keep each publisher's order (ADR 42).
 
-use broker_api::RequestError;
+use broker_api::{AttachSession, RequestError};
 
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
+use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::OrderEvent;
 use crate::publish::fan_out::LogCommit;
@@ -10,12 +11,13 @@ use crate::publish::order::Successor;
 use crate::publish::write::{PendingRecord, PendingWrite, WriteEffect};
 use crate::request_context::RequestContext;
 
-impl BrokerHandle {
-    /// Handles the result of a write: delivers its records, and applies its effect.
+impl TenantHandle {
+    /// Handles the result of a write. It delivers the records, and completes the write's effect:
+    /// the operation that they belong to as a whole, such as a transaction or a relay step.
     pub(crate) fn on_written(&mut self, cx: &mut RequestContext<'_>, write: PendingWrite) {
         let PendingWrite { mut records, effect, result } = write;
-        // A write with an effect fails as a whole. Otherwise each record handles the failure
-        // itself.
+        // If a write with an effect has failed, discard its records, because the effect reports
+        // the failure for all of them. Without an effect, each record reports it below.
         if result.is_err() && !matches!(effect, WriteEffect::None) {
             self.abandon(cx, std::mem::take(&mut records));
         }
@@ -41,7 +43,7 @@ impl BrokerHandle {
                 self.on_client_events_written(cx, events, &result);
             }
             (WriteEffect::Relay(step), result) => {
-                // The acknowledgement follows the deliveries, so a slow fan-out slows the sender.
+                // Acknowledge only after the deliveries, so that a slow fan-out slows the sender.
                 let ack = self.on_step_stored(cx, &step, result);
                 self.on_log_commits(cx, records.chain([LogCommit::Relayed(ack)]));
             }
@@ -59,16 +61,7 @@ impl BrokerHandle {
     pub(crate) fn on_order_event(&mut self, cx: &mut RequestContext<'_>, event: OrderEvent) {
         match event {
             OrderEvent::Deliver(held) => self.deliver_held(cx, &held, None),
-            OrderEvent::Report => {
-                // The deliveries must leave this worker before the publishers' workers learn of
-                // them.
-                cx.sink.flush();
-                let mut tickets = std::mem::take(&mut self.order.unreported);
-                tickets.sort_unstable_by_key(|ticket| ticket.conn.worker);
-                for tickets in tickets.chunk_by(|a, b| a.conn.worker == b.conn.worker) {
-                    cx.post(tickets[0].conn.worker, OrderEvent::Delivered(tickets.to_vec()));
-                }
-            }
+            OrderEvent::Report => self.report_delivered_writes(cx),
             OrderEvent::Delivered(tickets) => {
                 for ticket in tickets {
                     self.order.end_write(ticket);
@@ -82,28 +75,50 @@ impl BrokerHandle {
 
             OrderEvent::Attach(delayed) => {
                 let (reply_to, attach) = *delayed;
-                let state = self.broker.lock();
-                let is_cancelled = !state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
-                let is_open = state.connections.get(reply_to.conn).is_some();
-                drop(state);
-
-                if !is_open {
-                    return;
-                }
-                if is_cancelled {
-                    cx.reject(reply_to, RequestError::Locked);
-                } else {
-                    self.attach_in_order(cx, reply_to, attach);
-                    self.run_deferred(cx);
-                }
+                self.resume_delayed_attach(cx, reply_to, attach);
             }
             OrderEvent::PublishWills { conn, session, wills } => {
-                // This makes the wills part of the order of the connection's messages.
+                // Publish the wills as this connection, so that they follow its earlier messages.
                 cx.requester = Some(conn);
                 wills.into_iter().for_each(|will| self.publish_will(cx, will));
                 self.order.add_successor(conn, Successor::Session(session));
                 self.continue_release(cx, conn);
             }
+        }
+    }
+
+    /// Tells the publishers' workers which writes (tickets) are delivered.
+    fn report_delivered_writes(&mut self, cx: &mut RequestContext<'_>) {
+        // Flush first, so that the messages that they then release cannot overtake these writes.
+        cx.sink.flush();
+        let mut tickets = std::mem::take(&mut self.order.unreported);
+        tickets.sort_unstable_by_key(|ticket| ticket.conn.worker);
+        for tickets in tickets.chunk_by(|a, b| a.conn.worker == b.conn.worker) {
+            cx.post(tickets[0].conn.worker, OrderEvent::Delivered(tickets.to_vec()));
+        }
+    }
+
+    /// Attaches a session after a delay, unless the connection has closed or the request was
+    /// canceled in the meantime.
+    fn resume_delayed_attach(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        attach: AttachSession,
+    ) {
+        let state = self.broker.lock();
+        let is_cancelled = !state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
+        let is_open = state.connections.get(reply_to.conn).is_some();
+        drop(state);
+
+        if !is_open {
+            return;
+        }
+        if is_cancelled {
+            cx.reject(reply_to, RequestError::Locked);
+        } else {
+            self.attach_in_order(cx, reply_to, attach);
+            self.run_deferred(cx);
         }
     }
 }

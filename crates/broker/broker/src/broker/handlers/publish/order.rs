@@ -3,14 +3,17 @@
 //! A message reaches a subscriber from the publisher's worker or from the worker that handles its
 //! commit. Whenever a publisher changes between these paths, the worker of the old path flushes its
 //! output first, so that the subscriber's worker queue receives the messages in order.
+//!
+//! A ticket stands for a write whose message has not been delivered. A successor is a step that
+//! runs when all messages of a publisher have been delivered. A drain makes the attaches of a
+//! session wait for the messages and the will of its earlier connection.
 
 use std::sync::Arc;
 
 use broker_api::{AttachSession, ConnId, DetachSession, Message};
 use model::record::Address;
 
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::session::will::has_will;
+use crate::broker::handle::TenantHandle;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
 use crate::event::{OrderEvent, TimerEvent};
@@ -19,6 +22,7 @@ use crate::publish::pending::PendingPublish;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
+use crate::sessions::has_will;
 
 /// Maximum number of held messages that one event delivers.
 const RELEASE_MAX: usize = 64;
@@ -32,7 +36,7 @@ pub(super) fn publisher_of(cx: &RequestContext<'_>, message: &Message) -> Option
     message.publisher.or(cx.requester)
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the publisher of a message that must not be delivered yet.
     #[inline]
     fn must_hold(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
@@ -40,7 +44,11 @@ impl BrokerHandle {
     }
 
     /// Returns the publisher of a message if this worker tracks its order.
-    fn own_publisher(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
+    fn publisher_on_this_worker(
+        &self,
+        cx: &RequestContext<'_>,
+        message: &Message,
+    ) -> Option<ConnId> {
         publisher_of(cx, message).filter(|conn| conn.worker == self.worker)
     }
 
@@ -54,7 +62,7 @@ impl BrokerHandle {
             self.hold(cx, conn, pending);
             return;
         }
-        let direct = self.own_publisher(cx, &pending.message);
+        let direct = self.publisher_on_this_worker(cx, &pending.message);
         self.deliver_to_subscribers(cx, std::slice::from_ref(pending), direct);
     }
 
@@ -104,7 +112,8 @@ impl BrokerHandle {
         }
     }
 
-    /// Delivers up to `limit` held messages that follow no write. Returns `true` if more are ready.
+    /// Delivers up to `limit` of a publisher's messages that were held behind its earlier writes,
+    /// as far as those have completed. Returns `true` if the caller should call again for more.
     pub(super) fn release_held(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -120,10 +129,11 @@ impl BrokerHandle {
         }
         self.limit_publisher(cx, conn);
 
-        // These steps have waited until all messages of the publisher were delivered.
+        // If all messages of the publisher are delivered now, run the steps that wait for that.
         for successor in self.order.remove_if_done(conn) {
             cx.sink.flush();
             match successor {
+                // Continue a `ShardRequest::AwaitPublishes`, which has waited for these messages.
                 Successor::Stage(reply_to, stage) => {
                     cx.post(self.worker, RelayEvent::PublishesStored(reply_to, stage));
                 }
@@ -153,7 +163,8 @@ impl BrokerHandle {
         }
     }
 
-    /// Attaches a session. The reply follows a will that was still waiting for its timer.
+    /// Attaches a session. If the session's previous will is still waiting for its timer, the will
+    /// is handled first, and the reply waits for it.
     pub(crate) fn attach_in_order(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -161,8 +172,10 @@ impl BrokerHandle {
         attach: AttachSession,
     ) {
         let mut state = self.broker.lock();
+        // Delay an attach that would displace a connection of an earlier leader, because the last
+        // requests of that connection can still discard its will (ADR 118).
         if let Some(at) = state.sessions.takeover_time(cx.now.instant, reply_to.conn, &attach) {
-            // A disconnect removes this entry, which cancels the attach.
+            // Register the connection, so that the timer can tell whether it has closed meanwhile.
             state.connections.register(reply_to.conn);
             state.timers.schedule(cx, at, TimerEvent::Attach(Box::new((reply_to, attach))));
             return;
@@ -172,7 +185,8 @@ impl BrokerHandle {
             return;
         }
 
-        // The drain delays the reply. `release_held` ends it, and has the will published.
+        // Attach during a drain, the state in which a session holds back the reply to an attach.
+        // `continue_release` then has the will published and ends the drain.
         let name: Box<[u8]> = Box::from(&attach.name[..]);
         state.sessions.begin_drain(&name);
         state.session_handler().attach_session(cx, reply_to, attach);
@@ -198,6 +212,7 @@ impl BrokerHandle {
         let session = if needs_drain { state.connections.session_of(conn) } else { None };
         let Some(name) = session.and_then(|id| state.sessions.name_of(id)).map(Box::<[u8]>::from)
         else {
+            // There is nothing to wait for, or no session whose next attach could wait.
             state.session_handler().detach_session(cx, reply_to, detach);
             return;
         };
@@ -227,11 +242,12 @@ impl BrokerHandle {
             return count_receivers(route, chained_routes, 0);
         }
 
-        let direct = self.own_publisher(cx, message);
-        if self.needs_queue(route, chained_routes, direct) {
+        let local_publisher = self.publisher_on_this_worker(cx, message);
+        // A broadcast, which has very many subscribers, goes through the broadcast queue.
+        if self.needs_broadcast_order(route, chained_routes, local_publisher) {
             let pending =
                 PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
-            self.intercept(cx, &pending, route, direct);
+            self.deliver_in_broadcast_order(cx, &pending, route, local_publisher);
             return count_receivers(route, chained_routes, 0);
         }
 
@@ -242,7 +258,8 @@ impl BrokerHandle {
         matched
     }
 
-    /// Delivers messages to subscriptions and sessions. For `direct`, see [`Self::intercept`].
+    /// Delivers messages to subscriptions and sessions. `direct` is the publisher if it is on this
+    /// worker and has no undelivered messages.
     pub(super) fn deliver_to_subscribers(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -251,31 +268,33 @@ impl BrokerHandle {
     ) {
         let broker = self.local.clone();
         // Consecutive deliveries to sessions share the lock. Other steps can take it themselves,
-        // so `state = None` releases it before them.
-        let mut state = None;
+        // so `lock = None` releases it before them.
+        let mut lock = None;
         for pending in publishes {
             let message = &pending.message;
             let stored = pending.record.position();
+            // Route again if the route is outdated, or if a retained message must be set.
             let route =
                 if pending.retained().is_none() && cx.shared.router.is_current(&pending.route) {
                     &pending.route
                 } else {
-                    state = None;
+                    lock = None;
                     &self.visible_route(cx, pending)
                 };
-            if self.needs_queue(route, pending.chained_routes(), direct) {
-                state = None;
-                self.intercept(cx, pending, route, direct);
+            // A broadcast, or a message that may have to wait for one, goes to the broadcast queue.
+            if self.needs_broadcast_order(route, pending.chained_routes(), direct) {
+                lock = None;
+                self.deliver_in_broadcast_order(cx, pending, route, direct);
                 continue;
             }
 
             let routes = || std::iter::once(route).chain(pending.chained_routes());
             for route in routes().filter(|to| !to.live.is_empty() || !to.groups.is_empty()) {
-                state = None;
+                lock = None;
                 self.deliver_live(cx, message, route, stored);
             }
             for route in routes().filter(|to| !to.sessions.is_empty()) {
-                let mut handler = state.get_or_insert_with(|| broker.lock()).delivery_handler();
+                let mut handler = lock.get_or_insert_with(|| broker.lock()).delivery_handler();
                 handler.deliver_to_sessions(cx, message, route, stored, pending.session);
             }
         }
@@ -289,7 +308,8 @@ impl BrokerHandle {
             return pending.route.clone();
         };
         let Some(retained) = pending.retained() else {
-            // The copy for a stream queue is not a message to its subject.
+            // A copy for a stream queue keeps its route, so that it does not reach the subscribers
+            // of its subject.
             let is_copy = pending.route.stream.as_ref().is_some_and(|to| to.options.no_capture);
             return if is_copy {
                 pending.route.clone()

@@ -2,7 +2,11 @@
 //!
 //! The record, its queue references, the retained message and the publisher's session state are one
 //! atomic write. For a dead letter, the same write settles the original.
+//!
+//! A due message is a will or a delayed message whose time has come. The shared route of a message
+//! is its route on the shared exchange, which decides the stream that captures it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{ConnId, Limit, Message, RequestError, Rollup, StreamViolation, StreamWrite};
@@ -17,12 +21,12 @@ use super::record_rules::check_can_fit;
 use super::reply::reject_publish;
 use super::route::RoutedPublish;
 use crate::auth::permissions::{describe_permission, is_reserved, resource_of};
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::client_hash;
+use crate::auth::principal::Principal;
+use crate::broker::handle::TenantHandle;
 use crate::context::ids::SessionId;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::publish::durability::{
     Capture, PublishDurability, PublishFacts, Queuing, Sender, Visibility, WriteTime,
     decide_durability,
@@ -34,6 +38,7 @@ use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::{Route, shared_route};
 use crate::routing::target::{LOG_DEFAULT_MODE, PublisherHash, TargetStream, connection_hash};
+use crate::sessions::client_hash;
 use crate::streams::gate::can_access_stream;
 use crate::streams::write_rules::WriteRules;
 
@@ -49,8 +54,11 @@ pub(super) struct PlannedWrite {
     pub(super) durability: PublishDurability,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Builds the write of a single message. Returns `None` if it has rejected the message.
+    ///
+    /// The write holds the record and all other effects of the publish: a retained message, session
+    /// state, and the removal of the dead letter or delayed message that it came from.
     #[inline]
     pub(super) fn plan_write(
         &mut self,
@@ -66,13 +74,16 @@ impl BrokerHandle {
         let reply_to = routed.reply_to;
         let conn = reply_to.map(|to| to.conn);
 
-        let shared = shared_route(&routed.route, &routed.chained_routes);
+        let shared_exchange_route = shared_route(&routed.route, &routed.chained_routes);
         let publisher = || self.partitioning_hash(conn, &options);
-        let (log, mode) = target_log(cx, &routed.message, shared, publisher);
-        let log = log.map(|log| chosen_log(shared, &options).unwrap_or(log));
-        let stream = log.and(shared.stream.as_deref());
+        let (log, mode) = target_log(cx, &routed.message, shared_exchange_route, publisher);
+        // If the producer of a delayed message has chosen a partition, use that one instead.
+        let log = log.map(|log| chosen_log(shared_exchange_route, &options).unwrap_or(log));
+        let stream = if log.is_some() { shared_exchange_route.stream.as_deref() } else { None };
         let mut facts = publish_facts(&routed, &options, stream);
 
+        // Keep a delayed message that has become due, because `plan_message` consumes `routed` even
+        // if it rejects the message.
         let due_message = options.due.is_some().then(|| routed.message.clone());
         let kind = match routed.dead_letter {
             Some(_) => CrossScopeWrite::DeadLetter,
@@ -84,6 +95,8 @@ impl BrokerHandle {
         let mut pending = match self.plan_message(cx, &mut write, routed, log, &options) {
             Ok(pending) => pending,
             Err(rejection) => {
+                // Report the rejection to the source of the message: its timer, its queue or its
+                // client.
                 if let Some(message) = due_message {
                     self.reject_due(cx, &message, options, &rejection);
                 } else if let Some(dead) = dead_letter {
@@ -99,17 +112,19 @@ impl BrokerHandle {
 
         // The other effects of the publish are part of the same write.
         let ops = &mut write.ops;
-        if facts.capture != Capture::None && conn.is_none() {
-            ops.extend(replaced_op(log, options.extras.stream_write.as_deref()));
+        let is_from_server = conn.is_none();
+        if facts.capture != Capture::None && is_from_server {
+            ops.extend(delete_replaced_op(log, options.extras.stream_write.as_deref()));
         }
         let retained = retained.map(|(exchange, subject)| {
             let authorizer = &cx.shared.authorizer;
             let principal = options.principal.clone().or_else(|| authorizer.principal(conn?));
             ops.push(retained_op(authorizer, &exchange, &subject, &pending.message, &principal));
-            (exchange, subject, principal)
+            RetainedTarget { exchange, subject, principal }
         });
         if let Some((key, value)) = &options.extras.session_state {
-            // The session was detached while the publish was blocked. The client sends it again.
+            // Reject the publish if its session was detached while it was blocked. The client sends
+            // it again.
             let Some(session) = self.session_of(conn) else {
                 reject_publish(cx, reply_to, &to, RequestError::NotFound);
                 return None;
@@ -117,7 +132,8 @@ impl BrokerHandle {
             ops.push(session_state_op(session, key, value.clone()));
         }
         if let Some(dead) = dead_letter {
-            // Without a write, `finish_dead_letter` settles the original.
+            // Settle the original in the write that stores its copy. If nothing is stored,
+            // `finish_dead_letter` settles it.
             if !ops.is_empty() {
                 ops.extend(dead.settle_op());
             }
@@ -130,35 +146,36 @@ impl BrokerHandle {
         let session = if pending.route.may_reach_sessions() { self.session_of(conn) } else { None };
         pending.session = session.or(options.will_client.map(|client| client.session));
 
-        // Nothing can reject the message from here on, so a retained one can take its place in the order.
-        let log = pending.record.log();
-        let mut worker =
-            log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
-        if let Some((exchange, subject, principal)) = retained {
-            let waits = decide_durability(&facts).visibility == Visibility::AtCommit;
-            let (order, waits_on) =
-                cx.shared.retained.begin_write(&exchange, &subject, waits.then_some(worker));
-            pending.extras_mut().retained = Some(RetainedWrite { order, principal });
-            facts.follows_retained = !waits && waits_on.is_some();
-            if log.is_none() {
-                worker = waits_on.unwrap_or(worker);
-            }
-        }
+        // Register a retained message only here, where nothing can reject it any more.
+        let worker = choose_commit_worker(cx, &mut pending, &mut facts, retained);
 
         let durability = decide_durability(&facts);
-        set_write_time(&mut write, durability.write);
-        let awaits_commit = durability.visibility == Visibility::AtCommit && !write.ops.is_empty();
-        if awaits_commit {
-            prevent_overtaking(&mut write.ops);
-        }
-        if facts.follows_queued || (awaits_commit && pending.queue_count() > 0) {
-            self.reserve_slot(&mut pending);
-        }
+        self.apply_durability(&mut write, &mut pending, &facts, &durability);
 
         if !write.ops.is_empty() && are_needed_after_write(&options) {
             pending.extras_mut().options = Some(options);
         }
         Some(PlannedWrite { pending, write, worker, durability })
+    }
+
+    /// Sets when the write happens, and keeps a message that is delivered later in order.
+    #[inline]
+    fn apply_durability(
+        &mut self,
+        write: &mut WriteBuilder,
+        pending: &mut PendingPublish,
+        facts: &PublishFacts,
+        durability: &PublishDurability,
+    ) {
+        set_write_time(write, durability.write);
+        let awaits_commit = durability.visibility == Visibility::AtCommit && !write.ops.is_empty();
+        if awaits_commit {
+            prevent_overtaking(&mut write.ops);
+        }
+        // A message that enters its queues later reserves its place in the order of its publisher.
+        if facts.follows_queued || (awaits_commit && pending.queue_count() > 0) {
+            self.reserve_slot(pending);
+        }
     }
 
     /// Checks that a publisher can replace all records of a stream.
@@ -172,7 +189,7 @@ impl BrokerHandle {
         let permissions = cx.shared.authorizer.permissions(conn);
         let name = &stream.name[..];
         if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
-            cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
+            cx.deny(conn, describe_permission(Action::Purge, ResourceKind::Stream, name));
             return Err(StreamViolation::RollupDenied);
         }
         Ok(())
@@ -196,9 +213,9 @@ impl BrokerHandle {
             return Ok(Some((exchange.clone(), subject.clone())));
         }
 
-        let site = DropSite::Address(&routed.message.address);
+        let location = DropLocation::Address(&routed.message.address);
         let reason = "a limit on retained messages is reached; delete some, or raise the limit";
-        count_drops(cx, DropKind::NotRetained, 1, site, reason);
+        count_drops(cx, DropKind::NotRetained, 1, location, reason);
         let can_reject =
             routed.reply_to.is_some_and(|to| to.request_id.is_some()) && !options.block_when_full;
         if can_reject { Err(RetainedStoreFull) } else { Ok(None) }
@@ -246,15 +263,17 @@ impl BrokerHandle {
     ) -> Option<RequestError> {
         let resources = &cx.shared.resources;
         let persistent = routed.is_persistent();
-        let shared = shared_route(&routed.route, &routed.chained_routes);
+        let shared_exchange_route = shared_route(&routed.route, &routed.chained_routes);
         let to_disk = persistent
             || routed.message.record.retain
             || options.extras.session_state.is_some()
-            || shared.stream.is_some()
-            || shared.capture_lease.is_some();
+            || shared_exchange_route.stream.is_some()
+            || shared_exchange_route.capture_lease.is_some();
 
-        let rejection = if self.batch.last().is_some() {
-            // The first publish of the batch has just passed these checks, and a batch is small.
+        let is_batch_open = self.batch.last().is_some();
+        let rejection = if is_batch_open {
+            // Skip the checks of disk and memory while a batch is open. Its first publish has just
+            // passed them, and a batch is small.
             None
         } else if options.scheduled().is_some() {
             resources.disk_or_memory_error()
@@ -267,15 +286,17 @@ impl BrokerHandle {
             return rejection;
         }
 
-        if shared.stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, options)) {
+        if shared_exchange_route
+            .stream
+            .as_ref()
+            .is_some_and(|stream| self.is_over_quota(cx, stream, options))
+        {
             return Some(RequestError::OverQuota);
         }
-        if cx.shared.forwarding.has_rejections() && options.due.is_none() {
-            let publisher = || self.partitioning_hash(routed.reply_to.map(|to| to.conn), options);
-            let (log, _) = target_log(cx, &routed.message, shared, publisher);
-            if let Some(rejection) = log.and_then(|log| cx.shared.forwarding.rejection(log)) {
-                return Some(rejection);
-            }
+        if let Some(rejection) =
+            self.remote_partition_error(cx, routed, shared_exchange_route, options)
+        {
+            return Some(rejection);
         }
 
         if !persistent && resources.should_drop_transient() {
@@ -288,6 +309,25 @@ impl BrokerHandle {
         has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
     }
 
+    /// Returns the error for a message whose partition is on another shard that is full or has too
+    /// large a backlog.
+    #[inline]
+    fn remote_partition_error(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        shared: &Route,
+        options: &PublishOptions,
+    ) -> Option<RequestError> {
+        if !cx.shared.forwarding.has_rejections() || options.due.is_some() {
+            return None;
+        }
+
+        let publisher = || self.partitioning_hash(routed.reply_to.map(|to| to.conn), options);
+        let (log, _) = target_log(cx, &routed.message, shared, publisher);
+        cx.shared.forwarding.rejection(log?)
+    }
+
     /// Returns `true` if a limit of the tenant or the quota of its owner keeps a message out of a stream.
     pub(crate) fn is_over_quota(
         &self,
@@ -296,7 +336,8 @@ impl BrokerHandle {
         options: &PublishOptions,
     ) -> bool {
         let resources = &cx.shared.resources;
-        // The sweep alone would let a fast publisher fill the whole budget.
+        // Check streams in memory for each message, because a fast publisher could fill the whole
+        // budget between two periodic checks.
         if stream.is_volatile && resources.are_memory_streams_full() {
             return true;
         }
@@ -306,7 +347,8 @@ impl BrokerHandle {
 
         let owners = &self.broker.lock().owners;
         match options.due {
-            // Wills and delayed messages passed the owner's quota when they were accepted.
+            // Only the tenant's limit applies to wills and delayed messages. They passed the
+            // owner's quota when they were accepted.
             Some(_) => owners.is_full(&stream.name),
             None => owners.check_bytes(&stream.name).is_err(),
         }
@@ -334,8 +376,8 @@ impl BrokerHandle {
             self.check_purge(cx, conn, stream).map_err(RequestError::Stream)?;
         }
 
-        // A due or forwarded message can wait for room, so it must be able to fit. Any other
-        // message learns of a full stream from its write.
+        // Reject a due or forwarded message that exceeds the whole capacity of its stream, because
+        // it would wait for room forever. Any other message is rejected by its write.
         if let Some(stream) = stream
             && let Some(log) = log
             && stream.capacity_bytes.is_some()
@@ -344,6 +386,7 @@ impl BrokerHandle {
             check_can_fit(cx, stream, &message.address, &message.record)?;
         }
 
+        // Limit the queue references of a write with several messages. Its first message is exempt.
         let queues = routed.targets.accepted.len();
         if !write.records.is_empty() && write.references + queues > references_max(cx) {
             return Err(RequestError::Limit(Limit::QueueReferencesPerWrite));
@@ -363,14 +406,19 @@ impl BrokerHandle {
         let mut pending = write.append_message(cx, routed, placement);
 
         let stored_in = pending.record.log();
-        // A dead letter replaces a message that is already stored.
-        if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
+        // Check the index memory only for messages that come from clients. A dead letter, for
+        // example, just replaces a message that is already stored.
+        let is_from_client =
+            conn.is_some() || options.will_client.is_some() || options.due.is_some();
+        if is_from_client {
             let has_session_state = options.extras.session_state.is_some();
             self.admit_stored(cx, &pending.message, stored_in, has_session_state)?;
         }
 
         if let Some(conn) = conn {
-            cx.sink.count_routed(conn, usize::from(log.is_some()), queues.min(1));
+            let stored_messages = usize::from(log.is_some());
+            let queued_messages = queues.min(1);
+            cx.sink.count_routed(conn, stored_messages, queued_messages);
         }
         if stored_in.is_some() {
             write.stored += 1;
@@ -378,6 +426,35 @@ impl BrokerHandle {
         pending.ack = ack;
         Ok(pending)
     }
+}
+
+/// Returns the worker that handles the commit, and registers the write of a retained message.
+/// If an earlier retained message of its subject still waits for a commit, `facts` notes that
+/// this one must wait too, so that it cannot overtake it.
+#[inline]
+fn choose_commit_worker(
+    cx: &RequestContext<'_>,
+    pending: &mut PendingPublish,
+    facts: &mut PublishFacts,
+    retained: Option<RetainedTarget>,
+) -> u16 {
+    let log = pending.record.log();
+    let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
+    let Some(RetainedTarget { exchange, subject, principal }) = retained else { return worker };
+
+    let waits = decide_durability(facts).visibility == Visibility::AtCommit;
+    let (order, waits_on) =
+        cx.shared.retained.begin_write(&exchange, &subject, waits.then_some(worker));
+    pending.extras_mut().retained = Some(RetainedWrite { order, principal });
+    facts.follows_retained = !waits && waits_on.is_some();
+    if log.is_none() { waits_on.unwrap_or(worker) } else { worker }
+}
+
+/// The subject under which a message is retained, and the principal that has published it.
+struct RetainedTarget {
+    exchange: Exchange,
+    subject: Subject,
+    principal: Option<Arc<Principal>>,
 }
 
 /// Collects the inputs of [`decide_durability`]. `stream` is the stream that captures the message.
@@ -478,8 +555,7 @@ pub(crate) fn can_be_stored(address: &Address, route: &Route, publisher: Option<
     }
 }
 
-/// Returns the log of a captured message. A kernel that has partitions of the stream divides its
-/// publishers without a session among those, because their hashes are not the same on every shard.
+/// Returns the log of the partition that stores a captured message.
 pub(crate) fn partition_of(
     cx: &RequestContext<'_>,
     target: &TargetStream,
@@ -494,6 +570,9 @@ pub(crate) fn partition_of(
         Some(PublisherHash::Connection(hash)) => hash,
     };
 
+    // The hash of a connection differs between shards, so two shards could each choose a partition
+    // of the other. To prevent that, replace a partition on another shard by one on this shard, if
+    // there is one.
     let log = target.log(subject, key, Some(hash));
     let shards = &cx.shared.shards;
     if shards.is_local(log) {
@@ -510,6 +589,9 @@ pub(crate) fn partition_of(
 }
 
 /// Returns the log that stores a message, if any, and the durability of the write.
+///
+/// A message goes to the stream that captures it. Without one, it goes to the default stream if it
+/// is persistent or its topic has a reader.
 pub(crate) fn target_log(
     cx: &RequestContext<'_>,
     message: &Message,
@@ -540,7 +622,7 @@ pub(crate) fn target_log(
 }
 
 /// Returns the deletion of the record that a message of the server replaces.
-fn replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
+fn delete_replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
     Some(Op::Delete { log: log?, ranges: storage::ranges::of(vec![write?.replaces?]) })
 }
 

@@ -1,5 +1,8 @@
 //! The produce path: validates a client's record batch and appends it. [`super::commit`] delivers
 //! its records to the subscribers and queues of its subject.
+//!
+//! A view presents one subject of another stream as a topic, and a filter view all subjects that
+//! match a filter. To promote a view is to replace it by a stream of its own.
 
 use std::sync::Arc;
 
@@ -7,7 +10,7 @@ use broker_api::{
     Append, ConnId, Durability, Limit, RecordRules, Reply, RequestError, StreamDeclaration,
 };
 use bytes::Bytes;
-use catalog::{Catalog, Stream};
+use catalog::{Catalog, Stream, View};
 use model::filter::Filter;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::record::Address;
@@ -21,20 +24,21 @@ use super::builder::{BatchPlacement, WriteBuilder, references_max};
 use super::reply::{reject_batch, too_large};
 use super::transaction::TransactionTarget;
 use crate::broker::borrow::StreamHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::stream_queue::is_stream_queue;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::stream::filter_view::addressed_records;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
-use crate::drops::DropSite;
+use crate::drops::DropLocation;
 use crate::limits::owners::ResourceOwners;
 use crate::publish::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
 use crate::streams::gate::Access;
-use crate::streams::registry::{StreamOrView, find_filter_view, find_stream, stream_name};
+use crate::streams::registry::{
+    StreamOrView, find_filter_view, find_stream, is_stream_queue, stream_name,
+};
 
 /// Maximum size of the decompressed records of a batch, in bytes and as a percentage of the memory
 /// budget. The size bounds the time for which one batch occupies a worker.
@@ -50,7 +54,7 @@ struct PartitionTarget {
     log: LogId,
     subject: Subject,
     /// The subject in the stream, if the stream's transform applies.
-    transformed: Option<Subject>,
+    stored_subject: Option<Subject>,
     placement: BatchPlacement,
     /// The log is shared with other topic names.
     is_view: bool,
@@ -71,19 +75,21 @@ enum Resolved {
 }
 
 impl PartitionTarget {
-    /// Creates a target in a log of a stream.
+    /// Describes the partition of `stream` whose log is `log`, for a batch that is published to
+    /// `subject`. Fails for a stream of counters, which takes no batches.
     fn new(log: LogId, subject: Subject, stream: &Stream) -> Result<Self, RequestError> {
         let retention = &stream.retention;
         let options = &stream.options;
         if options.counter {
             return Err(RequestError::InvalidRecord("the stream only holds counters"));
         }
-        let transformed = options.transform.as_ref().and_then(|rule| rule.apply(&subject));
+        let stored_subject = options.transform.as_ref().and_then(|rule| rule.apply(&subject));
         Ok(Self {
             log,
-            transformed,
+            stored_subject,
             placement: BatchPlacement {
                 rules: append_rules(stream),
+                // The transformed batch and the producer are set once the batch is validated.
                 transformed: None,
                 is_volatile: stream.durability == Durability::Memory,
                 producer: None,
@@ -97,7 +103,7 @@ impl PartitionTarget {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     pub(crate) fn append(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -107,11 +113,13 @@ impl BrokerHandle {
         let stream = append.stream.clone();
         if let Err(error) = self.try_append(cx, reply_to, append) {
             let name = self.broker.inspect(|state| stream_name(&state.catalog, &stream).cloned());
-            let site = DropSite::Stream(name.as_deref().unwrap_or(b"with an unknown id"));
-            reject_batch(cx, reply_to, site, error);
+            let location = DropLocation::Stream(name.as_deref().unwrap_or(b"with an unknown id"));
+            reject_batch(cx, reply_to, location, error);
         }
     }
 
+    /// Validates a client's batch, applies the rules of its stream, and submits its write. If this
+    /// returns an error, the caller sends it to the client.
     fn try_append(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -122,17 +130,17 @@ impl BrokerHandle {
             return Err(error);
         }
 
-        // The partition is resolved first, because decompression is expensive and a batch for an
-        // unknown stream id has not been authorized.
-        let existing = self
+        // Resolve the partition before validating the batch. Validation decompresses it, which is
+        // too expensive for a batch that may not be authorized.
+        let resolved = self
             .broker
             .inspect(|state| partition_to_write(&state.catalog, &state.owners, cx, &append))?;
-        if let Resolved::FilterView(filter) = &existing {
+        if let Resolved::FilterView(filter) = &resolved {
             return self.decode_for_view(cx, reply_to, &append, filter);
         }
 
         let (checked, mut partition) =
-            self.validate_append(cx, reply_to.conn, &append, existing)?;
+            self.validate_append(cx, reply_to.conn, &append, resolved)?;
         if partition.placement.is_volatile {
             self.count_unmeasured(cx, append.batch.len());
             if cx.shared.resources.are_memory_streams_full() {
@@ -145,12 +153,13 @@ impl BrokerHandle {
             let limit = partition.max_batch_bytes;
             batch = self.apply_batch_rules(cx, rules, batch, &checked, append.ack_level, limit)?;
         }
-        if let Some(stored) = partition.transformed.take() {
-            // A session that catches up needs the published subject.
+        if let Some(stored) = partition.stored_subject.take() {
+            // The stream stores the batch under a transformed subject. Add the published subject to
+            // its records, because a session that reads them later needs it.
             let added_max = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
-            let marked = with_published_subject(&batch, &partition.subject, added_max)
+            let annotated_batch = with_published_subject(&batch, &partition.subject, added_max)
                 .map_err(|error| batch_error(cx, error))?;
-            partition.placement.transformed = Some((stored, marked));
+            partition.placement.transformed = Some((stored, annotated_batch));
         }
 
         let transaction = append.transaction.map(|transaction| TransactionTarget {
@@ -175,7 +184,8 @@ impl BrokerHandle {
             return Err(RequestError::InvalidRecord("a transaction cannot write to a view"));
         }
 
-        // The replies of one iteration are all in memory before the session sees them.
+        // Limit the total size that one event-loop iteration decodes, because all of its replies
+        // are in memory at once. The requests of an iteration have the same `cx.now`.
         let earlier_bytes = match self.decoded_for_views {
             Some((decoded_at, bytes)) if decoded_at == cx.now.instant => bytes,
             Some(_) | None => 0,
@@ -216,6 +226,7 @@ impl BrokerHandle {
             batch::check(&append.batch, &check_limits(cx, &append.batch, max_batch_bytes))
                 .map_err(|error| batch_error(cx, error))?;
 
+        // Promote a view only now, so that a malformed batch creates no stream.
         let partition = match existing {
             Resolved::Partition(partition) => partition,
             Resolved::Promotable(_) | Resolved::FilterView(_) => {
@@ -253,14 +264,15 @@ impl BrokerHandle {
         if durable.len() * checked.count as usize > references_max(cx) {
             let rejection = RequestError::Limit(Limit::QueueReferencesPerWrite);
             let to = Address::shared(subject);
-            return reject_batch(cx, reply_to, DropSite::Address(&to), rejection);
+            return reject_batch(cx, reply_to, DropLocation::Address(&to), rejection);
         }
 
-        let transactional =
+        let transactional_producer =
             checked.producer.filter(|producer| producer.kind == storage::BatchKind::Transactional);
         add(&cx.shared.counters.messages_in, checked.count as usize);
-        // The shard of a remote partition counts the transactional records that it stores.
-        if transactional.is_none() || !cx.shared.shards.is_relay_log(log) {
+        // Do not count transactional records for a partition on another shard as stored, because
+        // that shard counts them.
+        if transactional_producer.is_none() || !cx.shared.shards.is_relay_log(log) {
             add(&cx.shared.counters.stored, checked.count as usize);
         }
         add(&cx.shared.counters.bytes_in, batch.len());
@@ -269,8 +281,9 @@ impl BrokerHandle {
 
         let pending = PendingAppend { reply_to, ..PendingAppend::new(log, subject, batch, route) };
         let placement = BatchPlacement { producer: checked.producer, ..placement };
-        if let Some(producer) = transactional {
-            // Queues get the records of a transaction when it has committed.
+        if let Some(producer) = transactional_producer {
+            // Store the batch without queue references, because queues get the records of a
+            // transaction only after it has committed.
             let mut state = self.broker.lock();
             return state.transaction_handler().append_transactional(
                 cx,
@@ -306,7 +319,9 @@ impl StreamHandler<'_> {
             Resolved::FilterView(_) => return Err(RequestError::NotFound),
         };
 
-        // The records keep their retention time. No age at all would select the default of topics.
+        // Give the new stream the maximum age of the default stream, which held the records so far.
+        // An unlimited age becomes the largest number, because `None` would select the default of
+        // topics.
         let default = self.catalog.stream(&cx.shared.default_stream.name);
         let max_age_ms =
             default.map(|stream| stream.retention.max_age_ms.unwrap_or(i64::MAX.unsigned_abs()));
@@ -352,26 +367,38 @@ fn partition_to_write(
         StreamOrView::Stream(stream) => {
             writable_partition(catalog, owners, &stream, append.partition).map(Resolved::Partition)
         }
+        // A view has only partition 0.
         StreamOrView::View(_) if append.partition != 0 => Err(RequestError::NotFound),
-        StreamOrView::View(view) => {
-            let capturing = cx.shared.router.target_stream(&view.subject);
-            // A promotion would move the subject to another partition of its named views.
-            let mut view_filters = catalog.filter_views().flat_map(|view| &view.filters);
-            let target = match &capturing {
-                Some(capturing) => &**capturing,
-                None if view_filters.any(|filter| filter.matches(&view.subject)) => {
-                    &cx.shared.default_stream
-                }
-                None => return Ok(Resolved::Promotable(view.name)),
-            };
-
-            let log = target.log(&view.subject, None, None);
-            let stream = catalog.stream(&target.name).ok_or(RequestError::NotFound)?;
-            owners.check_bytes(&stream.name)?;
-            let partition = PartitionTarget::new(log, view.subject, stream)?;
-            Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
-        }
+        StreamOrView::View(view) => view_to_write(catalog, owners, cx, view),
     }
+}
+
+/// Resolves the log for a batch that is written to the view of a subject.
+#[inline]
+fn view_to_write(
+    catalog: &Catalog,
+    owners: &ResourceOwners,
+    cx: &RequestContext<'_>,
+    view: View,
+) -> Result<Resolved, RequestError> {
+    let capturing = cx.shared.router.target_stream(&view.subject);
+    // Write to the stream that captures the subject. Without one, promote the view, unless
+    // a filter view includes the subject: a promotion would move it to another partition of
+    // that view.
+    let mut view_filters = catalog.filter_views().flat_map(|view| &view.filters);
+    let target = match &capturing {
+        Some(capturing) => &**capturing,
+        None if view_filters.any(|filter| filter.matches(&view.subject)) => {
+            &cx.shared.default_stream
+        }
+        None => return Ok(Resolved::Promotable(view.name)),
+    };
+
+    let log = target.log(&view.subject, None, None);
+    let stream = catalog.stream(&target.name).ok_or(RequestError::NotFound)?;
+    owners.check_bytes(&stream.name)?;
+    let partition = PartitionTarget::new(log, view.subject, stream)?;
+    Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
 }
 
 fn writable_partition(
@@ -397,7 +424,7 @@ pub(super) fn check_copied_batch(
 ) -> Result<(BatchHeader, Bytes), RequestError> {
     let header = BatchHeader::decode(sent).map_err(|error| batch_error(cx, error))?;
     let plain = batch::without_producer(sent, &header);
-    // The limit of the stream can have been lowered since the batch was written.
+    // Ignore the size limit of the stream, which can have been lowered since the batch was written.
     let limits = check_limits(cx, sent, Some(usize::MAX));
     let checked = batch::check(&plain, &limits).map_err(|error| batch_error(cx, error))?;
     let stored = match header.log_append_time() {
@@ -450,7 +477,8 @@ fn batch_error(cx: &RequestContext<'_>, error: BatchError) -> RequestError {
         BatchError::TooManyHeaders(_) => {
             RequestError::InvalidRecord("a record has more headers than limits.max_headers allows")
         }
-        // The Java producer splits a batch that is too large and sends its parts.
+        // Report both as a size error, because the Java producer then splits the batch and sends
+        // its parts. Name the node's setting if that is the limit which was exceeded.
         BatchError::TooLarge(limit) | BatchError::Compression(DecodeError::TooLarge(limit)) => {
             let record_limit = cx.shared.node.get().limits.record_limit();
             if limit == record_limit.bytes {

@@ -17,7 +17,7 @@ use storage::compression::Codec;
 use super::reply::too_large;
 use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::PermissionHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::coordinators::Coordinators;
 use crate::request_context::RequestContext;
 use crate::routing::target::TargetStream;
@@ -46,7 +46,7 @@ pub(crate) fn complete_retention(
     if retention.is_valid() { Ok(()) } else { Err(RequestError::InvalidNumber) }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the tenant's schema registry, if the server has one. It checks no permissions.
     pub fn schemas(&self) -> Option<Arc<dyn SchemaRegistry>> {
         self.broker.lock().coordinators.schemas()
@@ -72,7 +72,7 @@ impl BrokerHandle {
         }
 
         let Some(schema) = &rules.schema else { return Ok(()) };
-        // An empty retained message removes the retained one.
+        // Do not validate an empty retained message, because it only removes the retained one.
         let payload = record.value.clone().filter(|value| !(record.retain && value.is_empty()));
         let registry = self.schemas().ok_or(NO_REGISTRY)?;
         match payload {
@@ -91,6 +91,7 @@ impl BrokerHandle {
         ack_level: AckLevel,
         max_bytes: Option<usize>,
     ) -> Result<Bytes, RequestError> {
+        // A copy of a topic in another cluster takes no writes from clients until it is promoted.
         if rules.is_copy {
             return Err(NOT_PROMOTED);
         }
@@ -111,6 +112,7 @@ impl BrokerHandle {
             }
         }
 
+        // Convert the batch to the stream's codec. It can grow, so check its size again.
         if let Some(codec) =
             rules.compression.and_then(|compression| Codec::from_attributes(compression as i16))
             && codec != checked.codec
@@ -157,7 +159,7 @@ impl PermissionHandler<'_> {
 
         let is_already_required =
             old.and_then(|old| schema_of(&old.retention)).as_ref() == Some(&schema);
-        if is_already_required { Ok(()) } else { Err(describe_permission((action, kind, name))) }
+        if is_already_required { Ok(()) } else { Err(describe_permission(action, kind, name)) }
     }
 }
 

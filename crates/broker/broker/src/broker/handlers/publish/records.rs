@@ -1,13 +1,16 @@
-//! Stores several records and a checkpoint in one partition with one write (ADR 54).
+//! Stores several records and a bookmark in one partition with one write (ADR 54).
 //!
 //! After the commit, each published record continues like a publish that had its own write.
+//!
+//! A bookmark is a versioned value in which the writer keeps its progress. Published records are
+//! routed to subscribers and queues, whereas copied records come from another stream.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use broker_api::{
-    BoxedExtras, CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, ConnId, FindPartition,
-    Limit, Message, NewRecord, PartitionRef, Publish, ReadCheckpoint, Reply, RequestError, Rollup,
+    BOOKMARK_BYTES_MAX, BOOKMARK_KEY_BYTES_MAX, Bookmark, BoxedExtras, ConnId, FindPartition,
+    Limit, Message, NewRecord, PartitionRef, Publish, ReadBookmark, Reply, RequestError, Rollup,
     StreamViolation, StreamWrite, TargetPartition, WRITE_BYTES_MAX, WRITE_RECORDS_MAX,
     WriteRecords, WriteTarget, Written, WrittenRecord,
 };
@@ -23,14 +26,14 @@ use super::persist::target_log;
 use super::produce::check_copied_batch;
 use super::reply::{reject_write, too_large};
 use super::retry::RETRIES_MAX;
-use super::route::{RoutedPublish, resolve_header_bindings};
+use super::route::RoutedPublish;
+use super::select_queues::select_queues;
 use crate::auth::denies;
-use crate::auth::permissions::{describe_permission, is_inbox, is_reserved, resource_of};
+use crate::auth::permissions::{check_publish_address, is_inbox};
 use crate::broker::borrow::StreamHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
-use crate::broker::handlers::queue::select_queues;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -45,9 +48,10 @@ use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
+use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::router::{Route, count_receivers};
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, subject_of_stream, target_stream_of};
-use crate::streams::checkpoints::{self, CheckpointWrite};
+use crate::streams::bookmarks::{self, BookmarkWrite};
 use crate::streams::gate::{Access, Permit};
 use crate::streams::registry::stream_name;
 use crate::streams::schedules::parse_schedule;
@@ -55,8 +59,8 @@ use crate::streams::write_rules::WriteRules;
 
 /// The number of headers that the server can add to a record that it copies, beyond a client's limit.
 const ADDED_HEADERS_MAX: usize = 4;
-/// The assumed size of the batch that a read of a checkpoint from the disk returns, in bytes.
-const CHECKPOINT_READ_BYTES: usize = 1 << 20;
+/// The assumed size of the batch that a read of a bookmark from the disk returns, in bytes.
+const BOOKMARK_READ_BYTES: usize = 1 << 20;
 const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
 const NOT_STORABLE: RequestError =
     RequestError::InvalidRecord("the address of a record is not a subject that a stream can store");
@@ -75,19 +79,19 @@ impl Destination {
 }
 
 impl StreamHandler<'_> {
-    /// Reserves a checkpoint, if there is memory for it.
-    fn begin_checkpoint(
+    /// Reserves a bookmark, if there is memory for it.
+    fn begin_bookmark(
         &mut self,
         cx: &RequestContext<'_>,
         log: LogId,
-        checkpoint: &Checkpoint,
-    ) -> Result<CheckpointWrite, RequestError> {
-        let write = self.checkpoints.begin_write(cx.engine(), log, checkpoint)?;
+        bookmark: &Bookmark,
+    ) -> Result<BookmarkWrite, RequestError> {
+        let write = self.bookmarks.begin_write(cx.engine(), log, bookmark)?;
         if write.growth > 0
             && let Err(error) =
                 self.admission().admit(cx, Lifetime::Shared, ROW_BYTES + write.growth)
         {
-            self.checkpoints.end_write(&write);
+            self.bookmarks.end_write(&write);
             return Err(error);
         }
         Ok(write)
@@ -148,14 +152,15 @@ fn passed_offsets(cx: &RequestContext<'_>, log: LogId, records: &[NewRecord]) ->
     passed
 }
 
-/// Adds the appends of [`WriteTarget::Batches`] to a write. `is_first` is `true` if the write creates
-/// its checkpoint.
+/// Adds batches that were copied from another cluster to a write, each at its original offset, and
+/// advances the log to `end`. `is_first_write` is `true` for the first write of the copy, which
+/// creates its bookmark.
 fn plan_batches(
     cx: &RequestContext<'_>,
     to: &Destination,
     batches: &[Bytes],
     end: u64,
-    is_first: bool,
+    is_first_write: bool,
     write: &mut WriteBuilder,
 ) -> Result<(), RequestError> {
     if !to.is_copy() || to.stream.promoted.is_some() {
@@ -168,7 +173,7 @@ fn plan_batches(
     let log = to.log;
     let mut next_offset = 0;
     let mut bytes = 0;
-    let mut first_record = end;
+    let mut first_offset = end;
     for sent in batches {
         let (header, batch) = check_copied_batch(cx, sent)?;
         if header.base < next_offset || header.last() >= end {
@@ -176,21 +181,22 @@ fn plan_batches(
         }
         next_offset = header.last() + 1;
         bytes += batch.len();
-        first_record = first_record.min(header.base);
+        first_offset = first_offset.min(header.base);
         write.ops.push(Op::Advance { log, end: header.base, is_exact: true });
         write.append_copied_batch(log, subject.clone(), batch);
         add(&cx.shared.counters.messages_in, header.count as usize);
     }
     write.ops.push(Op::Advance { log, end, is_exact: true });
 
-    // A log starts at its first record. The offsets before it would otherwise be out of range, although
-    // they are valid in the origin, and a consumer would then skip the whole partition by default.
+    // If the log is empty in a later write, record the offsets before the first record as skipped,
+    // so that they stay valid as in the origin. By default, a consumer whose offset is out of range
+    // would skip the whole partition.
     if let Some(bounds) = cx.engine().bounds(log)
         && bounds.records == 0
-        && bounds.end < first_record
-        && !is_first
+        && bounds.end < first_offset
+        && !is_first_write
     {
-        let skipped = bounds.end..first_record;
+        let skipped = bounds.end..first_offset;
         write.ops.push(Op::NoteSkipped { log, ranges: vec![skipped] });
     }
 
@@ -201,7 +207,7 @@ fn plan_batches(
     Ok(())
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Checks the permissions of a write. Published records need those of a publish.
     pub(crate) fn check_write(
         &mut self,
@@ -210,7 +216,8 @@ impl BrokerHandle {
         permissions: &Permissions,
         write: &WriteRecords,
     ) -> Result<(), String> {
-        // A request with more records is rejected anyway.
+        // Check only as many records as a write can have. A larger request is rejected later
+        // anyway.
         let records = &write.records[..write.records.len().min(WRITE_RECORDS_MAX)];
         self.check_written_schedules(cx, permissions, records)?;
 
@@ -234,6 +241,7 @@ impl BrokerHandle {
                 Action::Publish,
                 &partition.stream,
             ),
+            // Without records there is no subject to check, so check the stream itself.
             WriteTarget::Publish(Some(partition)) if records.is_empty() => self
                 .permission_handler()
                 .check_stream(permissions, Action::Publish, &partition.stream),
@@ -248,11 +256,13 @@ impl BrokerHandle {
         }
     }
 
-    pub(crate) fn read_checkpoint(
+    /// Replies with the bookmark that a writer has stored in a partition, or with a page of its
+    /// entries. This needs the permission to publish to the stream.
+    pub(crate) fn read_bookmark(
         &self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        read: &ReadCheckpoint,
+        read: &ReadBookmark,
     ) {
         let PartitionRef { stream, partition } = &read.partition;
         let log = self.broker.inspect(|state| {
@@ -265,18 +275,18 @@ impl BrokerHandle {
         };
 
         if let Some(from) = &read.entries_from {
-            let page = checkpoints::read_entries(cx.engine(), log, &read.key, from);
-            return cx.reply(reply_to, Reply::Checkpoint(Some(page)));
+            let page = bookmarks::read_entries(cx.engine(), log, &read.key, from);
+            return cx.reply(reply_to, Reply::Bookmark(Some(page)));
         }
-        if let Ok(found) = checkpoints::read(cx.engine(), log, &read.key) {
-            return cx.reply(reply_to, Reply::Checkpoint(found));
+        if let Ok(found) = bookmarks::read(cx.engine(), log, &read.key) {
+            return cx.reply(reply_to, Reply::Bookmark(found));
         }
 
         // A read that fails here is repeated on a reader thread, which can wait for the disk.
         let key = Bytes::copy_from_slice(&read.key);
-        cx.load_reply(reply_to, CHECKPOINT_READ_BYTES, move |engine, _| {
+        cx.load_reply(reply_to, BOOKMARK_READ_BYTES, move |engine, _| {
             let failed = Reply::Error(RequestError::StorageUnavailable);
-            checkpoints::read(engine, log, &key).map_or(failed, Reply::Checkpoint)
+            bookmarks::read(engine, log, &key).map_or(failed, Reply::Bookmark)
         });
     }
 
@@ -347,7 +357,7 @@ impl BrokerHandle {
         }
     }
 
-    /// Checks a request, and submits its records and its checkpoint as one write.
+    /// Checks a request, and submits its records and its bookmark as one write.
     fn submit_records(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -357,54 +367,47 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         let conn = reply_to.conn;
         let bytes = check_limits(cx, &request)?;
-        // A retry keeps the authors, because the client can have left.
+        // Reset the properties only in the first attempt. That needs the client's connection, which
+        // can be closed before a retry.
         if retries == 0 {
-            for NewRecord { to, record, .. } in &mut request.records {
-                let author = parse_schedule(&cx.shared.protocols.0, to, record).map(|_| conn);
-                reset_broker_properties(cx, record, author);
-            }
+            reset_properties(cx, conn, &mut request.records);
         }
 
-        // Only a condition on a subject can need a lookup, after which the request is repeated.
+        // Keep a copy of a request with a condition on a subject. The engine may have to look the
+        // subject up first, and the request is then repeated.
         let has_lookup = |new: &NewRecord| {
             new.write.as_ref().is_some_and(|write| write.expected_subject_end.is_some())
         };
         let retry = request.records.iter().any(has_lookup).then(|| (request.clone(), retries));
 
-        let WriteRecords { target, records, checkpoint } = request;
+        let WriteRecords { target, records, bookmark } = request;
         let to = self.resolve_write_target(cx, &target, &records)?;
 
+        self.check_write_quota(cx, &to, &records, bytes)?;
         let count = records.len();
-        if to.stream.is_volatile {
-            self.count_unmeasured(cx, records.iter().map(|new| new.record.size()).sum());
-        }
-        if (count > 0 || bytes > 0)
-            && self.is_over_quota(cx, &to.stream, &PublishOptions::default())
-        {
-            return Err(RequestError::OverQuota);
-        }
 
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), mode);
-        // This operation fails if the stream has been deleted, so that no checkpoint outlives it.
+        // Advancing to offset 0 changes nothing, but fails the write if the stream has been
+        // deleted. This keeps a bookmark from outliving its stream.
         write.ops.push(Op::Advance { log: to.log, end: 0, is_exact: false });
         match target {
-            WriteTarget::Publish(given) => {
+            WriteTarget::Publish(named_partition) => {
                 for record in records {
-                    self.plan_record(cx, conn, &to, given.is_some(), record, &mut write)?;
+                    self.plan_record(cx, conn, &to, named_partition.is_some(), record, &mut write)?;
                 }
             }
             WriteTarget::Batches { batches, end, .. } => {
                 debug_assert!(records.is_empty(), "a write has either batches or records");
-                let is_first = checkpoint
-                    .as_ref()
-                    .is_some_and(|checkpoint| checkpoint.expected_version == Some(0));
+                let is_first =
+                    bookmark.as_ref().is_some_and(|bookmark| bookmark.expected_version == Some(0));
                 plan_batches(cx, &to, &batches, end, is_first, &mut write)?;
             }
             WriteTarget::Copy { .. } if to.partition.is_default => {
                 return Err(RequestError::Reserved);
             }
-            // Even a write without records could move the end.
+            // A copy of a topic in another cluster takes only batches. Reject even a write without
+            // records, because it could move the end of the log.
             WriteTarget::Copy { .. } if to.is_copy() => return Err(RequestError::Reserved),
             WriteTarget::Copy { end, .. } => {
                 let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
@@ -419,20 +422,40 @@ impl BrokerHandle {
             }
         }
 
-        let mut reserved = None;
-        if let Some(checkpoint) = &checkpoint {
-            let row =
-                self.broker.lock().stream_handler().begin_checkpoint(cx, to.log, checkpoint)?;
-            write.ops.extend(row.ops(cx.engine(), checkpoint));
-            reserved = Some(row);
+        let mut bookmark_write = None;
+        if let Some(bookmark) = &bookmark {
+            let row = self.broker.lock().stream_handler().begin_bookmark(cx, to.log, bookmark)?;
+            write.ops.extend(row.ops(cx.engine(), bookmark));
+            bookmark_write = Some(row);
         }
 
         add(&cx.shared.counters.messages_in, count);
         add(&cx.shared.counters.bytes_in, bytes);
         let Destination { log, partition, .. } = to;
-        let pending = PendingRecords { reply_to, log, partition, checkpoint: reserved, retry };
+        let pending = PendingRecords { reply_to, log, partition, bookmark: bookmark_write, retry };
         write.effect = WriteEffect::Records(Box::new(pending));
         self.submit_in_order(cx, Some(conn), write, cx.shared.worker_of(log));
+        Ok(())
+    }
+
+    /// Checks the storage quotas, after counting the records of a stream in memory. A write without
+    /// records and bytes always passes.
+    #[inline]
+    fn check_write_quota(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        to: &Destination,
+        records: &[NewRecord],
+        bytes: usize,
+    ) -> Result<(), RequestError> {
+        if to.stream.is_volatile {
+            self.count_unmeasured(cx, records.iter().map(|new| new.record.size()).sum());
+        }
+        if (!records.is_empty() || bytes > 0)
+            && self.is_over_quota(cx, &to.stream, &PublishOptions::default())
+        {
+            return Err(RequestError::OverQuota);
+        }
         Ok(())
     }
 
@@ -464,20 +487,21 @@ impl BrokerHandle {
             }
             WriteTarget::Publish(None) => {
                 let first = records.first().ok_or(WRONG_STREAM)?;
+                // Route a message with only the address and the key, which decide the partition.
                 let record = Record { key: first.record.key.clone(), ..Record::default() };
                 self.target_of(cx, &mut Message::new(first.to.clone(), record, None))
             }
         }
     }
 
-    /// Routes a record, and adds it to a write. `is_given` is `true` if the request has named the
-    /// partition.
+    /// Routes a record, and adds it to a write. `names_partition` is `true` if the request has
+    /// named the partition.
     fn plan_record(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         to: &Destination,
-        is_given: bool,
+        names_partition: bool,
         new: NewRecord,
         write: &mut WriteBuilder,
     ) -> Result<(), RequestError> {
@@ -487,21 +511,26 @@ impl BrokerHandle {
 
         let mut message = Message::new(new.to, new.record, Some(conn));
         let (route, log) = self.route_record(cx, &mut message)?;
-        let accepts_any_key = is_given && to.stream.single_subject;
+        // The record must be routed to the partition of the write. If the request has named a
+        // partition of a stream with a single subject, any partition of that stream will do.
+        let accepts_any_key = names_partition && to.stream.single_subject;
         let belongs_to_partition =
             log == to.log || (accepts_any_key && to.stream.logs.contains(&log));
         if !belongs_to_partition {
             return Err(WRONG_STREAM);
         }
 
-        let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
+        let routing_headers = &[];
+        let (queues, chained_routes) =
+            resolve_header_bindings(&route, routing_headers, Some(&message.record));
         let targets = match queues.is_empty() {
             true => QueueTargets::default(),
             false => self.broker.inspect(|state| {
                 select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
             })?,
         };
-        // A retry would repeat the message for its stream and its other receivers (ADR 104).
+        // A full queue fails the write only if nothing else takes the message. Otherwise the
+        // client's retry would repeat it for the stream and the other receivers (ADR 104).
         if targets.rejected
             && route.stream.is_none()
             && count_receivers(&route, &chained_routes, targets.accepted.len()) == 0
@@ -546,6 +575,7 @@ impl BrokerHandle {
         }
 
         let mut messages = Vec::with_capacity(records.len());
+        // Collect the gaps between the records that the writer has declared as skipped offsets.
         let skipped = passed_offsets(cx, to.log, &records);
         for NewRecord { to: address, record, offset, write, .. } in records {
             let mut message = Message::new(address, record, None);
@@ -560,9 +590,10 @@ impl BrokerHandle {
             }
 
             if let Some(end) = offset {
-                // The offsets ascend, so only the first is compared with the end of the log.
-                let is_exact = messages.is_empty();
-                builder.ops.push(Op::Advance { log: to.log, end, is_exact });
+                // Advance the log to the record's offset. The offsets ascend, so only the first one
+                // must be checked against the end of the log.
+                let is_first_record = messages.is_empty();
+                builder.ops.push(Op::Advance { log: to.log, end, is_exact: is_first_record });
             }
             let rules = WriteRules::unchecked(&to.stream, write.as_deref());
             builder.append_copy(to.log, &message, rules);
@@ -595,11 +626,11 @@ impl BrokerHandle {
     pub(crate) fn on_records_written(
         &mut self,
         cx: &mut RequestContext<'_>,
-        PendingRecords { reply_to, log, partition, checkpoint, retry }: PendingRecords,
+        PendingRecords { reply_to, log, partition, bookmark, retry }: PendingRecords,
         result: Result<Vec<LogCommit>, SubmitError>,
     ) {
-        if let Some(write) = &checkpoint {
-            self.broker.lock().checkpoints.end_write(write);
+        if let Some(write) = &bookmark {
+            self.broker.lock().bookmarks.end_write(write);
         }
         let commits = match result {
             Ok(commits) => commits,
@@ -619,30 +650,28 @@ impl BrokerHandle {
             }
         }
 
-        let checkpoint_version = checkpoint.map_or(0, |write| write.version);
+        let bookmark_version = bookmark.map_or(0, |write| write.version);
         self.on_log_commits(cx, commits);
-        let written = Written { partition, records: positions, checkpoint_version };
+        let written = Written { partition, records: positions, bookmark_version };
         cx.reply(reply_to, Reply::Written(written));
     }
 }
 
-/// Checks that the permissions allow publishing to an address.
-pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> Result<(), String> {
-    match resource_of(to) {
-        Some((kind, name))
-            if is_reserved(kind, name) || !permissions.allows(Action::Publish, kind, name) =>
-        {
-            Err(describe_permission((Action::Publish, kind, name)))
-        }
-        Some(_) | None => Ok(()),
+/// Resets the properties that only the broker may set, and names the client as the author of
+/// each schedule.
+#[inline]
+fn reset_properties(cx: &RequestContext<'_>, conn: ConnId, records: &mut [NewRecord]) {
+    for NewRecord { to, record, .. } in records {
+        let author = parse_schedule(&cx.shared.protocols.0, to, record).map(|_| conn);
+        reset_broker_properties(cx, record, author);
     }
 }
 
-fn is_checkpoint_too_large(checkpoint: &Checkpoint) -> bool {
+fn is_bookmark_too_large(bookmark: &Bookmark) -> bool {
     let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-    let entries = checkpoint.entries.iter().map(|(name, value)| name.len() + size(value));
-    checkpoint.key.len() > CHECKPOINT_KEY_BYTES_MAX
-        || size(&checkpoint.value) + entries.sum::<usize>() > CHECKPOINT_BYTES_MAX
+    let entries = bookmark.entries.iter().map(|(name, value)| name.len() + size(value));
+    bookmark.key.len() > BOOKMARK_KEY_BYTES_MAX
+        || size(&bookmark.value) + entries.sum::<usize>() > BOOKMARK_BYTES_MAX
 }
 
 /// Checks the limits that do not depend on the stream. Returns the size of the records in bytes.
@@ -657,7 +686,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
     if count > WRITE_RECORDS_MAX {
         return Err(RequestError::Limit(Limit::RecordsPerWrite));
     }
-    if write.checkpoint.as_ref().is_some_and(is_checkpoint_too_large) {
+    if write.bookmark.as_ref().is_some_and(is_bookmark_too_large) {
         return Err(RequestError::Limit(Limit::BytesPerCheckpoint));
     }
 
@@ -687,7 +716,9 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
     Ok(bytes)
 }
 
-/// Rejects a failed write, unless a lookup of its subjects can resolve its conditions.
+/// Handles a failed write. If the engine could not evaluate a condition on a subject, this looks
+/// the subject up on a reader thread and repeats the write. Otherwise it rejects the write. `retry`
+/// holds the request and the number of its retries so far.
 fn retry_or_reject(
     cx: &mut RequestContext<'_>,
     reply_to: ReplyTo,
@@ -708,10 +739,11 @@ fn retry_or_reject(
         for (filter, _) in
             conditions.filter_map(|condition| condition.expected_subject_end.as_ref())
         {
-            // The engine remembers the offsets that it finds. After a read error, the retry fails.
+            // Ignore the result: the engine remembers the offsets that it finds for the retry.
+            // After a read error, the retry fails.
             let _ = engine.subjects(log, filter, None, storage::CONDITION_SUBJECTS_MAX);
         }
-        // The writer's own worker tracks the order of its messages.
+        // Retry on the writer's own worker, because it tracks the order of the writer's messages.
         let retry = EventKind::RetryWrite(reply_to, Box::new(write), retries + 1);
         events.post(worker, BrokerEvent(retry));
         EventKind::Noop

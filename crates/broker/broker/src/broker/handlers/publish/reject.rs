@@ -3,10 +3,10 @@
 use broker_api::{ConnId, Message, Publish, RequestError};
 
 use super::reply::reject_publish;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::set;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -17,12 +17,18 @@ pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'
     let dropped = blocked.remove_connection(conn);
     if dropped > 0 {
         let reason = "it was still waiting for disk space or memory";
-        count_drops(cx, DropKind::RejectedSilently, dropped, DropSite::ClosedConnection, reason);
+        count_drops(
+            cx,
+            DropKind::RejectedSilently,
+            dropped,
+            DropLocation::ClosedConnection,
+            reason,
+        );
         set(&cx.shared.counters.publishes_blocked, blocked.len());
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Blocks a publish. Returns `false` if it is not allowed to wait or a limit would be exceeded.
     pub(crate) fn block_publish(
         &self,

@@ -2,6 +2,9 @@
 //!
 //! After the commit, each record continues like a publish, and each batch like an append. Records
 //! without a receiver are left out. If all receivers are live, nothing is stored.
+//!
+//! This code runs on the home, the shard with the tenant's subscriptions and queues. A step is a
+//! group of records that the relay transfers and acknowledges together.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,12 +12,12 @@ use std::sync::atomic::Ordering;
 use broker_api::Message;
 use bytes::Bytes;
 use model::subject::Subject;
-use storage::batch;
+use storage::batch::{self, BuiltBy};
 
 use super::builder::{BatchPlacement, Placement, WriteBuilder};
-use super::route::{RoutedPublish, resolve_header_bindings};
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::select_queues;
+use super::route::RoutedPublish;
+use super::select_queues::select_queues;
+use crate::broker::handle::TenantHandle;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::batch::PendingBatch;
@@ -22,6 +25,7 @@ use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::publish::pending_relay::PendingStep;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
+use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::router::{count_receivers, shared_route};
 use crate::routing::spread_demand::Demand;
 use crate::sharding::relay::step::part_of;
@@ -37,10 +41,10 @@ struct RelayPlan<'a> {
     write: &'a mut WriteBuilder,
 }
 
-impl BrokerHandle {
-    /// Adds the records from the offset `from` on to the write of a step. It lowers the step's position
-    /// if they need too many queue references. The result is `None` if the home cannot take records at
-    /// present.
+impl TenantHandle {
+    /// Adds the relayed records from the offset `from` on to the write of a step. If they need too
+    /// many queue references, the step's position is lowered to the first record that is left out.
+    /// Returns `None` to refuse the whole step, if the home cannot take records at present.
     pub(crate) fn plan_relayed(
         &mut self,
         cx: &RequestContext<'_>,
@@ -50,10 +54,12 @@ impl BrokerHandle {
         step: &mut PendingStep,
         write: &mut WriteBuilder,
     ) -> Option<()> {
+        // No receiver needs the records, so accept the step without planning any.
         if demand == Demand::None {
             return Some(());
         }
-        // A storage quota does not apply. The partition pins these records until the home has them.
+        // Refuse the step while memory is short. Ignore storage quotas, because the partition
+        // cannot free these records until the home has them.
         if cx.shared.resources.memory_error().is_some()
             || cx.shared.broadcast_bytes.load(Ordering::Relaxed) > BROADCAST_BYTES_MAX
         {
@@ -103,15 +109,18 @@ impl BrokerHandle {
                 add(&cx.shared.counters.undecodable, 1);
                 continue;
             };
-            let is_trusted = true;
-            let (address, record) = storage::record::decode(subject, &view, is_trusted);
+            let (address, record) = storage::record::decode(subject, &view, BuiltBy::Broker);
             let mut message = Message::new(address, record, None);
+            // Restore the publisher of the message, if the home has remembered it.
             if has_origins {
                 self.broker.lock().relays.origins.restore(&mut message);
             }
 
             let route = self.route(cx, &message.address);
-            let (mut queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
+            let routing_headers = &[];
+            let (mut queues, chained) =
+                resolve_header_bindings(&route, routing_headers, Some(&message.record));
+            // Include the queues that were unbound only after the record was written.
             if has_former_bindings
                 && let Some(with_former) =
                     self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
@@ -119,7 +128,8 @@ impl BrokerHandle {
                 queues = with_former.into();
             }
 
-            // A record that the stream does not capture is a copy, and copies are not routed.
+            // Skip a record without receivers. Also skip one whose subject this stream does not
+            // capture: it was copied from another stream, and copies are not routed.
             let stream = shared_route(&route, &chained).stream.as_ref();
             if count_receivers(&route, &chained, queues.len()) == 0
                 || stream.is_none_or(|stream| !stream.logs.contains(&log))
@@ -133,7 +143,8 @@ impl BrokerHandle {
                     select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
                 })?,
             };
-            // A durable queue needs a stored record to refer to.
+            // Leave out durable queues if the record is not stored, because they hold only
+            // references.
             targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
             detach(&mut message);
             let routed = RoutedPublish {
@@ -145,20 +156,14 @@ impl BrokerHandle {
                 dead_letter: None,
             };
 
-            // The partition has already applied the rules of the stream.
-            let stored_in = plan.is_stored.then_some(log);
-            let placement = Placement { log: stored_in, is_captured: true, ..Placement::default() };
-            let publish = plan.write.append_message(cx, routed, placement);
-            // A record that is not stored also keeps its place in the order of the log.
-            let batch = PendingBatch { log: Some(log), ..PendingBatch::new(vec![publish]) };
-            plan.write.push_publishes(batch);
-            plan.step.count += 1;
+            add_routed_record(cx, plan, routed);
         }
         Ok(None)
     }
 
-    /// Plans the records of a client's batch from the offset `from` on. Returns the offset of the
-    /// first one that is left for a later step.
+    /// Plans the records of a client's batch from the offset `from` on. Returns the offset at which
+    /// the step must end because its write is full. `None` lets the step continue with the next
+    /// entry, also if this batch is skipped as undecodable or without receivers.
     fn plan_batch(
         &mut self,
         cx: &RequestContext<'_>,
@@ -178,18 +183,20 @@ impl BrokerHandle {
             true => self.broker.lock().queues.durable_targets(&route.queues),
             false => Vec::new(),
         };
-        // One record is always taken, so that the step makes progress.
-        let fitting = plan
+        // Each record needs one reference per durable queue. Take as many records as the write has
+        // references left for, but at least one, so that the step makes progress.
+        let fitting_records = plan
             .write
             .remaining_references(cx)
             .checked_div(durable.len())
             .unwrap_or(usize::MAX)
             .max(1);
-        let part = part_of(bytes, from, fitting)?;
+        let part = part_of(bytes, from, fitting_records)?;
 
         let mut pending =
             PendingAppend { durable, ..PendingAppend::new(log, subject, part.batch, route) };
         if !plan.is_stored {
+            // No write assigns offsets to this batch, so number its records from 0.
             pending = pending.at(AppendRole::Unstored, 0, u64::from(part.count - 1));
         }
         let placement = plan.is_stored.then(BatchPlacement::default);
@@ -197,9 +204,23 @@ impl BrokerHandle {
         plan.step.count += u64::from(part.count);
 
         if part.rest.is_none() && plan.write.remaining_references(cx) == 0 {
-            // The whole batch fits, but the write has no room for another one.
+            // The whole batch fits, but the write is now full, so end the step after it.
             return Some(header.last() + 1);
         }
         part.rest
     }
+}
+
+/// Adds a routed record to the write of a step.
+#[inline]
+fn add_routed_record(cx: &RequestContext<'_>, plan: &mut RelayPlan<'_>, routed: RoutedPublish) {
+    let log = plan.step.log;
+    // The partition has already applied the rules of the stream.
+    let stored_in = plan.is_stored.then_some(log);
+    let placement = Placement { log: stored_in, is_captured: true, ..Placement::default() };
+    let publish = plan.write.append_message(cx, routed, placement);
+    // A record that is not stored also keeps its place in the order of the log.
+    let batch = PendingBatch { log: Some(log), ..PendingBatch::new(vec![publish]) };
+    plan.write.push_publishes(batch);
+    plan.step.count += 1;
 }

@@ -13,7 +13,7 @@ use storage::{LogId, ReadError, WriteMode};
 
 use super::builder::WriteBuilder;
 use super::commit::receivers;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::publish::fan_out::LogCommit;
@@ -24,7 +24,7 @@ use crate::routing::router::Route;
 use crate::streams::StreamEvent;
 use crate::streams::transactions::{ReleaseStep, STEP_BYTES, cursor_op, read_step};
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Begins a step that `TransactionHandler::schedule_release` has scheduled.
     pub(crate) fn release(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
         let (subject, mut offsets) = match self.broker.lock().transactions.logs.get(&log) {
@@ -61,8 +61,9 @@ impl BrokerHandle {
         }
     }
 
-    /// Delivers the batches of a step, after the references of durable queues are stored.
-    /// `step` is `None` if its read has failed.
+    /// Passes on the batches of committed transactions that one step has read from `log`. They are
+    /// delivered after their references in durable queues are stored, together with the offset at
+    /// which the next step starts. `step` is `None` if the read has failed.
     pub(crate) fn on_release_read(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -80,22 +81,35 @@ impl BrokerHandle {
             let route = self.release_route(cx, log, &subject, batch.base);
             let durable = self.broker.lock().queues.durable_targets(&route.queues);
 
-            let base = batch.base.max(first);
-            let queues = durable.len() as u64;
-            let fitting_records =
-                (write.remaining_references(cx) as u64).checked_div(queues).unwrap_or(u64::MAX);
-            let batch_fits = fitting_records > batch.last - base;
+            let first_released = batch.base.max(first);
+            // Each record needs one reference per durable queue, and a write has a limited number
+            // of them. Leave a batch that does not fit for the next step, unless the write is still
+            // empty.
+            let references_per_record = durable.len() as u64;
+            let fitting_records = (write.remaining_references(cx) as u64)
+                .checked_div(references_per_record)
+                .unwrap_or(u64::MAX);
+            let batch_fits = fitting_records > batch.last - first_released;
             if !batch_fits && !write.ops.is_empty() {
-                next = base;
+                next = first_released;
                 break;
             }
 
-            // A batch takes several steps if many queues were bound after it was accepted.
-            let last = batch.last.min(base.saturating_add(fitting_records.saturating_sub(1)));
-            let index = |offset: u64| u32::try_from(offset - batch.base).unwrap_or(u32::MAX);
+            // Take the records that fit, and at least one. A batch exceeds a whole write if many
+            // queues were bound after it was accepted.
+            let last =
+                batch.last.min(first_released.saturating_add(fitting_records.saturating_sub(1)));
+            let index_in_batch =
+                |offset: u64| u32::try_from(offset - batch.base).unwrap_or(u32::MAX);
             let pending = PendingAppend::new(log, subject, batch.bytes, route);
-            let pending = PendingAppend { durable, ..pending.at(AppendRole::Released, base, last) };
-            write.push_batch(cx, pending, index(base)..index(last + 1), None);
+            let pending =
+                PendingAppend { durable, ..pending.at(AppendRole::Released, first_released, last) };
+            write.push_batch(
+                cx,
+                pending,
+                index_in_batch(first_released)..index_in_batch(last + 1),
+                None,
+            );
             if last < batch.last {
                 next = last + 1;
                 break;
@@ -103,6 +117,7 @@ impl BrokerHandle {
         }
 
         write.effect = WriteEffect::Release { log, next };
+        // Without queue references to store, deliver the batches at once.
         if write.ops.is_empty() {
             return self.on_written(cx, write.without_storing());
         }

@@ -1,18 +1,23 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
+//!
+//! A message that must wait reserves a slot in its publisher's reorder buffer. The slots are
+//! completed in any order, and released in the order of their reservation.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use broker_api::DeliveryTag;
+use broker_api::{DeliveryTag, Message};
 use model::record::Address;
+use storage::LogId;
 
 use super::reply::reply_to_publisher;
 use crate::broker::borrow::DeliveryHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::EventContext;
 use crate::context::ids::QueueId;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::event::EventKind;
-use crate::publish::pending::{AckKind, PendingPublish, QueueOrder};
+use crate::publish::pending::{AckKind, PendingPublish, QueueOrder, QueuedPublish};
 use crate::publish::reorder::{Publisher, SlotId};
 use crate::queues::dead_letters::count_lost_dead_letter;
 use crate::queues::dispatch::{PushResult, QueueTarget};
@@ -51,7 +56,7 @@ impl PushResults {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Keeps the place of a message among those of its publisher, or of the queue that has dropped it.
     pub(super) fn reserve_slot(&self, pending: &mut PendingPublish) {
         let source = pending.dead_letter().map(|dead| Publisher::Queue(dead.queue));
@@ -100,7 +105,8 @@ impl BrokerHandle {
         let mut rest = publishes.into_iter();
         while let Some(first) = rest.as_mut_slice().first_mut() {
             if let Some(slot) = first.reorder_slot() {
-                // Consecutive messages can share a slot, which is completed once for all of them.
+                // A message with a slot must keep its place among its publisher's messages.
+                // Consecutive messages can share a slot, so complete it once for all of them.
                 let count = rest
                     .as_slice()
                     .iter()
@@ -155,8 +161,8 @@ impl DeliveryHandler<'_> {
         }
     }
 
-    /// Puts a message into its queues unless it has entered them, and notes in it whether one of
-    /// them rejected it.
+    /// Puts a message into its queues unless it has entered them, and counts its drops. Afterwards,
+    /// `rejected` in `pending.queues` says whether the publish has failed because of a queue.
     pub(super) fn fill_queues(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -165,7 +171,8 @@ impl DeliveryHandler<'_> {
         if shared_route(&pending.route, pending.chained_routes()).shared
             && let Some((log, offset)) = pending.record.position()
         {
-            // The admin API finds a stream's record in queues by this position.
+            // Note the record's position in the message, because the admin API finds a stream's
+            // record in queues by it.
             pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
         }
 
@@ -177,9 +184,55 @@ impl DeliveryHandler<'_> {
         }
         queues.order = QueueOrder::Entered;
 
-        let message = &pending.message;
-        let is_admitted = queues.reservation.take().is_some();
-        let stored = queues.copy.position().or(pending.record.position());
+        // A message with a reservation has already been admitted by its queues.
+        let had_reservation = queues.reservation.take().is_some();
+        let stored_position = queues.copy.position().or(pending.record.position());
+        let results =
+            self.push_to_targets(cx, &pending.message, queues, stored_position, had_reservation);
+
+        // Decide whether the publisher gets an error.
+        let was_full_at_routing = queues.rejected;
+        let needs_all_queues = pending.ack == AckKind::AllQueues;
+        let is_received = results.any_accepted || has_other_receivers;
+        let has_no_copy = !is_received && stored_position.is_none();
+        queues.rejected |= results.any_rejected
+            || (results.any_out_of_memory && (needs_all_queues || has_no_copy));
+        // Report success if anything has received the message, unless the publisher needs all
+        // queues. Its retry would repeat the message for the stream and the other receivers.
+        if is_received && !needs_all_queues && pending.reply_to.is_some() {
+            queues.rejected = false;
+        }
+
+        // Count a stored dead letter as lost if its queues were deleted, because its write has
+        // already settled the original. If it had a reservation, the deletion has counted it.
+        let is_lost_to_deletion = results.any_deleted
+            && !is_received
+            && !had_reservation
+            && pending.record.log().is_some();
+        if is_lost_to_deletion && let Some(dead) = queues.dead_letter.as_deref() {
+            count_lost_dead_letter(cx, dead, "the destination queue was deleted");
+        }
+
+        // Count a drop by a full queue, unless the publisher is told of it.
+        let is_reported =
+            queues.rejected && pending.reply_to.is_some_and(|to| to.request_id.is_some());
+        let is_dropped = was_full_at_routing || results.dropped_by.is_some();
+        if is_dropped && !is_reported && !is_unreceived_dead_letter(pending) {
+            let queue = results.dropped_by.or_else(|| skipped_queue(pending));
+            self.count_unreported_drop(cx, queue, &pending.message.address);
+        }
+    }
+
+    /// Pushes a message to each of its queues. `stored` is the position of its record, if any.
+    #[inline]
+    fn push_to_targets(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        queues: &mut QueuedPublish,
+        stored: Option<(LogId, u64)>,
+        is_admitted: bool,
+    ) -> PushResults {
         let mut results = PushResults::default();
         for QueueTarget { queue, priority, offset, .. } in &queues.durable {
             let entry = QueueEntry::stored(message, stored, *offset, *priority);
@@ -190,44 +243,13 @@ impl DeliveryHandler<'_> {
             results.add(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
         }
         if results.any_deleted {
-            // The deletion has not seen the message, so its publisher must learn that it is unrouted.
+            // Remove deleted queues from the targets, so that the reply does not count them as
+            // receivers.
             for targets in [&mut queues.durable, &mut queues.transient] {
                 targets.retain(|target| self.queues.get(target.queue).is_some());
             }
         }
-
-        let was_full_at_routing = queues.rejected;
-        let needs_all_queues = pending.ack == AckKind::AllQueues;
-        let is_received = results.any_accepted || has_other_receivers;
-        let is_lost = !is_received && stored.is_none();
-        queues.rejected |=
-            results.any_rejected || (results.any_out_of_memory && (needs_all_queues || is_lost));
-        // A publisher that does not address queues must not fail because one of them is full. Its
-        // retry would repeat the message for the stream and for the other receivers.
-        if is_received && !needs_all_queues && pending.reply_to.is_some() {
-            queues.rejected = false;
-        }
-
-        // The original is settled with the write. A deletion has counted the copies with a reservation.
-        let is_gone =
-            results.any_deleted && !is_received && !is_admitted && pending.record.log().is_some();
-        if is_gone && let Some(dead) = queues.dead_letter.as_deref() {
-            count_lost_dead_letter(cx, dead, "the destination queue was deleted");
-        }
-
-        let is_reported =
-            queues.rejected && pending.reply_to.is_some_and(|to| to.request_id.is_some());
-        // `finish_dead_letter` counts a dead letter that nothing receives.
-        let is_lost_letter = || {
-            pending.dead_letter().is_some_and(|dead| !dead.is_kept)
-                && pending.record.log().is_none()
-                && pending.receivers() == 0
-        };
-        let is_dropped = was_full_at_routing || results.dropped_by.is_some();
-        if is_dropped && !is_reported && !is_lost_letter() {
-            let queue = results.dropped_by.or_else(|| skipped_queue(pending));
-            self.count_unreported_drop(cx, queue, &pending.message.address);
-        }
+        results
     }
 
     /// Counts and logs a message that a full queue has rejected without the knowledge of its
@@ -238,14 +260,23 @@ impl DeliveryHandler<'_> {
         queue: Option<QueueId>,
         to: &Address,
     ) {
-        let site = match queue.and_then(|id| self.queues.get(id)) {
-            Some(queue) => DropSite::Queue(&queue.declaration.name),
-            None => DropSite::Address(to),
+        let location = match queue.and_then(|id| self.queues.get(id)) {
+            Some(queue) => DropLocation::Queue(&queue.declaration.name),
+            None => DropLocation::Address(to),
         };
         let reason = "the queue is full, and the publisher is not told; consume faster, or raise \
                       the length limit of the queue";
-        count_drops(cx, DropKind::QueueFull, 1, site, reason);
+        count_drops(cx, DropKind::QueueFull, 1, location, reason);
     }
+}
+
+/// Returns `true` for a dead letter that nothing keeps, stores or receives.
+/// `finish_dead_letter` counts its loss, so it must not also count as a drop.
+#[inline]
+fn is_unreceived_dead_letter(pending: &PendingPublish) -> bool {
+    pending.dead_letter().is_some_and(|dead| !dead.is_kept)
+        && pending.record.log().is_none()
+        && pending.receivers() == 0
 }
 
 /// Returns a queue of a message's route that was left out, because it was full before the write.

@@ -8,7 +8,7 @@ use model::record::Address;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::publish::pending::{AckKind, PendingPublish};
 use crate::request_context::RequestContext;
 use crate::routing::router::shared_route;
@@ -32,8 +32,8 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
 
     let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
     let published = Published { matched: pending.receivers(), queues };
-    // The reply for a record in a relay log waits until the partition has stored it, so that the
-    // publisher can read its own write (ADR 92).
+    // A relay log holds records for a partition on another shard. Hold the reply until that
+    // partition has stored the record, so that the publisher can read its own write (ADR 92).
     if let Some((log, offset)) = pending.record.position()
         && cx.shared.shards.is_relay_log(log)
     {
@@ -58,7 +58,8 @@ pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
 
-    // In the stream of a site, a message without an id can be a request to a subscriber.
+    // In the stream of an edge site, a message without an id can be a request to a subscriber.
+    // Report its responders too.
     let may_be_request = is_site_stream(&stream.name)
         && message
             .record
@@ -105,7 +106,7 @@ pub(super) fn reject_publish(
     }
 
     let kind = if is_answered { DropKind::Rejected } else { DropKind::RejectedSilently };
-    count_drops(cx, kind, 1, DropSite::Address(to), &rejection.to_string());
+    count_drops(cx, kind, 1, DropLocation::Address(to), &rejection.to_string());
     cx.reject(reply_to, rejection);
 }
 
@@ -124,9 +125,9 @@ pub(super) fn reject_write(
 pub(super) fn reject_batch(
     cx: &mut RequestContext<'_>,
     reply_to: ReplyTo,
-    site: DropSite<'_>,
+    location: DropLocation<'_>,
     rejection: RequestError,
 ) {
-    count_drops(cx, DropKind::Rejected, 1, site, &rejection.to_string());
+    count_drops(cx, DropKind::Rejected, 1, location, &rejection.to_string());
     cx.reject(reply_to, rejection);
 }

@@ -5,8 +5,8 @@ use model::record::{DeliveryGuarantee, Record};
 use model::subject::Subject;
 use storage::LogId;
 
-use crate::broker::handle::BrokerHandle;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::broker::handle::TenantHandle;
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, PublishOrigin};
 use crate::request_context::RequestContext;
 use crate::routing::target::{TargetStream, is_private};
@@ -25,7 +25,7 @@ pub(crate) struct CommittedRecord {
     pub(crate) republished: u8,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Republishes the record of a publish, if its stream asks for that.
     pub(super) fn republish_published(
         &mut self,
@@ -65,7 +65,8 @@ impl BrokerHandle {
             return;
         };
 
-        // A publisher must not reach a private subject through a wildcard of the destination.
+        // Drop the copy if it has been republished too often, or if only a wildcard has made its
+        // subject private. A publisher must not reach a private subject in that way.
         let is_unintended = to.is_private() && !is_private(rule.transform.destination());
         if is_unintended || position.republished >= REPUBLISHED_MAX {
             let reason = if is_unintended {
@@ -73,8 +74,8 @@ impl BrokerHandle {
             } else {
                 "it was republished too often; remove the cycle from the republish rules"
             };
-            let site = DropSite::Stream(&stream.name);
-            return count_drops(cx, DropKind::RejectedSilently, 1, site, reason);
+            let location = DropLocation::Stream(&stream.name);
+            return count_drops(cx, DropKind::RejectedSilently, 1, location, reason);
         }
 
         let origin = RecordOrigin {
@@ -86,20 +87,31 @@ impl BrokerHandle {
             previous: position.previous,
             headers_only: rule.headers_only,
         };
-        let mut protocols = cx.shared.protocols.0.iter();
-        let annotated = protocols.find_map(|protocol| protocol.republished(&origin, stored));
-        let mut record = annotated.unwrap_or_else(|| stored.clone());
-
-        if rule.headers_only {
-            record.value = Some(bytes::Bytes::new());
-        }
-        if let Some(properties) = &mut record.properties {
-            properties.reply_to = None;
-        }
-        record.retain = false;
-        record.timestamp_ms = cx.now.unix_ms;
+        let record = republished_record(cx, &origin, stored);
 
         let options = PublishOptions::of(PublishOrigin::Republished(position.republished + 1));
         self.publish_admitted(cx, None, options, Publish::new(stream.address_of(to), record));
     }
+}
+
+/// Returns the copy of a stored record that is republished. A protocol can add its origin.
+#[inline]
+fn republished_record(
+    cx: &RequestContext<'_>,
+    origin: &RecordOrigin<'_>,
+    stored: &Record,
+) -> Record {
+    let mut protocols = cx.shared.protocols.0.iter();
+    let annotated = protocols.find_map(|protocol| protocol.republished(origin, stored));
+    let mut record = annotated.unwrap_or_else(|| stored.clone());
+
+    if origin.headers_only {
+        record.value = Some(bytes::Bytes::new());
+    }
+    if let Some(properties) = &mut record.properties {
+        properties.reply_to = None;
+    }
+    record.retain = false;
+    record.timestamp_ms = cx.now.unix_ms;
+    record
 }

@@ -1,4 +1,7 @@
 //! Retries the publishes that were blocked, whose write has failed, or whose condition needs a lookup.
+//!
+//! The buffer of a site is the stream in which an edge server keeps messages until it has uploaded
+//! them.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +13,7 @@ use storage::SubmitError;
 use super::delayed::drop_due;
 use super::reply::reject_publish;
 use super::route::RoutedPublish;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::{add, set};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
@@ -27,8 +30,10 @@ pub(super) const RETRIES_MAX: u8 = 3;
 /// Maximum number of publishes retried per event-loop iteration.
 const BURST: usize = 256;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Looks up the subjects of a condition that the engine could not evaluate, and then retries.
+    ///
+    /// The publish is rejected instead if it has used up its retries.
     pub(super) fn resolve_condition(&self, cx: &mut RequestContext<'_>, pending: PendingPublish) {
         let options = pending.options().filter(|options| options.origin.retries() < RETRIES_MAX);
         let expected = options
@@ -45,7 +50,8 @@ impl BrokerHandle {
         };
         let filters = [stored.as_ref().map(Filter::literal), Some(filter)];
         cx.load(pending.size(), move |engine, _| {
-            // The engine remembers the offsets that it finds. After a read error, the retry fails.
+            // Ignore the results: the engine remembers the offsets that it finds for the retry.
+            // After a read error, the retry fails.
             for filter in filters.iter().flatten() {
                 let _ = engine.subjects(log, filter, None, storage::CONDITION_SUBJECTS_MAX);
             }
@@ -85,16 +91,22 @@ impl BrokerHandle {
         let rejection = write_error(error);
         let is_site_buffer_full = matches!(error, SubmitError::Limit(_))
             && pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM);
-        // A delayed message has been acknowledged, so it waits for room in the buffer of a site.
+        // The buffer in which an edge site keeps messages for its hub is full. That must not stop
+        // local traffic, so deliver the message without storing it. A scheduled message waits for
+        // room instead, because it has been acknowledged.
         if is_site_buffer_full && options.scheduled().is_none() {
+            // Report success if an error would cut the publisher off from its local receivers.
             let reports_success = needs_success(pending, &options);
             if visibility == Visibility::AtCommit {
                 self.deliver_unbuffered(cx, pending);
             }
+            // Count the rejections that no publisher notices.
             if reports_success || options.due.is_some() || is_unconfirmed(pending) {
                 cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
             }
 
+            // `due` is set for a delayed message whose time has come. It has no publisher to
+            // answer.
             if options.due.is_some() {
                 let reason = "the sync buffer is full; its local receivers get it";
                 return drop_due(cx, &pending.message.address, options.due, &reason);
@@ -107,11 +119,14 @@ impl BrokerHandle {
             }
         }
 
+        // From here on, the publish is blocked or rejected. That includes a message which was
+        // delivered above, if its publisher can be told of the error.
         if is_delivered_anyway(&options, &rejection) {
             self.deliver_unstored(cx, &pending.message, &pending.route, pending.chained_routes());
         }
         if visibility == Visibility::BeforeCommit {
-            // The subscribers already have the message, so it must not be delivered below.
+            // Bypass `handle_no_capacity`, which could deliver the message to its subscribers a
+            // second time.
             return self.block_or_reject(
                 cx,
                 pending.reply_to,
@@ -121,16 +136,7 @@ impl BrokerHandle {
             );
         }
 
-        let must_store = pending.durable_queues().iter().any(|target| target.store_all);
-        let routed = RoutedPublish {
-            reply_to: pending.reply_to,
-            message: pending.message.clone(),
-            route: pending.route.clone(),
-            targets: QueueTargets { must_store, ..QueueTargets::default() },
-            chained_routes: pending.chained_routes().to_vec(),
-            dead_letter: None,
-        };
-        self.handle_no_capacity(cx, routed, options, rejection);
+        self.handle_no_capacity(cx, without_queues(pending), options, rejection);
     }
 
     /// Delivers a message that the full buffer of a site has rejected. Its queues keep it in memory.
@@ -142,7 +148,8 @@ impl BrokerHandle {
         // The reservation does not cover the memory of a transient message.
         queues.reservation = None;
         self.broker.lock().delivery_handler().fill_queues(cx, pending);
-        // The slots of a failed write are freed later.
+        // `fill_queues` has overwritten the slot. Restore it, so that it is freed with the others
+        // of the failed write.
         if let Some(slot) = slot {
             pending.queues_mut().order = QueueOrder::Slot(slot);
         }
@@ -151,7 +158,8 @@ impl BrokerHandle {
     /// Retries this worker's blocked publishes while capacity is available.
     pub(crate) fn retry_blocked(&mut self, cx: &mut RequestContext<'_>) {
         for _ in 0..BURST {
-            // A publish for a full relay log would be blocked again at once, without end.
+            // Stop while storage rejects writes or too many records wait for another shard. A
+            // publish would be blocked again at once, and be retried without end.
             if cx.shared.resources.storage_error().is_some() || cx.shared.forwarding.has_backlog() {
                 return;
             }
@@ -170,7 +178,22 @@ impl BrokerHandle {
                 PublishOptions { sequence, ..PublishOptions::of(PublishOrigin::Unblocked) };
             self.publish_admitted(cx, Some(reply_to), options, waiting.publish);
         }
+        // More publishes may be blocked. Continue in a later event, so that other work can run.
         cx.post(cx.worker, LimitEvent::RetryBlocked);
+    }
+}
+
+/// Rebuilds the routed publish of a failed write. Of its queues, it keeps only whether one of
+/// them requires storage.
+fn without_queues(pending: &PendingPublish) -> RoutedPublish {
+    let must_store = pending.durable_queues().iter().any(|target| target.store_all);
+    RoutedPublish {
+        reply_to: pending.reply_to,
+        message: pending.message.clone(),
+        route: pending.route.clone(),
+        targets: QueueTargets { must_store, ..QueueTargets::default() },
+        chained_routes: pending.chained_routes().to_vec(),
+        dead_letter: None,
     }
 }
 

@@ -1,4 +1,7 @@
 //! Step 1 of the publish path: finds the subscribers, queues and target stream of a message.
+//!
+//! The chained routes of a message are the further routes that its headers select. Its shared route
+//! is the one on the shared exchange, which decides the stream that captures it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,17 +12,16 @@ use broker_api::{
     RequestError, Unroutable, detach_record,
 };
 use bytes::Bytes;
-use hashbrown::HashSet;
 use model::log_throttle::LogThrottle;
-use model::record::{Address, Exchange, Record};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 
 use super::reply::{reject_publish, too_large};
+use super::select_queues::select_or_spill;
 use crate::auth::permissions::{describe_address, is_inbox};
 use crate::auth::principal::Principal;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::select_or_spill;
-use crate::broker::state::BrokerState;
+use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::message::{detach, detached_address, remove_reply_address, replies_to_inbox};
@@ -31,9 +33,8 @@ use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::queues::room::QueueGrowth;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
-use crate::routing::exchange_rules::BindingDestination;
+use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::groups::is_shared_queue;
-use crate::routing::headers::RoutingHeaders;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::router::{Route, count_receivers, shared_route};
 
@@ -84,7 +85,7 @@ impl RoutedPublish {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the route of a publish.
     #[inline(always)]
     pub(crate) fn route_of(&mut self, cx: &RequestContext<'_>, publish: &Publish) -> Arc<Route> {
@@ -95,8 +96,8 @@ impl BrokerHandle {
         if publish.retain_only { Arc::new(route.for_retaining()) } else { route }
     }
 
-    /// Applies a route to a message and decides whether it must be stored. `found` is the result of an
-    /// earlier [`Self::find_queues`], which has also checked the exchange.
+    /// Applies a route to a message and decides whether it must be stored. `found_queues` is the
+    /// result of an earlier [`Self::find_queues`], which has also checked the exchange.
     #[inline(always)]
     pub(crate) fn route_publish(
         &mut self,
@@ -105,13 +106,15 @@ impl BrokerHandle {
         options: PublishOptions,
         publish: Publish,
         route: &Arc<Route>,
-        found: Option<&[FoundQueue]>,
+        found_queues: Option<&[FoundQueue]>,
     ) -> RouteOutcome {
         let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         let conn = reply_to.map(|to| to.conn);
         let mut message = Arc::new(Message::new(publish.to, publish.record, conn));
-        if reply_to.is_some()
-            && found.is_none()
+        let is_from_client = reply_to.is_some();
+        let is_exchange_checked = found_queues.is_some();
+        if is_from_client
+            && !is_exchange_checked
             && let Err(rejection) = self.check_exchange(route, &message.address)
         {
             reject_publish(cx, reply_to, &message.address, rejection);
@@ -120,8 +123,8 @@ impl BrokerHandle {
 
         let (mut queues, chained_routes) =
             resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
-        if let Some(found) = found {
-            queues = Cow::Owned(self.with_found_queues(&queues, found));
+        if let Some(found_queues) = found_queues {
+            queues = Cow::Owned(self.with_found_queues(&queues, found_queues));
         }
         let shared = shared_route(route, &chained_routes);
         if let Some(stream) = &shared.stream {
@@ -149,16 +152,17 @@ impl BrokerHandle {
             );
         }
 
-        // Such a message waits for the disk, is queued or is retained.
-        let is_kept = !queues.is_empty()
+        // Deliver the message at once, unless it outlives this request or can need a write: for
+        // session state, to remove the row of a delayed message (`due`), or to renew a lease.
+        let outlives_request = !queues.is_empty()
             || shared.stream.is_some()
             || message.record.retain
             || message.record.is_persistent();
         let may_write = extras.session_state.is_some()
             || options.due.is_some()
             || shared.capture_lease.is_some();
-        if !is_kept && !may_write {
-            defer_certificate(cx, route, &message, &options);
+        if !outlives_request && !may_write {
+            defer_birth_certificate(cx, route, &message, &options);
             return RouteOutcome::Live { message, chained_routes };
         }
 
@@ -177,21 +181,18 @@ impl BrokerHandle {
             }
         };
 
-        if ack_level == AckLevel::Captured
-            && route.answers_requests()
-            && route.receivers() == 0
-            && replies_to_inbox(&unshared.record)
-        {
-            // This saves copying an address that nobody will see.
+        // Remove a reply address that no receiver needs, which saves copying it.
+        if ack_level == AckLevel::Captured && is_answered_only_by_stream(route, unshared) {
             remove_reply_address(&mut unshared.record);
         }
-        if is_kept {
+        if outlives_request {
+            // Copy the message out of the connection's read buffer.
             detach_routed(unshared, route);
         }
         if shared.stores_sender {
             self.add_sender(cx, unshared);
         }
-        defer_certificate(cx, route, &message, &options);
+        defer_birth_certificate(cx, route, &message, &options);
 
         let route = route.clone();
         RouteOutcome::Persist(
@@ -212,15 +213,15 @@ impl BrokerHandle {
         mut unroutable: Unroutable,
         options: &PublishOptions,
     ) {
-        let has_meter = !is_for_subscribers(to);
-        if has_meter && options.due.is_some() {
+        let is_counted_by_exchange = !is_for_subscribers(to);
+        if is_counted_by_exchange && options.due.is_some() {
             // The publisher of a delayed message cannot be told any more.
             unroutable = Unroutable::Dropped;
         }
 
         if unroutable != Unroutable::Ignored && has_no_readers(route, chained_routes) {
             self.broker.lock().count_unroutable(cx, self.broker.tenant(), to, unroutable);
-        } else if has_meter {
+        } else if is_counted_by_exchange {
             self.broker.lock().count_publish(cx, counted_exchange(to), 0);
         }
     }
@@ -238,7 +239,8 @@ impl BrokerHandle {
         if queues.is_empty() {
             return Ok(QueueTargets::default());
         }
-        // A stored message waits for its commit, which must not delay subscribers.
+        // A queue that is short of memory can spill a transient message to disk. Allow that only
+        // without subscribers, because they would have to wait for the commit.
         let can_spill = !message.record.is_persistent() && subscribers == 0;
         let state = &mut *self.broker.lock();
         if options.is_counted() {
@@ -343,6 +345,7 @@ impl BrokerHandle {
             return self.route(cx, address);
         }
 
+        // If the address or the first extra one is a queue, only the named queues get the message.
         let names_queues = matches!(extra, [Address::Queue(_), ..]);
         let extra = extra.iter().take(EXTRA_ADDRESSES_MAX);
         let (exchange, subject) = match address {
@@ -352,6 +355,7 @@ impl BrokerHandle {
             }
         };
 
+        // Otherwise only the extra subjects in the message's own exchange count.
         let subjects: Vec<&Subject> = extra
             .filter_map(|to| match to {
                 Address::Subject(extra_exchange, subject) if extra_exchange == exchange => {
@@ -407,6 +411,7 @@ impl BrokerHandle {
     ) {
         let Some(properties) = &message.record.properties else { return };
         let Some(reply_to) = &properties.reply_to else { return };
+        // A plain inbox without correlation data needs no alias.
         if is_inbox(reply_to) && properties.correlation.is_none() {
             return;
         }
@@ -435,6 +440,12 @@ impl BrokerHandle {
     }
 }
 
+/// Returns `true` for a request that its stream answers and nothing else on the route receives.
+#[inline]
+fn is_answered_only_by_stream(route: &Route, message: &Message) -> bool {
+    route.answers_requests() && route.receivers() == 0 && replies_to_inbox(&message.record)
+}
+
 /// Returns `true` for a subject outside the declared exchanges. Such a message is counted only if it
 /// reaches a queue, so that publishing to subscribers takes no lock.
 #[inline(always)]
@@ -460,7 +471,7 @@ pub(super) fn has_no_readers(route: &Route, chained_routes: &[Arc<Route>]) -> bo
         && shared.capture_lease.is_none()
 }
 
-impl BrokerState {
+impl TenantState {
     /// Counts a message that nothing receives. An exchange can have no bindings on purpose, so only
     /// its 1st, 2nd, 4th, 8th, ... drop is logged.
     #[cold]
@@ -480,9 +491,10 @@ impl BrokerState {
         };
         add(counter, 1);
 
-        // A reply is published to the default exchange.
+        // Count a reply to an inbox for the default exchange, which `None` stands for.
         let exchange = if is_inbox(to) { None } else { counted_exchange(to) };
-        self.count_publish(cx, exchange, 0);
+        let queue_count = 0;
+        self.count_publish(cx, exchange, queue_count);
         let count = self.queues.traffic.count_unroutable(cx.now.unix_ms, exchange, to, event);
 
         if unroutable == Unroutable::Dropped
@@ -525,7 +537,7 @@ fn unshared(message: &mut Arc<Message>) -> &mut Message {
 
 /// Requests the certificate of a message that is a Sparkplug birth.
 #[inline(always)]
-fn defer_certificate(
+fn defer_birth_certificate(
     cx: &mut RequestContext<'_>,
     route: &Route,
     message: &Arc<Message>,
@@ -543,57 +555,6 @@ fn detach_routed(message: &mut Message, route: &Route) {
         return detach_record(&mut message.record);
     }
     detach(message);
-}
-
-/// Evaluates the conditional bindings of a route. Returns all target queues and the routes of the
-/// exchanges reached through matching bindings. Without a `record`, an exchange that selects one
-/// binding follows all of them.
-#[inline(always)]
-pub(crate) fn resolve_header_bindings<'a>(
-    route: &'a Route,
-    routing_headers: &[(Bytes, Bytes)],
-    record: Option<&Record>,
-) -> (Cow<'a, [QueueId]>, Vec<Arc<Route>>) {
-    if route.conditional.is_empty() {
-        return (Cow::Borrowed(&route.queues), Vec::new());
-    }
-    let (queues, chained_routes) = follow_conditional_bindings(route, routing_headers, record);
-    (Cow::Owned(queues), chained_routes)
-}
-
-fn follow_conditional_bindings(
-    route: &Route,
-    routing_headers: &[(Bytes, Bytes)],
-    record: Option<&Record>,
-) -> (Vec<QueueId>, Vec<Arc<Route>>) {
-    let headers = RoutingHeaders::new(routing_headers);
-    let mut queues = route.queues.clone();
-    let mut chained_routes = Vec::new();
-    let mut reached = HashSet::new();
-    let mut unvisited = vec![route];
-
-    while let Some(part) = unvisited.pop() {
-        for destination in part.conditional.iter().flat_map(|rule| rule.select(&headers, record)) {
-            match destination {
-                BindingDestination::Queue(queue) => queues.push(*queue),
-                BindingDestination::Exchange(exchange) => {
-                    let is_first_visit = reached.insert(exchange);
-                    if !is_first_visit {
-                        continue;
-                    }
-                    // An exchange without a chained route is already part of the main route.
-                    let Some(next_hop) = route.chained.get(exchange) else { continue };
-                    queues.extend(&next_hop.queues);
-                    chained_routes.push(next_hop.clone());
-                    unvisited.push(next_hop);
-                }
-            }
-        }
-    }
-
-    queues.sort_unstable();
-    queues.dedup();
-    (queues, chained_routes)
 }
 
 /// Returns `true` if a queue gets a stored reference to a message.

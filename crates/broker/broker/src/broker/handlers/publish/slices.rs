@@ -1,4 +1,7 @@
 //! Delivers the queued broadcasts in slices (ADR 49).
+//!
+//! A broadcast is a message with very many subscribers, and a slice is a part of its route. A
+//! session is parked when it has read its log up to a broadcast that is not finished.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +10,7 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use super::broadcast::{charge, target_of};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::connections::ConnectionStates;
 use crate::context::EventContext;
 use crate::event::BroadcastEvent;
@@ -24,7 +27,9 @@ const UNPARKED_MAX: usize = 64;
 /// The message bytes that count as one more delivery.
 const STEP_BYTES: usize = 16 << 10;
 
-impl BrokerHandle {
+impl TenantHandle {
+    /// Handles the events by which workers pass on broadcasts and pace their slices. After a slice,
+    /// the delivering worker sends `Confirm` to all workers, and each answers with `Confirmed`.
     pub(crate) fn on_broadcast_event(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -33,11 +38,13 @@ impl BrokerHandle {
         match event {
             BroadcastEvent::Forwarded(pending) => {
                 self.enqueue_delivery(cx, &pending, &pending.route, None);
+                // Release the memory that was charged for forwarding the message.
                 charge(cx, pending.size(), 0);
             }
             BroadcastEvent::Barrier(barrier) => self.on_barrier(cx, barrier),
             BroadcastEvent::EndWrite(ticket) => self.end_write(cx, ticket),
-            // A worker confirms a slice after the given number of its own iterations.
+            // Delay the answer by `iterations` iterations of this worker's event loop: post the
+            // event to this worker again until the count reaches 0.
             BroadcastEvent::Confirm { worker, iterations: 0 } => {
                 cx.post(worker, BroadcastEvent::Confirmed)
             }
@@ -52,49 +59,68 @@ impl BrokerHandle {
         }
     }
 
-    /// Delivers about one slice. The next step follows when all workers have taken its deliveries
-    /// from their queues, so that none of them gets many slices in one iteration.
+    /// Delivers queued broadcasts up to the work of about one slice. It is called again when all
+    /// workers have confirmed these deliveries, so that none of them gets many slices in one
+    /// iteration.
     fn continue_broadcasts(&mut self, cx: &mut RequestContext<'_>) {
         let slice_size = cx.shared.router.read().slice_size.0;
-        let mut credit = slice_size;
-        while credit > 0 && !self.broadcasts.is_empty() {
-            // The queue is moved out, because a delivery borrows the whole handle.
-            let mut broadcasts = std::mem::take(&mut self.broadcasts);
-            if let Some(Slice { route: mut slice, messages, is_last }) = broadcasts.next_slice() {
-                // A message with members has a route of its own, so it is alone in its batch.
-                if is_last && !messages[0].members.is_empty() {
-                    slice = self.route_to_members(cx, &messages[0]);
-                }
-
-                let receivers = count_receivers(&slice, &[], 0) as usize;
-                let sizes = messages.iter().map(|queued| queued.message.record.size());
-                let cost: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
-                credit = credit.saturating_sub(cost * (1 + receivers));
-
-                self.update_slice(cx, &messages[0].message, &mut slice);
-                for queued in messages.iter() {
-                    self.deliver_queued(cx, queued, &slice);
-                }
-            }
-            self.broadcasts = broadcasts;
+        let mut remaining_work = slice_size;
+        while remaining_work > 0 && !self.broadcasts.is_empty() {
+            // The last slice can cost more than the remaining credit.
+            remaining_work = remaining_work.saturating_sub(self.deliver_next_slice(cx));
             self.finish_batch(cx);
         }
 
+        // Resume a limited number of the sessions that have waited for a broadcast.
         let sessions_left = self.broadcasts.unparked.len().saturating_sub(UNPARKED_MAX);
         for id in self.broadcasts.unparked.split_off(sessions_left) {
             cx.post(self.worker, SessionEvent::Resume(id));
         }
 
+        // If work remains, ask every worker for a confirmation. The last one calls this function
+        // again.
         self.broadcasts.unconfirmed = 0;
         if !self.broadcasts.is_empty() || sessions_left > 0 {
             cx.sink.flush();
             let workers = cx.shared.workers.load(Ordering::Relaxed);
             self.broadcasts.unconfirmed = workers;
+            // Each worker delays its confirmation by this many iterations of its event loop, in
+            // proportion to its share of a slice.
             let iterations = slice_size / (usize::from(workers) * READS_PER_ITERATION);
             for worker in 0..workers {
                 cx.post(worker, BroadcastEvent::Confirm { worker: self.worker, iterations });
             }
         }
+    }
+
+    /// Delivers the next slice of the queued broadcasts, and returns the units of work done.
+    #[inline]
+    fn deliver_next_slice(&mut self, cx: &mut RequestContext<'_>) -> usize {
+        let mut work_done = 0;
+        // Take the broadcasts out of `self` until the end, because a delivery borrows all of
+        // `self`.
+        let mut broadcasts = std::mem::take(&mut self.broadcasts);
+        if let Some(Slice { route: mut slice, messages, is_last }) = broadcasts.next_slice() {
+            // The last slice goes to the chosen members of groups. Only the first message is
+            // checked, because a message with members is alone in its batch.
+            if is_last && !messages[0].members.is_empty() {
+                slice = self.route_to_members(cx, &messages[0]);
+            }
+
+            // A message costs one unit of work, and one more per `STEP_BYTES` of its size. That is
+            // charged once for the message itself and once for each receiver.
+            let receivers = count_receivers(&slice, &[], 0) as usize;
+            let sizes = messages.iter().map(|queued| queued.message.record.size());
+            let work_per_receiver: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
+            work_done = work_per_receiver * (1 + receivers);
+
+            self.update_slice(cx, &messages[0].message, &mut slice);
+            for queued in messages.iter() {
+                self.deliver_queued(cx, queued, &slice);
+            }
+        }
+        self.broadcasts = broadcasts;
+        work_done
     }
 
     /// Returns the route to the chosen group members of a message. A member that has left is
@@ -145,11 +171,13 @@ impl BrokerHandle {
         }
     }
 
-    /// Releases what the oldest batch has kept waiting, if it is finished.
+    /// Removes the oldest batch of broadcasts if all of its slices are delivered. This frees its
+    /// memory, and continues the sessions, publishers and barriers that have waited for it.
     fn finish_batch(&mut self, cx: &mut RequestContext<'_>) {
         let Some(batch) = self.broadcasts.take_finished() else { return };
-        // Messages can be held behind the tickets. Unsubscribe requests must wait until those are
-        // forwarded, so the charge stays above zero for that long.
+        // A ticket holds back the later messages of a publisher until it is returned below.
+        // Unsubscribe requests must wait until those messages are forwarded. So start a barrier, an
+        // event that visits all workers: until it ends, broadcasts still count as in progress.
         if self.broadcasts.is_empty() && !batch.tickets.is_empty() {
             self.start_barrier(cx, None);
         }
@@ -190,7 +218,7 @@ fn retain_subscribed(
         let Some(session) = sessions.get(*id) else { return false };
         let filter_of =
             |number| session.subscriptions.get(&number).map(|subscription| &subscription.filter);
-        // Nothing is sent to an offline session.
+        // Keep an offline session without a check, because nothing is sent to it.
         session.owner.is_none() || retain_numbers(numbers, |number| is_match(filter_of(number)))
     });
 }

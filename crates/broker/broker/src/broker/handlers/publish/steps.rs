@@ -9,17 +9,17 @@ use super::order::publisher_of;
 use super::persist::{PlannedWrite, has_copies};
 use super::reply::reply_to_publisher;
 use super::route::{RouteOutcome, RoutedPublish};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::publish::batch::PendingBatch;
 use crate::publish::durability::{ReplyTime, Visibility};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers, shared_route};
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Publishes a message that has passed the limit checks.
     pub(crate) fn publish_admitted(
         &mut self,
@@ -80,7 +80,7 @@ impl BrokerHandle {
         routed: RoutedPublish,
         options: PublishOptions,
     ) {
-        // The batch has earlier messages, which must be written first.
+        // Submit the open batch first, because its messages were published before this one.
         self.submit_batch(cx.sink);
         if let Some(reply_to) = routed.reply_to
             && has_copies(&routed, &options)
@@ -99,6 +99,8 @@ impl BrokerHandle {
             return self.finish_unwritten(cx, pending);
         }
 
+        // Deliver a message that need not wait for its commit. It also enters its queues now,
+        // unless a reorder slot keeps it behind earlier messages of its publisher.
         if visibility == Visibility::BeforeCommit {
             self.deliver_or_hold(cx, &pending);
             if pending.queues.is_some() && pending.reorder_slot().is_none() {
@@ -107,7 +109,7 @@ impl BrokerHandle {
         }
         if durability.reply == ReplyTime::AfterRouting {
             reply_to_publisher(cx, &pending);
-            // The commit must not cause a second reply.
+            // Remove the request id, so that the commit does not cause a second reply.
             pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
         }
 
@@ -139,13 +141,15 @@ impl BrokerHandle {
         let chained_routes = &routed.chained_routes[..];
         let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
 
-        // The publisher gets no error if a subscriber has the message, but its queues do not.
+        // The queues lose the message in any case, so count a drop. The publisher gets an error
+        // only if no subscriber has the message either.
         let is_told = matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
         let kind = if is_told { DropKind::Rejected } else { DropKind::RejectedSilently };
-        let site = DropSite::Address(&routed.message.address);
-        count_drops(cx, kind, 1, site, &rejection.to_string());
+        let location = DropLocation::Address(&routed.message.address);
+        count_drops(cx, kind, 1, location, &rejection.to_string());
 
         if let Some(source) = options.due {
+            // A delayed message has no publisher to answer. Remove its stored row.
             cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
         } else if let Some(reply_to) = reply_to {
             if matched == 0 {

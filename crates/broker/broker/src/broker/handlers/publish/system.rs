@@ -11,18 +11,19 @@ use model::subject::Subject;
 use storage::{SubmitError, WriteMode};
 
 use super::builder::WriteBuilder;
-use super::route::{RoutedPublish, resolve_header_bindings};
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::queue::select_queues;
+use super::route::RoutedPublish;
+use super::select_queues::select_queues;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::sink::NullSink;
 use crate::presence::WaitingEvent;
 use crate::publish::pending::PublishOptions;
 use crate::publish::write::WriteEffect;
 use crate::request_context::RequestContext;
+use crate::routing::conditional::resolve_header_bindings;
 
-impl Broker {
+impl TenantBroker {
     /// Submits the events that are still waiting at shutdown, such as those of the last disconnects.
     pub(crate) fn flush_client_events(self: &Arc<Self>, now: Now) {
         let mut handle = self.new_handle(0);
@@ -33,9 +34,10 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
-    /// Stores the next client events together with the rows of their clients. Returns `true` if it has
-    /// submitted a write. For `is_last`, see [`crate::presence::Presence::begin_write`].
+impl TenantHandle {
+    /// Stores the next client events together with the rows of their clients. Returns `true` if it
+    /// has submitted a write. It does nothing while an earlier write is in flight, unless `is_last`
+    /// says that the tenant broker is about to end.
     pub(crate) fn write_client_events(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -56,7 +58,8 @@ impl BrokerHandle {
                 Some(event) => self.plan_event(cx, &mut write, event),
                 None => Ok(()),
             };
-            // The write has reached its limit of queue references.
+            // Leave an event that does not fit for the next write. If even the first event fails,
+            // store only its row, so that the later events are not blocked.
             if result.is_err() && planned > 0 {
                 break;
             }
@@ -84,11 +87,14 @@ impl BrokerHandle {
 
         let mut message = Message::new(publish.to, publish.record, None);
         let route = self.route(cx, &message.address);
-        let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
+        let routing_headers = &[];
+        let (queues, chained_routes) =
+            resolve_header_bindings(&route, routing_headers, Some(&message.record));
         let targets = self.broker.inspect(|state| {
             select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
         });
-        // A queue that cannot take the event must not keep it out of the stream.
+        // If the selection fails, continue without queues, so that the event still reaches the
+        // stream.
         let targets = targets.unwrap_or_default();
         let routed = RoutedPublish {
             reply_to: None,

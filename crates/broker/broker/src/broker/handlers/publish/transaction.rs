@@ -2,6 +2,10 @@
 //!
 //! A batch is admitted and submitted under the broker lock, and so is a marker. A batch therefore
 //! cannot follow the marker of its own transaction.
+//!
+//! A marker is the record that commits or aborts a transaction in one log. Transactional records
+//! are withheld from subscribers, sessions and queues, and released to them after the commit. A
+//! stored cursor keeps the first withheld offset of a log across restarts.
 
 use std::sync::Arc;
 
@@ -10,11 +14,12 @@ use broker_api::{
     TransactionPart,
 };
 use catalog::Stream;
+use storage::batch::TransactionOutcome;
 use storage::{BatchKind, LogId, Op, Producer, ProducerStatus, SubmitError, WriteMode, batch};
 
 use super::builder::{BatchPlacement, WriteBuilder};
 use crate::broker::borrow::TransactionHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
@@ -41,22 +46,22 @@ pub(super) struct TransactionTarget {
     pub(super) partition: u32,
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Handles the completed write of a transactional batch or of a marker.
     pub(super) fn on_transactional_append(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingAppend,
     ) {
-        let stored =
+        let last_new_offset =
             pending.appended().filter(|appended| !appended.duplicate).map(|appended| appended.last);
         let mut state = self.broker.lock();
-        if let Some(last) = stored {
+        if let Some(last) = last_new_offset {
             state.delivery_handler().on_committed(cx, pending.log, last);
         }
 
         if let AppendRole::Marker(producer_id) = pending.role {
-            // A log that has been deleted needs no marker.
+            // Treat the marker as written also if its log has been deleted.
             let is_done = matches!(pending.result, Ok(_) | Err(SubmitError::NoLog(_)));
             state.transaction_handler().on_marker_written(
                 cx,
@@ -67,14 +72,14 @@ impl BrokerHandle {
             debug_assert!(withheld.in_flight > 0, "a batch is counted when it is submitted");
             withheld.in_flight -= 1;
             withheld.has_cursor |= pending.result.is_ok();
-            if let Some(last) = stored {
+            if let Some(last) = last_new_offset {
                 withheld.offsets.end = withheld.offsets.end.max(last + 1);
             }
         }
         state.transaction_handler().schedule_release(cx, pending.log);
         drop(state);
 
-        if stored.is_some() {
+        if last_new_offset.is_some() {
             let bytes = if pending.role == AppendRole::Withheld {
                 pending.batch.len()
             } else {
@@ -115,6 +120,8 @@ impl TransactionHandler<'_> {
             return self.append_remotely(cx, append);
         }
 
+        // Start withholding the log's transactional records from subscribers and queues. The range
+        // of withheld offsets is empty until this batch is stored.
         if !self.transactions.logs.contains_key(&log) {
             let handled = self.commits.handled(cx.engine(), log);
             let has_cursor = false;
@@ -127,6 +134,7 @@ impl TransactionHandler<'_> {
         write.push_batch(cx, pending, 0..0, Some(placement));
         if let Some(withheld) = self.transactions.logs.get_mut(&log) {
             withheld.in_flight += 1;
+            // Store the first withheld offset, so that the release can continue after a restart.
             if !withheld.has_cursor {
                 write.ops.push(cursor_op(log, Some(withheld.offsets.start)));
             }
@@ -180,31 +188,24 @@ impl TransactionHandler<'_> {
         self.transactions.logs.insert(log, withheld);
     }
 
-    /// Continues the end of a transaction: first its decision is stored, and then its markers.
-    /// `is_ready` is `false` after a failed write.
+    /// Continues the end of a transaction: first its decision is stored, and then a commit or abort
+    /// marker in each of its logs. `is_ready` is `false` after a failed write, and `end` is then
+    /// kept for a retry.
     pub(crate) fn end_transaction(
         &mut self,
         cx: &mut RequestContext<'_>,
-        mut end: Box<PendingEnd>,
+        end: Box<PendingEnd>,
         is_ready: bool,
     ) {
         if !is_ready {
             return self.transactions.failed.push(*end);
         }
 
-        // The decision is not stored yet. The result of its write leads here again.
-        if !end.ops.is_empty() {
-            // An open transaction stops retention, so it must be able to end while the disk is full.
-            let uses_reserve = end.ops.len() <= RESERVE_ROWS_MAX
-                && self.transactions.producers.contains_key(&end.producer_id);
-            let reserve = uses_reserve.then_some(Op::UseReserve);
-            let ops = reserve.into_iter().chain(end.ops.iter().cloned()).collect();
-            return cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
-                if result.is_ok() {
-                    end.ops.clear();
-                }
-                CoordinatorEvent::End { end, is_ready: result.is_ok() }
-            });
+        // Store the decision first. This function is called again when that write has completed.
+        let is_decision_stored = end.ops.is_empty();
+        if !is_decision_stored {
+            self.store_decision(cx, end);
+            return;
         }
 
         let Some(logs) = self.transactions.producers.get(&end.producer_id) else {
@@ -217,11 +218,14 @@ impl TransactionHandler<'_> {
         let epoch = end.epoch;
         let kind = if end.is_commit { BatchKind::Commit } else { BatchKind::Abort };
         let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind };
-        let marker = batch::marker(id, epoch, end.is_commit, cx.now.unix_ms);
+        let outcome =
+            if end.is_commit { TransactionOutcome::Commit } else { TransactionOutcome::Abort };
+        let marker = batch::marker(id, epoch, outcome, cx.now.unix_ms);
         let route = Arc::<crate::routing::router::Route>::default();
         let writes = logs.len();
         for (log, subject) in logs.clone() {
-            if self.relays.ends.contains_key(&log) {
+            let is_on_other_shard = self.relays.ends.contains_key(&log);
+            if is_on_other_shard {
                 let reply_to = ReplyTo::NOBODY;
                 let batch = marker.clone();
                 self.append_remotely(cx, RemoteAppend { reply_to, log, subject, batch, producer });
@@ -231,10 +235,27 @@ impl TransactionHandler<'_> {
             pending.role = AppendRole::Marker(id);
             let placement = BatchPlacement { producer: Some(producer), ..Default::default() };
             let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
-            write.push_batch(cx, pending, 0..0, Some(placement));
+            let queued_records = 0..0;
+            write.push_batch(cx, pending, queued_records, Some(placement));
             write.submit(cx.shared, cx.worker_of(log));
         }
         self.transactions.ending.insert(id, (*end, writes));
+    }
+
+    /// Submits the rows that record whether a transaction commits or aborts.
+    fn store_decision(&self, cx: &mut RequestContext<'_>, mut end: Box<PendingEnd>) {
+        // Let a small decision use the reserve of a full disk. An open transaction stops
+        // retention, so space may be freed only after its end.
+        let uses_reserve = end.ops.len() <= RESERVE_ROWS_MAX
+            && self.transactions.producers.contains_key(&end.producer_id);
+        let reserve = uses_reserve.then_some(Op::UseReserve);
+        let ops = reserve.into_iter().chain(end.ops.iter().cloned()).collect();
+        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
+            if result.is_ok() {
+                end.ops.clear();
+            }
+            CoordinatorEvent::End { end, is_ready: result.is_ok() }
+        });
     }
 
     /// Reports a transaction whose decision and markers are stored to its coordinator.
@@ -277,6 +298,7 @@ impl TransactionHandler<'_> {
             if is_complete {
                 transactions.producers.remove(&producer_id);
             }
+            // This completes the transaction, or keeps it for a retry if a marker has failed.
             self.end_transaction(cx, Box::new(end), is_complete);
         }
     }
@@ -311,6 +333,7 @@ impl TransactionHandler<'_> {
                     // The partition has no withheld records, or is not stored here.
                     continue;
                 };
+                // `bounds.end` stops at the first open transaction, so add the records after it.
                 let end = bounds.end + bounds.unstable;
                 self.commits.advance(log, end.saturating_sub(1));
                 let has_cursor = true;
@@ -333,24 +356,26 @@ impl TransactionHandler<'_> {
 
     /// Schedules the next step of a log's release, or stops withholding if no record is left.
     fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
-        // The log of a marker need not have withheld records.
+        // There is nothing to release if a marker was written to a log without withheld records.
         let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
         if withheld.is_releasing {
             // `finish_release` schedules the next step.
             return;
         }
 
-        let first = withheld.offsets.start;
-        // The records below this offset belong to no open transaction. A deleted log has none.
-        let stable = cx.engine().bounds(log).map(|bounds| bounds.end);
+        let first_withheld = withheld.offsets.start;
+        // Records can be released up to the start of the first open transaction. This is `None` if
+        // the log has been deleted.
+        let stable_end = cx.engine().bounds(log).map(|bounds| bounds.end);
         if !withheld.offsets.is_empty()
-            && let Some(stable) = stable
+            && let Some(stable_end) = stable_end
         {
-            if stable > first {
+            if stable_end > first_withheld {
                 withheld.is_releasing = true;
                 cx.post(cx.worker_of(log), StreamEvent::Release(log));
             }
         } else if withheld.in_flight == 0 {
+            // Stop withholding, because all records are released or the log has been deleted.
             if !withheld.offsets.is_empty() {
                 tracing::warn!(
                     subject = %String::from_utf8_lossy(withheld.subject.as_bytes()),
@@ -362,9 +387,11 @@ impl TransactionHandler<'_> {
 
             self.transactions.logs.remove(&log);
             cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
-            self.commits.release(log, first);
+            self.commits.release(log, first_withheld);
+            // Make sessions read the records up to the present end from the log themselves.
             self.commits.set_unordered(log, self.commits.end(log));
-            // A move of the partition waits until no record is withheld.
+            // Continue a move of the partition to another shard, which waits until no record is
+            // withheld.
             if cx.shared.shards.seals.is_paused(log) {
                 cx.post(cx.worker, MoveEvent::Advance(log));
             }
@@ -385,6 +412,7 @@ impl TransactionHandler<'_> {
         };
 
         withheld.is_releasing = false;
+        // Advance the offset at which sessions stop reading.
         self.commits.release(log, withheld.offsets.start);
         withheld.offsets.start = withheld.offsets.start.max(next);
         self.commits.hold(log, withheld.offsets.start);

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use broker_api::ConnId;
 
 use super::broadcast::charge;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::account_request;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
@@ -27,7 +27,7 @@ const VISITS: usize = 2;
 /// The memory that a barrier is charged with, in bytes. Broadcasts count as in progress meanwhile.
 const BARRIER_BYTES: usize = 64;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Suspends a connection and keeps its unsubscribe request until a barrier has passed.
     pub(crate) fn delay_unsubscribe(
         &mut self,
@@ -70,12 +70,16 @@ impl BrokerHandle {
         cx.post(0, BroadcastEvent::Barrier(Barrier { subscription, visits: 0 }));
     }
 
-    /// Passes a barrier on, or keeps it behind the queue of this worker.
+    /// Handles one visit of a barrier, which makes `ROUNDS` rounds through all workers and visits
+    /// each one `VISITS` times in a row. The barrier is passed on, unless it must wait for
+    /// broadcasts that this worker has queued for the unsubscribing connection.
     pub(super) fn on_barrier(&mut self, cx: &mut RequestContext<'_>, barrier: Barrier) {
         let workers = cx.shared.workers.load(Ordering::Relaxed);
         let per_round = VISITS * usize::from(workers);
         let Barrier { subscription, visits } = barrier;
 
+        // After the last round, execute the request if it still waits, and release the barrier's
+        // memory.
         if visits >= ROUNDS * per_round {
             if let Some((conn, number)) = subscription
                 && self.unsubscribing.get(&conn).is_some_and(|(_, delayed)| *delayed == number)
@@ -99,7 +103,7 @@ impl BrokerHandle {
             Some((conn, _)) if next.visits == ROUNDS * per_round => conn.worker,
             _ => u16::try_from(next.visits % per_round / VISITS).unwrap_or(0),
         };
-        // The deliveries must reach the connection before the reply does.
+        // Flush the buffered deliveries, so that they reach the connection before the reply does.
         cx.sink.flush();
         cx.post(worker, BroadcastEvent::Barrier(next));
     }

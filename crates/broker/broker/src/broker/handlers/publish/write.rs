@@ -3,12 +3,15 @@
 //! ```text
 //! plan_message -> WriteBuilder -> submit_in_order -> engine -> on_written -> records and effect
 //! ```
+//!
+//! A ticket stands for a write in flight. It keeps the later messages of the same publisher from
+//! being delivered before those of the write.
 
 use broker_api::ConnId;
 use storage::{Committed, LogId, SubmitError};
 
 use super::builder::WriteBuilder;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::event::{BrokerEvent, EventKind, OrderEvent};
 use crate::publish::durability::Visibility;
@@ -41,13 +44,14 @@ impl WriteBuilder {
     fn submit_after(self, shared: &SharedState, worker: u16, earlier: Vec<OrderEvent>) {
         add(&shared.counters.stored, self.stored);
 
-        // Only an atomic publish can have records for several workers.
-        let mut workers = Vec::new();
+        // An atomic publish can have records for several workers, so list the worker of each
+        // record. For any other write the list stays empty, and `worker` gets all records.
+        let mut record_workers = Vec::new();
         if matches!(self.effect, WriteEffect::Atomic(_)) {
             let logs = self.records.iter().map(|record| record.commit.log());
-            workers.extend(logs.map(|log| self.worker_of(shared, log, worker)));
+            record_workers.extend(logs.map(|log| self.worker_of(shared, log, worker)));
         }
-        let posts_events = !earlier.is_empty() || !workers.is_empty();
+        let posts_events = !earlier.is_empty() || !record_workers.is_empty();
         let sender = posts_events.then(|| (shared.events.clone(), shared.default_worker()));
 
         let mut write = Box::new(PendingWrite::new(self.records, self.effect));
@@ -56,12 +60,15 @@ impl WriteBuilder {
             write.complete(result);
             let Some((sender, default_worker)) = sender else { return EventKind::Written(write) };
 
-            // Each message is an event of its own, so that a worker can write its output in between.
+            // Post each earlier message and each listed record as an event of its own, so that a
+            // worker can write its output in between.
             for event in earlier {
                 sender.post(default_worker, BrokerEvent(event.into()));
             }
             if write.result.is_ok() {
-                for (record, worker) in write.records.drain(..workers.len()).zip(workers) {
+                for (record, worker) in
+                    write.records.drain(..record_workers.len()).zip(record_workers)
+                {
                     let part = Box::new(PendingWrite::new(vec![record], WriteEffect::None));
                     sender.post(worker, BrokerEvent(EventKind::Written(part)));
                 }
@@ -77,8 +84,11 @@ impl WriteBuilder {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Submits a write in the order of its publisher's messages (ADR 42). `worker` handles its result.
+    ///
+    /// The write carries tickets, which mark it as in flight for its publisher until its messages
+    /// are delivered.
     pub(super) fn submit_in_order(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -92,22 +102,26 @@ impl BrokerHandle {
         let mut earlier = Vec::new();
         let mut has_ticket = false;
         let mut changes_worker = false;
-        // Adjacent records of one log are delivered in order, so the last one has their ticket.
+        // Take one ticket for each run of records in the same log. A run is delivered in order, so
+        // its last batch carries the ticket.
         for run in records.chunk_by_mut(|one, next| one.commit.log() == next.commit.log()) {
             let mut batches = run.iter_mut().filter_map(|record| record.commit.as_publishes());
-            let last = batches.rfind(|batch| {
+            let last_batch = batches.rfind(|batch| {
                 batch.visibility == Visibility::AtCommit
                     && batch.publishes[0].message.subject().is_some()
             });
             // Only a message that can reach subscribers at its commit needs a ticket.
-            let Some(last) = last else { continue };
+            let Some(last_batch) = last_batch else { continue };
 
-            let delivering_worker = write.worker_of(cx.shared, last.log, worker);
+            let delivering_worker = write.worker_of(cx.shared, last_batch.log, worker);
             let is_default_worker = delivering_worker == cx.shared.default_worker();
+            // `held` has earlier messages of the publisher that still wait for delivery. They are
+            // posted just before the result of this write.
             let (ticket, held) = self.order.begin_write(conn, is_default_worker);
-            last.tickets.push(ticket);
-            if last.publishes[0].reply_to.is_none() {
-                last.publishes[0].extras_mut().caused_by = Some(conn);
+            last_batch.tickets.push(ticket);
+            // A message without `reply_to` does not name its connection, so note it separately.
+            if last_batch.publishes[0].reply_to.is_none() {
+                last_batch.publishes[0].extras_mut().caused_by = Some(conn);
             }
             earlier.extend(held.into_iter().map(OrderEvent::Deliver));
             has_ticket = true;
@@ -119,8 +133,8 @@ impl BrokerHandle {
             self.limit_publisher(cx, conn);
         }
         if changes_worker {
-            // The deliveries of the other worker must not overtake those that this one has
-            // buffered.
+            // Flush this worker's buffered deliveries, so that those of the other worker cannot
+            // overtake them.
             cx.sink.flush();
         }
         write.submit_after(cx.shared, worker, earlier);

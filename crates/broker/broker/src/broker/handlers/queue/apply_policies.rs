@@ -74,8 +74,9 @@ impl QueueHandler<'_> {
         cx.shared.router.update(|router| router.set_exchange_options(&id, &options));
     }
 
-    /// Returns `false`, and reports the denial, if the creator of a route is denied it. The route
-    /// comes from the declaration of the exchange if `is_declared`, and otherwise from a policy.
+    /// Returns `true` if the user who set a route of an exchange may consume from its source and
+    /// publish to its target, or if no such user is recorded. Otherwise it reports the denial. The
+    /// route comes from the exchange's declaration if `is_declared`, and otherwise from a policy.
     fn authorize_exchange_route(
         &self,
         cx: &RequestContext<'_>,

@@ -18,10 +18,10 @@ use model::render;
 use storage::SubmitError;
 
 use crate::broker::borrow::DeliveryHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::persist::can_be_stored;
-use crate::broker::handlers::publish::route::{RoutedPublish, resolve_header_bindings};
-use crate::broker::handlers::queue::select_queues;
+use crate::broker::handlers::publish::route::RoutedPublish;
+use crate::broker::handlers::publish::select_queues::select_queues;
 use crate::context::EventContext;
 use crate::context::ids::QueueId;
 use crate::context::message::detach;
@@ -32,8 +32,9 @@ use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
 use crate::queues::dispatch::QueueTargets;
 use crate::queues::entry::load_entry;
-use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers, shared_route};
+use crate::request_context::{RequestContext, extra_addresses_of, routing_headers_of};
+use crate::routing::conditional::resolve_header_bindings;
+use crate::routing::router::{count_receivers, shared_route};
 use crate::streams::single_records::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
@@ -43,7 +44,7 @@ const DEAD_LETTERS_PER_ITERATION: usize = 256;
 const NO_ROUTE: &str = "its routing key leads to no queue";
 const QUEUE_FULL: &str = "the destination queue is full";
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Publishes the dead letters that queues produced while handling the current request or event.
     pub(crate) fn publish_dead_letters(&mut self, cx: &mut RequestContext<'_>) {
         if !std::mem::take(&mut cx.deferred.dead_letters) {
@@ -68,20 +69,23 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         mut dead: PendingDeadLetter,
     ) {
-        let is_unloaded = dead.entry.message().is_none();
-        if is_unloaded {
+        let was_unloaded = dead.entry.message().is_none();
+        if was_unloaded {
             self.broker.lock().queues.read_dead_letters(cx, &mut dead);
         }
         let read = load_entry(cx, &dead.entry);
-        if is_unloaded {
-            // The dead letter can wait for a retry, and its buffer does not count the message.
+        if was_unloaded {
+            // Unload the message from the entry again. The entry can wait for a retry, and the
+            // memory of its message would not be counted meanwhile.
             dead.entry.evict();
         }
 
         let copy = match read {
             LoadResult::Found(message) => {
-                // The size limits the work of retries, and is unknown for a restored entry.
+                // Record the size, which is unknown after a restart. It is needed to limit the work
+                // of retries.
                 dead.entry.set_bytes(message.record.payload().len());
+                // A stream queue also uses this path, to move its messages into its stream.
                 if dead.is_for_stream {
                     return self.move_to_stream(cx, &message, dead);
                 }
@@ -91,7 +95,8 @@ impl BrokerHandle {
             LoadResult::NotResident => return self.broker.lock().queues.load_dead_letter(cx, dead),
         };
 
-        // A fixed address replaces all of the original ones.
+        // The copy also goes to the extra addresses of the original, unless the dead-letter route
+        // names a fixed address.
         let extra = match &copy {
             Ok(copy) if !matches!(dead.to, DeadLetter::To(_)) => extra_addresses_of(cx, copy),
             Ok(_) | Err(_) => Vec::new(),
@@ -130,7 +135,8 @@ impl BrokerHandle {
             self.count_unmeasured(cx, copy.record.size());
             is_over_quota = self.is_over_quota(cx, stream, &options);
         }
-        // The other rules of a stream do not apply to dead letters.
+        // A stream refuses a dead letter only if it is over a quota or is a copy from another
+        // cluster. Its other rules do not apply.
         let rules = stream.as_ref().and_then(|stream| stream.record_rules.as_ref());
         let stream_refuses = is_over_quota || rules.is_some_and(|rules| rules.is_copy);
 
@@ -145,10 +151,13 @@ impl BrokerHandle {
             );
         };
 
-        // A queue of the route can have been deleted since the routing.
+        // Count the queues that have accepted the copy, because a queue of the route can have been
+        // deleted since the routing.
         let has_destination = count_receivers(&route, &chained_routes, targets.accepted.len()) > 0
             || stream.is_some();
-        let is_refused = targets.rejected || targets.overflows || !has_destination;
+        let is_full_or_missing = targets.rejected || targets.overflows || !has_destination;
+        // The selection has removed the queues in which the copy would cycle. Check whether they
+        // were its only destinations.
         let is_cycle = route_has_queues
             && queues.is_empty()
             && !has_destination
@@ -176,9 +185,11 @@ impl BrokerHandle {
             dead_letter: None,
         };
 
-        // An at-least-once dead letter is kept until all of its destinations can take it.
+        // An at-least-once dead letter (`is_kept`) goes back to its queue unless all destinations
+        // can take it. Any other one is unrouted only if it would cycle, or if its stream refuses
+        // it and no queue takes it.
         let is_unrouted = match dead.is_kept {
-            true => is_refused || stream_refuses || !self.reserve_destinations(&mut routed),
+            true => is_full_or_missing || stream_refuses || !self.reserve_destinations(&mut routed),
             false => is_cycle || (stream_refuses && routed.targets.accepted.is_empty()),
         };
         if is_unrouted {
@@ -187,7 +198,8 @@ impl BrokerHandle {
         }
 
         if stream_refuses {
-            // The queues still get their copies.
+            // Clear the routes to leave out the stream. The queues in `routed.targets` still get
+            // their copies.
             count_lost_dead_letter(cx, &dead, cause);
             routed.route = Arc::default();
             routed.chained_routes = Vec::new();
@@ -216,7 +228,8 @@ impl BrokerHandle {
         let mut targets = select_queues(&state.queues, &state.reorder, cx, queues, copy)?;
         let budget = cx.shared.resources.budget();
         targets.must_wait = state.reorder.must_wait(Publisher::Queue(dead.queue), budget);
-        // Unlike a publish, a dead letter can wait for space on a full disk.
+        // Let the queues that are short of memory store a transient copy. Do so even on a full
+        // disk, because a dead letter can wait for space.
         if !copy.record.is_persistent() {
             state.queues.spill(&mut targets);
         }
@@ -247,7 +260,8 @@ impl DeliveryHandler<'_> {
         pending: &PendingPublish,
         dead: &PendingDeadLetter,
     ) {
-        if pending.record.position().is_some() {
+        let is_copy_stored = pending.record.position().is_some();
+        if is_copy_stored {
             self.queues.end_dead_letter_write(cx, dead, pending.message.record.size());
             if !dead.is_for_stream {
                 add(&cx.shared.counters.dead_lettered, 1);
@@ -278,24 +292,6 @@ impl DeliveryHandler<'_> {
             self.queues.on_dead_letter_failed(cx, self.timers, dead, error);
         }
     }
-}
-
-/// Reconstructs the routing headers of a dead letter, if its route depends on them.
-pub(crate) fn routing_headers_of(
-    cx: &RequestContext<'_>,
-    route: &Route,
-    copy: &Message,
-) -> Vec<(Bytes, Bytes)> {
-    if route.conditional.is_empty() {
-        return Vec::new();
-    }
-    let mut protocols = cx.shared.protocols.0.iter();
-    protocols.find_map(|protocol| protocol.routing_headers(copy)).unwrap_or_default()
-}
-
-/// Reconstructs the extra addresses of a dead letter or a delayed message.
-pub(crate) fn extra_addresses_of(cx: &RequestContext<'_>, message: &Message) -> Vec<Address> {
-    cx.shared.protocols.0.iter().flat_map(|protocol| protocol.extra_addresses(message)).collect()
 }
 
 fn deaths(record: &Record) -> &[Death] {

@@ -13,6 +13,8 @@ use crate::request_context::RequestContext;
 
 impl DeliveryHandler<'_> {
     /// Settles deliveries of queues and the attached session.
+    ///
+    /// The reply is `NotFound` if any tag cannot be settled. The other tags are settled anyway.
     pub(crate) fn settle(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -29,6 +31,7 @@ impl DeliveryHandler<'_> {
                     touched.push(unacked.queue);
                     self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
+                // The tag is from a queue, but the connection no longer holds its delivery.
                 None if self.queues.get(QueueId(tag.source)).is_some() => returned_tags.push(tag),
                 None => session_tags.push(tag),
             }
@@ -70,7 +73,8 @@ impl DeliveryHandler<'_> {
         outcome: Settlement,
         touched: &mut Vec<QueueId>,
     ) -> bool {
-        // The other outcomes change nothing, so they must not be audited as denials.
+        // Only an ack or a reject affects a returned message. Fail the other outcomes before the
+        // permission check, so that they are not audited as denials.
         if !matches!(outcome, Settlement::Ack | Settlement::Reject) {
             return false;
         }
@@ -114,6 +118,7 @@ impl DeliveryHandler<'_> {
         mut touched: Vec<QueueId>,
         has_requeued: bool,
     ) {
+        // `after_requeue` also dispatches a queue, so take these queues out of `touched`.
         if has_requeued {
             touched.sort_unstable();
             touched.dedup();
@@ -122,7 +127,8 @@ impl DeliveryHandler<'_> {
             }
         }
 
-        // Freed prefetch capacity can be used by any queue that this connection consumes.
+        // Add all queues that this connection consumes, because any of them can use the freed
+        // prefetch capacity.
         touched.extend(self.queues.consumers_of(conn).map(|(_, queue)| queue));
         touched.sort_unstable();
         touched.dedup();

@@ -3,6 +3,9 @@
 //! The queue holds the bindings and the consumers, and the stream holds the messages. A message is
 //! stored under the subject of the stream, and two headers keep the address that it was published to.
 //! A stream that the queue creates is not connected to that subject: see [`is_queue_stream`].
+//!
+//! A message that waits in the queue moves to the stream through the dead-letter path, which stores
+//! a copy and settles the original in one write.
 
 use std::sync::Arc;
 
@@ -21,10 +24,10 @@ use security::{Action, Permissions};
 use storage::{LogId, Op};
 
 use crate::broker::borrow::{PermissionHandler, StreamHandler};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
+use crate::broker::handlers::capture::register_capture;
 use crate::broker::handlers::publish::record_rules::check_can_fit;
 use crate::broker::handlers::publish::route::RoutedPublish;
-use crate::broker::handlers::stream::register_capture;
 use crate::context::message::detach;
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
@@ -35,11 +38,12 @@ use crate::routing::bindings::declared_name;
 use crate::routing::router::Route;
 use crate::routing::target::{is_queue_stream, subject_of_stream, target_stream_of};
 use crate::streams::origins;
-use crate::streams::registry::store_stream;
+use crate::streams::registry::{is_stream_queue, store_stream};
 
 impl StreamHandler<'_> {
-    /// Creates the stream of a new stream queue, with the `effective` limits. An existing stream
-    /// gets only the limits that the queue declares, because no others were authorized.
+    /// Gives a new stream queue its stream. A missing stream is created with the `effective`
+    /// limits, which include those of policies. An existing stream gets only the limits that the
+    /// queue declares, because no others were authorized.
     pub(super) fn attach_stream(
         &mut self,
         cx: &RequestContext<'_>,
@@ -54,21 +58,7 @@ impl StreamHandler<'_> {
         let name = &queue.name;
         let options = queue.options();
         let existing = self.catalog.stream(name);
-        let is_writable = |stream: &Stream| {
-            !stream.internal
-                && !stream.options.sealed
-                && (!stream.options.no_capture || is_queue_stream(stream))
-        };
-        let subject = subject_of_stream(name, existing).or_else(|| catalog::queue_subject(name));
-        let subject = subject.ok_or(RequestError::InvalidName)?;
-        if security::is_service_stream(name)
-            || subject.is_private()
-            || subject.is_inbox()
-            || subject.is_none()
-            || existing.is_some_and(|stream| !is_writable(stream))
-        {
-            return Err(RequestError::Reserved);
-        }
+        let subject = writable_subject(name, existing)?;
 
         if let Some(stream) = existing {
             let max_age_ms = options.max_age_ms.or(stream.retention.max_age_ms);
@@ -149,9 +139,25 @@ impl StreamHandler<'_> {
     }
 }
 
-/// Returns `true` if the named queue is a stream queue.
-pub(crate) fn is_stream_queue(catalog: &Catalog, name: &[u8]) -> bool {
-    catalog.queue(name).is_some_and(|queue| queue.declaration.options().is_stream)
+/// Returns the subject under which a stream queue stores its messages. It fails if the name,
+/// the subject or the `existing` stream is reserved.
+fn writable_subject(name: &Bytes, existing: Option<&Stream>) -> Result<Subject, RequestError> {
+    let is_writable = |stream: &Stream| {
+        !stream.internal
+            && !stream.options.sealed
+            && (!stream.options.no_capture || is_queue_stream(stream))
+    };
+    let subject = subject_of_stream(name, existing).or_else(|| catalog::queue_subject(name));
+    let subject = subject.ok_or(RequestError::InvalidName)?;
+    if security::is_service_stream(name)
+        || subject.is_private()
+        || subject.is_inbox()
+        || subject.is_none()
+        || existing.is_some_and(|stream| !is_writable(stream))
+    {
+        return Err(RequestError::Reserved);
+    }
+    Ok(subject)
 }
 
 /// Adds the records of the stream to the status of a stream queue. Other replies are unchanged.
@@ -216,7 +222,7 @@ impl PermissionHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the route of a batch that is appended to a log under a subject. It is empty for the
     /// stream of a stream queue.
     pub(crate) fn append_route(
@@ -244,11 +250,13 @@ impl BrokerHandle {
         original: &Message,
     ) -> Result<Option<RoutedPublish>, RequestError> {
         let subject = subject_of_stream(name, self.broker.lock().catalog.stream(name));
+        // A stream queue whose name is not a valid stream name has a subject only while it exists.
         let Some(subject) = subject else { return Ok(None) };
 
         let mut route = self.subject_route(cx, &Exchange::SHARED, &subject);
         if route.stream.as_ref().is_none_or(|stream| stream.name != name) {
-            // The filters of the stream do not capture the subject of its name.
+            // The stream does not capture the subject of its own name, so build a route that leads
+            // to it.
             let stream = self.broker.lock().catalog.stream(name).map(target_stream_of);
             let Some(stream) = stream.map(Arc::new) else { return Ok(None) };
             let receivers = match stream.options.no_capture {
@@ -279,6 +287,8 @@ impl BrokerHandle {
     }
 
     /// Appends a message of a stream queue to the stream, and settles it in the same write.
+    ///
+    /// The move uses the path of dead letters, with the stream as their destination.
     pub(super) fn move_to_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -287,12 +297,13 @@ impl BrokerHandle {
     ) {
         let route = self.route(cx, &message.address);
         if route.stream.as_ref().is_some_and(|stream| stream.name == entry.name) {
-            // The stream has captured the message itself.
+            // Make no copy, because the stream already captured the message when it was published.
             let state = &mut *self.broker.lock();
             return state.queues.skip_dead_letter(cx, &mut state.timers, &entry);
         }
 
-        // The publisher's order is not tracked here, because it belongs to another worker.
+        // Copy the message without its publisher, because only the publisher's own worker can track
+        // the order of its messages.
         let mut message = Message::new(message.address.clone(), message.record.clone(), None);
         detach(&mut message);
         let (can_wait, cause) = match self.stream_copy(cx, &entry.name, &message) {
@@ -315,6 +326,8 @@ impl BrokerHandle {
 }
 
 /// Returns the record that a stream stores for a message of its queue.
+///
+/// The record has no TTL, and carries the original exchange and routing key as headers.
 fn stream_record(message: &Message, unix_ms: i64) -> Record {
     let guarantee = message.record.guarantee.max(DeliveryGuarantee::AtLeastOnce);
     let mut record =
@@ -325,6 +338,7 @@ fn stream_record(message: &Message, unix_ms: i64) -> Record {
     }
 
     let (exchange, key) = match &message.address {
+        // A message to a queue counts as published to the default exchange, whose name is empty.
         Address::Queue(name) => (Some(Bytes::new()), name.clone()),
         Address::Subject(exchange, subject) => (
             declared_name(exchange).map(Bytes::copy_from_slice),

@@ -12,7 +12,7 @@ use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{QueueHandler, TopologyHandler};
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::access::audit::{record_binding, record_queue};
-use crate::broker::handlers::queue::stream_queue::{is_stream_queue, stream_length};
+use crate::broker::handlers::queue::stream_queue::stream_length;
 use crate::broker::handlers::sharding::relay::demand::confirm_binding;
 use crate::cleanup::CleanupTask;
 use crate::context::Context;
@@ -26,6 +26,7 @@ use crate::routing::headers::condition_steps;
 use crate::routing::router::{
     EXCHANGE_STEPS, QUEUE_STEPS, RouteTarget, SubjectRouter, index_memory,
 };
+use crate::streams::registry::is_stream_queue;
 
 impl TopologyHandler<'_> {
     pub(crate) fn declare(
@@ -86,8 +87,10 @@ impl TopologyHandler<'_> {
             return cx.reject(reply_to, RequestError::NotEmpty);
         }
 
-        // The later steps of a deletion have no requester.
-        if cx.requester.is_some() {
+        // Record the deletion in the audit log only once. Later steps are run by the broker itself,
+        // so they have no requester.
+        let is_first_step = cx.requester.is_some();
+        if is_first_step {
             record_queue(cx, self.queues, conn, "delete queue", id);
         }
         if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {
@@ -96,7 +99,8 @@ impl TopologyHandler<'_> {
             return;
         }
 
-        // A queue with very many bindings loses them over several iterations.
+        // If the queue has very many bindings, remove only some now, and repeat the request in a
+        // later iteration. Its conditions have passed, so they are not checked again.
         let target = BindTarget::Queue(name.clone());
         if let Some(ops) = self.queue_handler().shed_bindings(cx, &target) {
             cx.submit_detached(ops, WriteMode::Async);
@@ -120,26 +124,47 @@ impl QueueHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        mut exchange: ExchangeDeclaration,
+        exchange: ExchangeDeclaration,
     ) {
-        let existing = self.catalog.exchange(&exchange.name).cloned();
-        let is_new = existing.is_none();
-        let bytes = 2 * exchange_memory(&exchange) + ROW_BYTES;
-        if is_new && let Err(error) = self.admission().admit(cx, Lifetime::Shared, bytes) {
-            return cx.reject(reply_to, error);
-        }
-        detach_exchange(&mut exchange);
-        if is_new {
-            if let Err(error) = self.admit_exchange(cx, &exchange) {
-                return cx.reject(reply_to, error);
-            }
-            let details = || format!("type: {}", String::from_utf8_lossy(&exchange.kind));
-            cx.record_change(reply_to.conn, "create exchange", &exchange.name, details);
+        let Some(existing) = self.catalog.exchange(&exchange.name).cloned() else {
+            return self.declare_new_exchange(cx, reply_to, exchange);
+        };
+        if !is_same_exchange(&existing, &exchange) {
+            return cx.reject(reply_to, RequestError::DifferentExchange(Box::new(existing)));
         }
 
+        // Add the exchange again, so that its row is written if the first write has failed.
+        let mut changes = Vec::new();
+        self.catalog.add_exchange(existing, &mut changes);
+        let is_new = false;
+        let ops = missing_rows(cx, is_new, changes);
+        cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
+    }
+
+    /// Creates an exchange if the limits allow it, and replies when it is stored.
+    fn declare_new_exchange(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        mut exchange: ExchangeDeclaration,
+    ) {
+        let bytes = 2 * exchange_memory(&exchange) + ROW_BYTES;
+        if let Err(error) = self.admission().admit(cx, Lifetime::Shared, bytes) {
+            return cx.reject(reply_to, error);
+        }
+
+        // Copy the declaration out of the connection's read buffer.
+        detach_exchange(&mut exchange);
+        if let Err(error) = self.admit_exchange(cx, &exchange) {
+            return cx.reject(reply_to, error);
+        }
+        let details = || format!("type: {}", String::from_utf8_lossy(&exchange.kind));
+        cx.record_change(reply_to.conn, "create exchange", &exchange.name, details);
+
         let mut ops = Vec::new();
-        if is_new && self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
-            // The options that come from a policy have the creator of that policy.
+        if self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
+            // Record the client as the creator only of options that it has declared. Those from a
+            // policy have the creator of that policy.
             if exchange.options.is_some() {
                 let key = RouteKey::exchange(&exchange.name);
                 let conn = reply_to.conn;
@@ -149,15 +174,8 @@ impl QueueHandler<'_> {
         }
 
         let mut changes = Vec::new();
-        match existing {
-            Some(existing) if !is_same_exchange(&existing, &exchange) => {
-                return cx.reject(reply_to, RequestError::DifferentExchange(Box::new(existing)));
-            }
-            // An existing exchange is added again, so that a row that is missing gets written.
-            Some(existing) => self.catalog.add_exchange(existing, &mut changes),
-            None => self.catalog.add_exchange(exchange, &mut changes),
-        }
-        ops.extend(missing_rows(cx, is_new, changes));
+        self.catalog.add_exchange(exchange, &mut changes);
+        ops.extend(catalog_ops(changes));
         cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
     }
 
@@ -185,29 +203,14 @@ impl QueueHandler<'_> {
         reply_to: ReplyTo,
         mut binding: Binding,
     ) {
+        // Copy the binding out of the connection's read buffer.
         detach_binding(&mut binding);
-
-        let source_durable = match declared_name(&binding.source) {
-            // The shared exchange and the private exchanges of protocols always exist.
-            None => true,
-            Some(name) => match self.catalog.exchange(name) {
-                Some(exchange) => exchange.durable || exchange.builtin,
-                None => return cx.reject(reply_to, RequestError::NotFound),
-            },
-        };
-        let target_durable = match &binding.target {
-            BindTarget::Queue(name) => match self.queues.usable(reply_to.conn, name) {
-                Ok(id) => id.is_durable(),
-                Err(error) => return cx.reject(reply_to, error),
-            },
-            // The shared exchange has an empty name and always exists.
-            BindTarget::Exchange(name) if name.is_empty() => true,
-            BindTarget::Exchange(name) => match self.catalog.exchange(name) {
-                Some(exchange) => exchange.durable || exchange.builtin,
-                None => return cx.reject(reply_to, RequestError::NotFound),
-            },
+        let has_durable_ends = match self.has_durable_ends(reply_to, &binding) {
+            Ok(is_durable) => is_durable,
+            Err(error) => return cx.reject(reply_to, error),
         };
 
+        // Only a new binding is checked against the limits and recorded in the audit log.
         if self.catalog.binding(&binding).is_none() {
             if let Err(error) = self.admit_binding(cx, &binding) {
                 return cx.reject(reply_to, error);
@@ -215,20 +218,46 @@ impl QueueHandler<'_> {
             record_binding(cx, self.queues, reply_to.conn, "bind", &binding);
         }
 
-        binding.durable = binding.durable && source_durable && target_durable;
+        binding.durable &= has_durable_ends;
         let mut changes = Vec::new();
         let key = RouteKey::binding(&binding);
         let durable = binding.durable;
         let source = binding.source.clone();
         let filter = binding.filter.clone();
         let is_new = self.add_binding(cx, binding, &mut changes);
+
+        // Ask the matching partitions on other shards for their records. The reply waits for them.
         self.relay_handler().start_relays(cx, reply_to.conn, &source, &filter);
 
+        // An existing binding is written again only if its stored row is missing or differs. The
+        // creator is recorded then too.
         let mut ops = missing_rows(cx, is_new, changes);
         if is_new || !ops.is_empty() {
             self.creators.record(&cx.shared.authorizer, reply_to.conn, key, durable, &mut ops);
         }
         confirm_binding(self.confirmations, cx, reply_to, ops);
+    }
+
+    /// Returns `true` if both the source and the target of a binding are durable. Fails if one of
+    /// them does not exist, or if the client cannot use the target queue.
+    fn has_durable_ends(&self, reply_to: ReplyTo, binding: &Binding) -> Result<bool, RequestError> {
+        let is_durable_exchange = |name: &[u8]| match self.catalog.exchange(name) {
+            Some(exchange) => Ok(exchange.durable || exchange.builtin),
+            None => Err(RequestError::NotFound),
+        };
+
+        let source_durable = match declared_name(&binding.source) {
+            // The shared exchange and the private exchanges of protocols always exist.
+            None => true,
+            Some(name) => is_durable_exchange(name)?,
+        };
+        let target_durable = match &binding.target {
+            BindTarget::Queue(name) => self.queues.usable(reply_to.conn, name)?.is_durable(),
+            // The shared exchange has an empty name and always exists.
+            BindTarget::Exchange(name) if name.is_empty() => true,
+            BindTarget::Exchange(name) => is_durable_exchange(name)?,
+        };
+        Ok(source_durable && target_durable)
     }
 
     /// Checks the limits on the number, the memory and the matching work of bindings.
@@ -237,7 +266,7 @@ impl QueueHandler<'_> {
         cx: &RequestContext<'_>,
         binding: &Binding,
     ) -> Result<(), RequestError> {
-        let (lifetime, steps, next_hop) = match &binding.target {
+        let (lifetime, matching_steps, next_hop) = match &binding.target {
             BindTarget::Queue(name) => {
                 let queue = self.queues.id(name).and_then(|id| self.queues.get(id));
                 let is_exclusive = queue.is_some_and(|queue| queue.owner.is_some());
@@ -249,16 +278,17 @@ impl QueueHandler<'_> {
             }
         };
 
-        // The key and the value of a row both contain the identity.
-        let row = ROW_BYTES + 2 * binding.identity.len() + binding.filter.memory();
+        // Count the binding's identity twice, because both the key and the value of its row contain
+        // it.
+        let row_bytes = ROW_BYTES + 2 * binding.identity.len() + binding.filter.memory();
         self.admission().admit(
             cx,
             lifetime,
-            binding_memory(binding) + index_memory(&binding.filter) + row,
+            binding_memory(binding) + index_memory(&binding.filter) + row_bytes,
         )?;
 
-        let steps = steps + binding.headers.as_ref().map_or(0, condition_steps);
-        let entry = CostEntry::routed(&binding.filter, steps);
+        let matching_steps = matching_steps + binding.headers.as_ref().map_or(0, condition_steps);
+        let entry = CostEntry::routed(&binding.filter, matching_steps);
         self.admission().admit_route(cx, &binding.source, entry, next_hop.as_ref())
     }
 
@@ -324,7 +354,8 @@ impl QueueHandler<'_> {
             }
             self.creators.remove(RouteKey::binding(&binding), &mut ops);
 
-            // Only a declared exchange can be deleted.
+            // Delete the source if it is an auto-delete exchange without further bindings. Only a
+            // declared exchange, whose name has this prefix, can be one.
             let Some(name) = binding.source.name().and_then(|name| name.strip_prefix("exchange/"))
             else {
                 continue;

@@ -4,6 +4,9 @@
 //! ```text
 //! wait until the relays have brought those messages -> remove -> keep queues bound to withheld ones
 //! ```
+//!
+//! A spread stream has partitions on other shards, whose records a relay brings to this one. A
+//! withheld record waits for the end of its transaction before queues get it.
 
 use std::collections::BTreeMap;
 
@@ -48,9 +51,11 @@ impl TopologyHandler<'_> {
             return cx.reject(reply_to, RequestError::Locked);
         }
         if let Some(stored) = self.catalog.binding(&binding) {
+            // Record the removal in the audit log.
             record_binding(cx, self.queues, reply_to.conn, "unbind", stored);
         }
 
+        // Find the spread streams whose records can still be on their way to this binding.
         let streams = match self.catalog.binding(&binding) {
             None => Vec::new(),
             Some(stored) => match declared_name(&stored.source) {
@@ -132,13 +137,16 @@ impl TopologyHandler<'_> {
         }
     }
 
-    /// Removes a binding, or the next bindings of an exchange and at last the exchange.
+    /// Removes a binding, or takes one step in the deletion of an exchange. A step removes some of
+    /// the exchange's bindings and schedules the next step. The last one removes the exchange.
     pub(crate) fn finish_unbinding(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         unbinding: Unbinding,
     ) {
+        // Note which queues await records of open transactions. `keep_bound` below ensures that
+        // they still get those records.
         let withheld = self.withheld_subjects(cx);
         if let Err(error) = self.check_unbinding(cx, &unbinding, &withheld) {
             return cx.reject(reply_to, error);
@@ -175,7 +183,8 @@ impl TopologyHandler<'_> {
         withheld: &BTreeMap<Subject, WithheldSubject>,
     ) -> Result<(), RequestError> {
         match unbinding {
-            // One queue adds at most one row per partition, and its binding was admitted.
+            // The binding of one queue needs no check. It was admitted, and adds at most one row
+            // per partition.
             Unbinding::Binding(binding) if matches!(binding.target, BindTarget::Queue(_)) => Ok(()),
             Unbinding::Exchange { name, if_unused: true } => {
                 let is_used = self.catalog.bindings_from(exchange_named(name)).next().is_some();
@@ -193,6 +202,9 @@ impl TopologyHandler<'_> {
     }
 
     /// Returns the subjects whose records wait for the end of a transaction.
+    ///
+    /// Each comes with its logs, on this shard or another, and with the queues that are bound to it
+    /// now. A subject without queues is left out.
     fn withheld_subjects(&self, cx: &RequestContext<'_>) -> BTreeMap<Subject, WithheldSubject> {
         let local = self
             .transactions
@@ -234,7 +246,8 @@ impl TopologyHandler<'_> {
             }
         }
 
-        // A binding can be removed while the disk is full.
+        // If rows were added, use the disk's reserve, so that a binding can be removed on a full
+        // disk.
         if ops.len() > removals {
             ops.insert(0, Op::UseReserve);
         }

@@ -5,13 +5,13 @@ use broker_api::{ConnId, DetachSession};
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handlers::publish::reject::drop_blocked;
 use crate::broker::handlers::session::leaf_link::close_link;
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::ids::QueueId;
 use crate::request_context::RequestContext;
 
 use crate::context::sink::ReplyTo;
 
-impl BrokerState {
+impl TenantState {
     /// Removes all state of a closed connection.
     pub(crate) fn on_disconnect(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
@@ -19,6 +19,7 @@ impl BrokerState {
 
         close_link(cx, conn);
         self.queue_handler().remove_consumers(cx, conn);
+        // Wake the stream consumers that were waiting for this connection to resume.
         self.consumers.on_connection_ready(cx, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);
         self.id_archive.remove_connection(conn);
@@ -26,6 +27,7 @@ impl BrokerState {
         self.tail_readers.remove_connection(conn);
         drop_blocked(&mut self.blocked, cx, conn);
         self.confirmations.remove_connection(conn);
+        // Withdraw the connection's request to take over a session, if it still waits.
         if let Some(claiming) = self.connections.get(conn).and_then(|state| state.pending_session())
         {
             self.sessions.remove_waiting(claiming, conn);

@@ -1,4 +1,7 @@
 //! Opens and closes links, adds their subscriptions, and tells them of the interest (ADR 57).
+//!
+//! A link is a connection to another server. The interest is the set of filters that have
+//! subscribers here, for which that server forwards its messages.
 
 use broker_api::{
     ConnId, LeafLinkRequest, LeafLinkSubscribe, Limit, Notice, OpenLeafLink, Reply, RequestError,
@@ -10,7 +13,7 @@ use security::{Action, Permissions, ResourceKind};
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::symbols;
 use crate::broker::borrow::SessionHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::access::authorize::check_subscribe_request;
 use crate::context::Context;
@@ -22,7 +25,7 @@ use crate::routing::interest::ReturnedMarker;
 /// Maximum length of the name of a link in bytes.
 const NAME_MAX: usize = 512;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Tells the links, and the publishers with direct routes, of the changes that a request, an event
     /// or a timer has caused.
     #[inline]
@@ -71,6 +74,7 @@ impl SessionHandler<'_> {
         if open.name.len() > NAME_MAX {
             return Err(RequestError::Limit(Limit::BytesPerLinkName));
         }
+        // Refuse a connection that already has subscriptions or is already a link.
         let has_subscriptions =
             self.connections.get(conn).is_some_and(|state| !state.subscriptions().is_empty());
         if has_subscriptions || router.read().interest().is_some_and(|table| table.contains(conn)) {
@@ -81,7 +85,8 @@ impl SessionHandler<'_> {
         let user = authorizer.user(conn).unwrap_or_default();
         let stale = router.read().interest().and_then(|table| table.find(&user, &open.name));
         if let Some(stale) = stale {
-            // Its connection may be dead, so it must get no more messages from now on.
+            // Remove the old link's subscriptions now. Its connection may be dead and take long to
+            // close.
             close_link(cx, stale);
             let state = self.connections.get_mut(stale);
             let subscriptions = state.map(|state| state.take_subscriptions()).unwrap_or_default();
@@ -98,6 +103,8 @@ impl SessionHandler<'_> {
         Ok(Reply::LinkOpened(Box::new(opened)))
     }
 
+    /// Adds a live subscription for the server at the other end of a leaf link. It replaces the
+    /// link's subscription with the same number.
     fn subscribe_link(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -108,14 +115,15 @@ impl SessionHandler<'_> {
             return Err(RequestError::NotFound);
         }
 
-        // A link detects loops with a marker subscription, which the other server can send back.
+        // Check whether this is a marker subscription, which this server sends out to detect loops.
+        // Ignore a marker that the other server merely echoes.
         let router = &cx.shared.router;
         let returned =
             router.read().interest().and_then(|table| table.returned_marker(conn, &filter));
         match returned {
             Some(ReturnedMarker::Echo) => return Ok(Reply::Subscribed),
             Some(ReturnedMarker::Loop) => {
-                // The link's further subscriptions would let messages circulate.
+                // Close the link, because its further subscriptions would let messages circulate.
                 close_link(cx, conn);
                 return Err(RequestError::Exists);
             }
@@ -142,7 +150,7 @@ impl SessionHandler<'_> {
         cx.shared.authorizer.claim_inbox(conn, number, exchange, filter);
         let replaced = self.take_subscription(cx, conn, number).unwrap_or_default();
         self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
-        // The weight 0 is reserved for local members of a group.
+        // Use a weight of at least 1, because 0 marks the local members of a group.
         self.subscribe_weighted(cx, conn, weight.max(1), &subscribe, filter, &replaced.routes);
         self.relay_handler().start_relays(cx, conn, exchange, filter);
         Ok(Reply::Subscribed)

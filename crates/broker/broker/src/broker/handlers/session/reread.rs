@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_api::{Delivery, Message, Reply, RequestError, Reread, RereadBatch};
 use storage::{Engine, LogId, ReadError, ReadLimits};
 
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::deliver::live_delivery;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::message::{detached, matched_in};
@@ -23,7 +23,7 @@ const MESSAGE_BYTES: usize = 256;
 /// Offsets are close to each other if their average distance is below this.
 const DENSE_DISTANCE: u64 = 4;
 
-impl BrokerHandle {
+impl TenantHandle {
     pub(crate) fn reread(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -42,7 +42,8 @@ impl BrokerHandle {
         }
     }
 
-    /// Replies with the messages of the first requested offsets.
+    /// Replies to a connection that has asked to read messages again. `messages` are those of the
+    /// first requested offsets. Only the ones that still match its subscriptions are delivered.
     pub(crate) fn finish_reread(
         &mut self,
         cx: &RequestContext<'_>,
@@ -54,6 +55,8 @@ impl BrokerHandle {
             // The route leaves out the subscriptions that have ended or are no longer permitted.
             let Some((exchange, subject)) = matched_in(message) else { continue };
             let mut route = self.subject_route(cx, &exchange, subject);
+            // A route with very many subscribers is reduced to the subscriptions of this
+            // connection.
             if let Some(large) = &route.large {
                 let mut own_route = large.route_to(reply_to.conn.into());
                 cx.shared.authorizer.filter_route(subject, &mut own_route);
@@ -70,13 +73,17 @@ impl BrokerHandle {
             0 => Reply::Error(RequestError::NotFound),
             _ => Reply::Reread(batch),
         };
-        // The reply causes the next request, so it waits for the next event-loop iteration.
+        // Post the reply instead of sending it, so that other work can run before the next request,
+        // which the reply causes.
         cx.post(cx.worker, EventKind::Reply { reply_to, reply });
     }
 }
 
 /// Reads the messages of the first requested offsets, up to one that is no longer stored. It fails
 /// only if the first one cannot be read.
+///
+/// `inverse` is set if the stream transforms subjects. The messages then get back the subjects to
+/// which they were published.
 fn read_messages(
     engine: &dyn Engine,
     batches: &BatchCache,
@@ -102,12 +109,14 @@ fn read_messages(
         let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
         let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
         for (offset, message) in step.messages {
-            if reread.offsets.get(messages.len()) == Some(&offset) {
+            let next_requested = reread.offsets.get(messages.len());
+            if next_requested == Some(&offset) {
                 let message = match inverse {
                     Some(_) => as_published(&message).unwrap_or(message),
                     None => message,
                 };
-                // A slice would keep the whole read in memory while the message is queued.
+                // Copy the message, because a slice would keep the whole read in memory while it is
+                // queued.
                 messages.push(detached(&message));
             }
         }

@@ -6,12 +6,12 @@ use broker_api::{ConnId, Message};
 use model::record::Address;
 
 use crate::broker::borrow::ConfirmationHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::request_context::RequestContext;
 use crate::retained::delivery::RetainedDelivery;
 use crate::retained::store::WITHOUT_ROW;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Sets a retained message that lasts until it is set again or the server restarts. It is not
     /// stored, does not count towards the limits, and is not delivered to existing subscriptions.
     pub fn set_volatile_retained(&self, conn: ConnId, message: Message) {

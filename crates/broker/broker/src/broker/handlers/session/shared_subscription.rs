@@ -127,6 +127,7 @@ impl SessionHandler<'_> {
             return;
         }
         let Some(queue) = self.queues.id(name) else { return };
+        // A name with the prefix but without a valid filter belongs to no shared subscription.
         let Some(filter) = shared_queue_filter(name) else { return };
 
         for (conn, number) in self.queues.members_of(queue) {

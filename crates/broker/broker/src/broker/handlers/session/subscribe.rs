@@ -1,4 +1,8 @@
 //! Adds, replaces and removes live and durable subscriptions.
+//!
+//! A live subscription belongs to a connection, and a durable one to a session. A mark is a
+//! position in the order of retained messages: a new subscription gets the earlier ones from the
+//! retained store, and the later ones through its route.
 
 use broker_api::{
     ClientEventKind, ConnId, Limit, Reply, RequestError, SendRetained, Subscribe,
@@ -80,7 +84,7 @@ impl SessionHandler<'_> {
         subscribe: &Subscribe,
         is_new: bool,
     ) -> Result<(), RequestError> {
-        let Subscribe { number, exchange, filter, group, options_blob, .. } = subscribe;
+        let Subscribe { number, exchange, filter, group, .. } = subscribe;
         let limit = cx.shared.node.get().limits.max_subscriptions;
         let quota = cx.shared.authorizer.quota(conn).subscriptions;
         let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
@@ -99,7 +103,7 @@ impl SessionHandler<'_> {
                 .and_then(|session| Some(&session.subscriptions.get(number)?.filter)),
             None => state.and_then(|state| state.filter_of(*number)),
         };
-        // Repeating a subscription adds nothing.
+        // A repeated subscription needs no further memory or matching work, so admit it.
         if current_filter == Some(filter) {
             return Ok(());
         }
@@ -107,33 +111,44 @@ impl SessionHandler<'_> {
         let queue = self.queue_for(subscribe, filter);
         let route_bytes = if queue.is_some() { CONSUMER_BYTES } else { index_memory(filter) };
         if session.is_some() {
-            let logs = if group.is_some() {
-                0
-            } else {
-                self.logs_for_filter(cx, filter).take(PARTITIONS_MAX + 1).count()
-            };
-            if logs > PARTITIONS_MAX {
-                add(&cx.counters().state_requests_rejected, 1);
-                return Err(RequestError::Limit(Limit::PartitionsPerDurableSubscription));
-            }
-            // Each log can need a new cursor, and the subscription and the cursors have rows.
-            let stored_bytes =
-                subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
-            let cursor_bytes = logs * (CURSOR_BYTES + ROW_BYTES);
-            let bytes = route_bytes + 2 * stored_bytes + cursor_bytes;
-            self.admission().admit(cx, Lifetime::Shared, bytes)?;
+            self.admit_durable_subscription(cx, subscribe, route_bytes)?;
         } else {
             let key_bytes = group.as_ref().map(|group| group_key(group, filter).len());
             let bytes = route_bytes + live_subscription_memory(filter, key_bytes);
             self.admission().admit(cx, Lifetime::Connection, bytes)?;
         }
 
-        // The limits for a queue are checked when it is created.
+        // Check the matching work only for a subscription without a queue. That of a shared queue
+        // is checked when the queue is created.
         if queue.is_none() {
             self.admission().admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
             self.admit_overlap(cx, conn, count, filter)?;
         }
         Ok(())
+    }
+
+    /// Checks the number of partitions and the memory of a durable subscription.
+    fn admit_durable_subscription(
+        &mut self,
+        cx: &RequestContext<'_>,
+        subscribe: &Subscribe,
+        route_bytes: usize,
+    ) -> Result<(), RequestError> {
+        let Subscribe { filter, group, options_blob, .. } = subscribe;
+        let logs = if group.is_some() {
+            0
+        } else {
+            self.logs_for_filter(cx, filter).take(PARTITIONS_MAX + 1).count()
+        };
+        if logs > PARTITIONS_MAX {
+            add(&cx.counters().state_requests_rejected, 1);
+            return Err(RequestError::Limit(Limit::PartitionsPerDurableSubscription));
+        }
+        // Each log can need a new cursor, and the subscription and the cursors have rows.
+        let stored_bytes = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
+        let cursor_bytes = logs * (CURSOR_BYTES + ROW_BYTES);
+        let bytes = route_bytes + 2 * stored_bytes + cursor_bytes;
+        self.admission().admit(cx, Lifetime::Shared, bytes)
     }
 
     /// Adds a subscription, which replaces the connection's subscription with the same number.
@@ -150,13 +165,13 @@ impl SessionHandler<'_> {
 
         let attached_session = self.connections.session_of(conn);
         let number = subscribe.number;
-        let durable_owner =
+        let session_of_replaced =
             attached_session.filter(|id| self.sessions.has_subscription(*id, number));
-        let is_new = durable_owner.is_none()
+        let is_new = session_of_replaced.is_none()
             && !self.connections.get(conn).is_some_and(|state| state.has_subscription(number));
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
-        let session = if subscribe.durable { attached_session } else { durable_owner };
+        let session = if subscribe.durable { attached_session } else { session_of_replaced };
         if let Err(error) = self.admit_subscription(cx, conn, session, &subscribe, is_new) {
             return cx.reject(reply_to, error);
         }
@@ -178,7 +193,8 @@ impl SessionHandler<'_> {
             if let Err(error) = self.create_shared_queue(cx, queue, &exchange, &filter, &mut ops) {
                 return cx.reject(reply_to, error);
             }
-            // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
+            // Add a durable member to the group, so that removing the replaced subscription does
+            // not delete the queue [MQTT-3.8.4-4]. For a live subscription, this is undone below.
             self.groups.add_durable(queue);
         }
 
@@ -195,6 +211,8 @@ impl SessionHandler<'_> {
         };
 
         let replaced = replaced.unwrap_or_default();
+        // The subscription is durable if `session` is set, and consumes from a shared queue if
+        // `queue` is set. `mark` is the position of the retained store at which it takes effect.
         let mark = match (session, queue) {
             (Some(id), None) => {
                 self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops)
@@ -264,8 +282,9 @@ impl SessionHandler<'_> {
         self.subscribe_weighted(cx, conn, 0, subscribe, filter, replaced)
     }
 
-    /// Adds a live subscription. In a group, it has the [`GroupMember::remote_weight`].
-    /// Returns the mark of the retained store at the moment when the subscription took effect.
+    /// Adds a live subscription in place of the `replaced` ones. `remote_weight` is its weight in a
+    /// group if it comes from a leaf link, and otherwise 0. Returns the mark of the retained store
+    /// at the moment when the subscription took effect.
     pub(super) fn subscribe_weighted(
         &mut self,
         cx: &RequestContext<'_>,
@@ -338,7 +357,8 @@ impl SessionHandler<'_> {
             .as_ref()
             .is_none_or(|old| old.options_blob != options_blob || old.no_local != no_local);
         let since = match old {
-            // Message flow is not interrupted, and undelivered messages are kept [MQTT-3.8.4-4].
+            // A repeated subscription keeps its start offsets, and so its undelivered messages
+            // [MQTT-3.8.4-4].
             Some(old) => old.since,
             None if group.is_none() => self.start_offsets(cx, filter),
             None => Vec::new(),
@@ -355,7 +375,8 @@ impl SessionHandler<'_> {
         };
 
         let (key, value) = subscription_row(id, number, &subscription);
-        // The in-memory subscription may have no row if its earlier write failed.
+        // Write an unchanged subscription too if its row is missing, because its earlier write can
+        // have failed.
         let has_row = || cx.shared.engine.get(table::SUBSCRIPTIONS, &key).as_ref() == Some(&value);
         if is_changed || !has_row() {
             ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
@@ -363,15 +384,9 @@ impl SessionHandler<'_> {
 
         let is_shared = subscription.group.is_some();
         self.sessions.add_subscription(self.commits, id, number, subscription, is_new, ops);
-        // From the first durable subscription on, the live ones have `LiveMode::follows_session`.
-        if self.sessions.subscriptions(id) == 1
-            && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
-            && let Some(connection) = self.connections.get_mut(owner)
-            && !connection.subscriptions().is_empty()
-        {
-            cx.shared.router.update(|router| connection.follow_session(router));
-        }
+        self.make_live_subscriptions_follow(cx, id);
 
+        // A shared subscription gets its messages from a queue, so it needs no router entry.
         if is_shared {
             self.unroute(cx, &replaced.routes);
             return NO_RETAINED_MARK;
@@ -382,6 +397,18 @@ impl SessionHandler<'_> {
             router.insert(&exchange, filter, RouteTarget::Durable { session: id, number });
             cx.shared.retained.mark()
         })
+    }
+
+    /// Sets `LiveMode::follows_session` on the existing live subscriptions if the session has just
+    /// got its first durable one. Later ones get it when they are added.
+    fn make_live_subscriptions_follow(&mut self, cx: &RequestContext<'_>, id: SessionId) {
+        if self.sessions.subscriptions(id) == 1
+            && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
+            && let Some(connection) = self.connections.get_mut(owner)
+            && !connection.subscriptions().is_empty()
+        {
+            cx.shared.router.update(|router| connection.follow_session(router));
+        }
     }
 
     /// Returns the logs that can store messages matching a filter, each with the offset up to which
@@ -409,7 +436,8 @@ impl SessionHandler<'_> {
             None => logs.extend(&default.logs),
         }
 
-        // Streams capture private subjects only for protocols without durable sessions.
+        // Skip the streams for a private filter, because they capture private subjects only for
+        // protocols without durable sessions.
         let streams = match crate::routing::target::is_private(filter) {
             true => Vec::new(),
             false => self.catalog.streams_overlapping(filter),
@@ -420,6 +448,9 @@ impl SessionHandler<'_> {
 
     /// Removes and returns the subscription with this number. The caller must remove its router
     /// entries and its row.
+    ///
+    /// It can be a live subscription, a consumer of a queue or a durable subscription of the
+    /// session.
     pub(crate) fn take_subscription(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -485,31 +516,41 @@ impl SessionHandler<'_> {
         self.retained.remove(conn, number);
         cx.shared.authorizer.release_inbox(conn, number);
 
-        let mut ops = Vec::new();
-        let mut has_left_group = false;
-        if let Some(removed) = &removed {
-            self.unroute(cx, &removed.routes);
-            if removed.durable.is_some()
-                && let Some(id) = self.connections.session_of(conn)
-            {
-                ops.push(remove_subscription_op(id, number));
+        let Some(removed) = removed else {
+            if was_tailing {
+                cx.reply_when_stored(reply_to, Vec::new(), Reply::Done);
+            } else {
+                cx.reject(reply_to, RequestError::NotFound);
             }
-            has_left_group = removed
-                .routes
-                .iter()
-                .any(|active| matches!(active.target, RouteTarget::Member { .. }));
+            return;
+        };
+
+        self.unroute(cx, &removed.routes);
+        let mut ops = Vec::new();
+        if removed.durable.is_some()
+            && let Some(id) = self.connections.session_of(conn)
+        {
+            ops.push(remove_subscription_op(id, number));
         }
 
+        let has_left_group =
+            removed.routes.iter().any(|active| matches!(active.target, RouteTarget::Member { .. }));
         match request_id {
-            // Other workers may have chosen this member for messages, which must precede the reply.
+            // A member has left its group. Other workers may already have chosen it for messages,
+            // so reply only after a barrier has passed through them.
             Some(request_id) if has_left_group && ops.is_empty() => {
                 let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
-                let due_now = self.confirmation_handler().wait_for_revocations(cx, conn, barrier);
-                if due_now.is_some() {
+                let undelayed_barrier =
+                    self.confirmation_handler().wait_for_revocations(cx, conn, barrier);
+                // A direct route, on which a publisher bypasses this broker, must be revoked first.
+                // If one is being revoked, the barrier starts afterwards. Otherwise start it now.
+                if undelayed_barrier.is_some() {
                     cx.reply_after_barrier(conn, request_id, 0);
                 }
             }
-            Some(_) if removed.is_some() && ops.is_empty() => {
+            // Nothing needs to be stored. Reply when no publisher has a direct route to the
+            // subscription.
+            Some(_) if ops.is_empty() => {
                 self.confirmation_handler().reply_after_revocations(
                     cx,
                     reply_to,
@@ -517,10 +558,8 @@ impl SessionHandler<'_> {
                     None,
                 );
             }
-            _ if removed.is_some() || was_tailing => {
-                cx.reply_when_stored(reply_to, ops, Reply::Done);
-            }
-            _ => cx.reject(reply_to, RequestError::NotFound),
+            // A row must be removed, or the client expects no reply.
+            Some(_) | None => cx.reply_when_stored(reply_to, ops, Reply::Done),
         }
     }
 

@@ -11,14 +11,12 @@ use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::borrow::SessionHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::publish::delayed::check_quotas;
-use crate::connections::ConnectionStates;
 use crate::context::ids::SessionId;
 use crate::context::message::detach_publish;
 use crate::context::metrics::add;
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::request_context::RequestContext;
 use crate::scheduler::message::DelayedMessage;
-use crate::sessions::Sessions;
 use crate::will::{SessionWill, WillState, remove_will_op};
 
 impl SessionHandler<'_> {
@@ -36,7 +34,7 @@ impl SessionHandler<'_> {
             && let Some((kind, name)) = resource_of(&will.publish.to)
             && !authorizer.permissions(conn).allows(Action::Publish, kind, name)
         {
-            cx.deny(conn, describe_permission((Action::Publish, kind, name)));
+            cx.deny(conn, describe_permission(Action::Publish, kind, name));
             *slot = None;
             return Ok(());
         }
@@ -75,6 +73,7 @@ impl SessionHandler<'_> {
             will: DelayedMessage {
                 publish,
                 principal: cx.shared.authorizer.principal(conn),
+                // `release_will` sets both times when the connection ends.
                 at_ms: 0,
                 due_unix_ms: 0,
                 is_will: true,
@@ -108,27 +107,29 @@ impl SessionHandler<'_> {
 
         let delay_ms = session.cap_will_delay(will.delay_ms()?);
         let Publish { to, record, .. } = &will.will.publish;
-        let is_stored = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
-        let is_over_quota = is_stored && check_quotas(self.owners, cx, to).is_err();
+        let needs_storage = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let is_over_quota = needs_storage && check_quotas(self.owners, cx, to).is_err();
 
         let mut removal = None;
-        if delay_ms == 0 {
-            // Without its row, the will is subject to the quotas and is not retried.
+        if delay_ms > 0 {
+            // A delayed will needs a row until it is due, so discard it if there is no room.
             if is_over_quota {
-                removal = will.row.take().map(remove_will_op);
+                let reason = "it is a delayed will, and a storage quota is used up";
+                count_drops(cx, DropKind::RejectedSilently, 1, DropLocation::Address(to), reason);
+                return will.row.map(remove_will_op);
             }
-        } else if is_over_quota {
-            let reason = "it is a delayed will, and a storage quota is used up";
-            count_drops(cx, DropKind::RejectedSilently, 1, DropSite::Address(to), reason);
-            return will.row.map(remove_will_op);
-        } else if self.admission().can_keep(cx, will_bytes(&will.will.publish)) {
+            if !self.admission().can_keep(cx, will_bytes(&will.will.publish)) {
+                add(&cx.shared.counters.session_states_discarded, 1);
+                return will.row.map(remove_will_op);
+            }
             will.row.get_or_insert_with(|| self.sessions.allocate_id());
-        } else {
-            add(&cx.shared.counters.session_states_discarded, 1);
-            return will.row.map(remove_will_op);
+        } else if is_over_quota {
+            // Publish the will without its row, so that the quotas apply to it and it is not
+            // retried.
+            removal = will.row.take().map(remove_will_op);
         }
 
-        // The client may have authenticated again.
+        // Update the principal, because the client may have authenticated again since it connected.
         will.will.principal = cx.shared.authorizer.principal(conn);
         will.schedule(cx.shared.engine.clock_ms(), cx.now.unix_ms, delay_ms, delay_ms);
         self.sessions.replace_will(id, Some(will));
@@ -137,11 +138,6 @@ impl SessionHandler<'_> {
         }
         removal
     }
-}
-
-/// Returns `true` if a connection is attached to a session and has a will.
-pub(crate) fn has_will(connections: &ConnectionStates, sessions: &Sessions, conn: ConnId) -> bool {
-    connections.session_of(conn).is_some_and(|id| sessions.has_connected_will(id))
 }
 
 /// Estimates the memory of a will and its row in bytes.

@@ -2,6 +2,9 @@
 //!
 //! The entries of the copy follow the home's rows. Records are deleted only for a tombstone, which
 //! the home writes together with the deletion and keeps until every data shard has applied it.
+//!
+//! The home is the shard that owns a tenant's catalog. A host is another shard that can store
+//! partitions of the tenant.
 
 use broker_api::{Reply, Requester};
 use bytes::Bytes;
@@ -9,7 +12,7 @@ use catalog::{Stream, StreamRow};
 use storage::{LogId, Op, RetentionPolicy, WriteBatch, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::context::write_scope::CrossScopeWrite;
@@ -22,7 +25,7 @@ use crate::sharding::shards::message::{CopiedTable, Rows, Scope, Update};
 use crate::sharding::shards::placement::CatalogChange;
 use crate::sharding::shards::shard_channel::ShardChannelId;
 use crate::streams::StreamEvent;
-use crate::streams::compaction::remove_checkpoint_op;
+use crate::streams::compaction::remove_cleaner_state_op;
 use crate::streams::measurement::{Measurement, MeasurementWaiter};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::{StreamOrView, durability_of};
@@ -53,7 +56,7 @@ fn logs_with_new_limits(cx: &RequestContext<'_>, ops: &[Op]) -> Vec<LogId> {
     ops.iter().filter_map(changed).collect()
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns the tables that the hosts of this home copy.
     pub(crate) fn feed_source(&self) -> FeedSource {
         let schemas = self.broker.lock().coordinators.schema_table();
@@ -74,7 +77,8 @@ impl BrokerHandle {
     ) {
         let mut state = self.broker.lock();
 
-        // Deletions have a write of their own, which a full disk does not refuse.
+        // Split the update into two writes. Deletions of streams come first and alone, so that a
+        // full disk does not refuse them.
         let (deletions, others): (Vec<_>, Vec<_>) =
             tables.into_iter().partition(|rows| rows.table == CopiedTable::RemovedStreams);
         // Only the last write confirms the version.
@@ -83,11 +87,14 @@ impl BrokerHandle {
 
         let mut changed_streams = Vec::new();
         for (tables, version) in writes {
-            // A write that puts a row cannot overtake earlier ones, which its version confirms too.
+            // Always put a placeholder row, because a write that puts a row cannot overtake earlier
+            // writes. Confirming this version thus also confirms that those are stored.
             let mut ops = vec![Op::UseReserve, row_op(table::NODE, b"catalog_copy", Some(b"1"))];
             let is_decoded = tables.into_iter().all(|rows| {
                 state.stream_handler().copy_rows(cx, rows, &mut ops, &mut changed_streams)
             });
+            // After an undecodable row, reset the channel. The rows before it have been applied in
+            // memory, so they are still written below.
             if !is_decoded {
                 tracing::error!(
                     shard = %shard_channel.peer,
@@ -97,14 +104,18 @@ impl BrokerHandle {
             }
 
             let kind = Some(CrossScopeWrite::Catalog);
-            // The first confirmation opens the tenant's channel, so it does not wait.
+            // If the write changes the limits of logs, measure those logs before confirming it to
+            // the home. Skip that while the tenant's channel is not open, because the confirmation
+            // that opens it must not wait.
             let is_open = cx.shared.shards.channel(shard_channel.peer).is_some();
-            let limited = if is_open { logs_with_new_limits(cx, &ops) } else { Vec::new() };
+            let logs_to_measure = if is_open { logs_with_new_limits(cx, &ops) } else { Vec::new() };
             cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
                 let is_stored = result.is_ok();
                 let applied = ShardEvent::Applied { shard_channel, scope, version, is_stored };
-                match is_stored && !limited.is_empty() {
-                    true => Measurement::start(limited, MeasurementWaiter::Home(applied)).into(),
+                match is_stored && !logs_to_measure.is_empty() {
+                    true => {
+                        Measurement::start(logs_to_measure, MeasurementWaiter::Home(applied)).into()
+                    }
                     false => applied.into(),
                 }
             });
@@ -167,14 +178,15 @@ impl BrokerHandle {
 }
 
 impl StreamHandler<'_> {
-    /// Applies the rows of one table. Returns `false` if a row cannot be decoded. `stored` receives the
-    /// names of new and changed streams, which must be activated after their write is submitted.
+    /// Applies the rows of one table. Returns `false` if a row cannot be decoded. `changed_streams`
+    /// receives the names of new and changed streams, which must be activated after their write is
+    /// submitted.
     fn copy_rows(
         &mut self,
         cx: &mut RequestContext<'_>,
         rows: Rows,
         ops: &mut Vec<Op>,
-        stored: &mut Vec<Bytes>,
+        changed_streams: &mut Vec<Bytes>,
     ) -> bool {
         let decode =
             |key: &[u8], value: &[u8]| StreamRow::decode(key, Bytes::copy_from_slice(value));
@@ -182,7 +194,8 @@ impl StreamHandler<'_> {
         match rows.table {
             CopiedTable::RemovedStreams => {
                 for (key, value) in rows.rows {
-                    // The removal of a tombstone at the home changes nothing here.
+                    // Each row is the tombstone of a deleted stream. Skip a row without a value,
+                    // which only says that the home has discarded the tombstone.
                     let Some(value) = value else { continue };
                     let Ok(row) = decode(&key, &value) else { return false };
                     self.delete_records(cx, row, ops);
@@ -211,7 +224,7 @@ impl StreamHandler<'_> {
                     let Ok(row) = value.map(|value| decode(&key, &value)).transpose() else {
                         return false;
                     };
-                    stored.extend(self.copy_row(cx, &key, row, ops));
+                    changed_streams.extend(self.copy_row(cx, &key, row, ops));
                 }
             }
             // These tables are not part of a tenant's catalog.
@@ -223,7 +236,8 @@ impl StreamHandler<'_> {
         true
     }
 
-    /// Replaces or removes one entry. Returns the name of a stream that it has stored.
+    /// Applies one catalog row from the home, where `None` means that it was removed. Returns the
+    /// name of the stream, if it has added or changed one.
     fn copy_row(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -232,7 +246,7 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) -> Option<Bytes> {
         let old = StreamRow::find(self.catalog, key);
-        // A host has internal streams of its own.
+        // Never replace an internal stream, because a host has its own.
         if matches!(&old, Some(StreamRow::Stream(stream)) if stream.internal) {
             return None;
         }
@@ -249,7 +263,8 @@ impl StreamHandler<'_> {
             return None;
         };
 
-        // The stored row is compared too, because its earlier write can have failed.
+        // Skip a row that is unchanged both in memory and in storage. The two can differ after a
+        // failed write.
         if old.as_ref() == Some(&row) && cx.engine().get(table::CATALOG, key) == Some(row.encode())
         {
             return None;
@@ -262,6 +277,16 @@ impl StreamHandler<'_> {
             self.remove_entry(cx, other, ops);
         }
 
+        self.insert_copied_row(cx, row, ops)
+    }
+
+    /// Adds an entry to the catalog and its row to `ops`. Returns its name if it is a stream.
+    fn insert_copied_row(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        row: StreamRow,
+        ops: &mut Vec<Op>,
+    ) -> Option<Bytes> {
         ops.extend(catalog_ops([(row.key(), Some(row.encode()))]));
         self.catalog.insert(row.clone());
         match row {
@@ -272,8 +297,8 @@ impl StreamHandler<'_> {
             StreamRow::FilterView(view) => {
                 cx.shared.router.update(|router| {
                     // The filter is removed first, in case the router has it already.
-                    router.set_view_filter(&view, false);
-                    router.set_view_filter(&view, true);
+                    router.remove_view_filter(&view);
+                    router.add_view_filter(&view);
                 });
                 if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(&view)) {
                     cx.shared.reauthorize(affected);
@@ -304,6 +329,7 @@ impl StreamHandler<'_> {
 
     /// Removes an entry from the catalog, and keeps its records.
     fn remove_entry(&mut self, cx: &mut RequestContext<'_>, row: StreamRow, ops: &mut Vec<Op>) {
+        // Plan a complete deletion, but keep only its operations on the catalog table.
         let mut deletion_ops = Vec::new();
         match row {
             StreamRow::Stream(stream) => {
@@ -339,7 +365,8 @@ impl StreamHandler<'_> {
                 }
                 self.take_stream(cx, &StreamOrView::View(view), ops);
             }
-            // The entry was replaced or removed before its tombstone arrived.
+            // The stream has already left the catalog, so drop the logs that its tombstone lists
+            // for this shard.
             (None, StreamRow::Stream(stream)) => {
                 let own_shard = cx.shared.shards.own();
                 let logs = stream
@@ -350,8 +377,8 @@ impl StreamHandler<'_> {
                 for log in logs.map(|(log, _)| LogId(*log)) {
                     let stored = LogId(stream.moves.stored_log(log.0));
                     if cx.engine().bounds(stored).is_some() {
-                        ops.extend([Op::DropLog(stored), remove_checkpoint_op(log)]);
-                        self.checkpoints.remove_log(cx.engine(), log, ops);
+                        ops.extend([Op::DropLog(stored), remove_cleaner_state_op(log)]);
+                        self.bookmarks.remove_log(cx.engine(), log, ops);
                     }
                 }
             }

@@ -2,6 +2,9 @@
 //!
 //! The home makes every decision that it would make for a single message. It grants a route only if
 //! all messages would go to live subscriptions, so a router needs no other knowledge.
+//!
+//! A direct route lets the router of a publisher send messages straight to the routers of their
+//! receivers. It bypasses the home, the shard that has the tenant's subscriptions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +17,13 @@ use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
 use crate::auth::authorizer::AffectedConnections;
+use crate::auth::permissions::check_publish_address;
 use crate::broker::borrow::ConfirmationHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::records::check_publish_address;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
-use crate::event::EventKind;
+use crate::event::{EventAfterRevocation, EventKind};
 use crate::request_context::RequestContext;
 use crate::retained::delivery::RetainedDelivery;
 use crate::routing::balance::BalanceStrategy;
@@ -66,23 +69,16 @@ impl Receivers {
         is_allowed.then_some(*position)
     }
 
-    /// Returns the targets of a subject, or `None` if its messages need the home.
+    /// Returns the subscribers and groups of a route, and adds their connections to these
+    /// receivers. Returns `None` if the messages cannot be sent directly and must go through the
+    /// home.
     fn targets_of(
         &mut self,
         cx: &RequestContext<'_>,
         publisher: ConnId,
         route: &Route,
     ) -> Option<DirectTargets> {
-        let is_live_only = !route.may_reach_sessions()
-            && route.queues.is_empty()
-            && route.conditional.is_empty()
-            && route.bound_exchanges.is_empty()
-            && route.stream.is_none()
-            && route.capture_lease.is_none()
-            && !route.is_birth
-            && !route.live.iter().any(|target| target.mode.follows_session)
-            && route.groups.iter().all(|group| takes_turns(cx, group));
-        if !is_live_only {
+        if !is_live_only(cx, route) {
             return None;
         }
 
@@ -114,6 +110,19 @@ impl Receivers {
     }
 }
 
+/// Returns `true` if a route leads only to live subscriptions that need no state of the home.
+fn is_live_only(cx: &RequestContext<'_>, route: &Route) -> bool {
+    !route.may_reach_sessions()
+        && route.queues.is_empty()
+        && route.conditional.is_empty()
+        && route.bound_exchanges.is_empty()
+        && route.stream.is_none()
+        && route.capture_lease.is_none()
+        && !route.is_birth
+        && !route.live.iter().any(|target| target.mode.follows_session)
+        && route.groups.iter().all(|group| takes_turns(cx, group))
+}
+
 /// Returns `true` if any member of a group can get the next message.
 fn takes_turns(cx: &RequestContext<'_>, group: &GroupTarget) -> bool {
     let strategy = cx.shared.shared_subscriptions.strategy;
@@ -123,7 +132,7 @@ fn takes_turns(cx: &RequestContext<'_>, group: &GroupTarget) -> bool {
         })
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Executes a request of the router of `conn`.
     pub(crate) fn direct_request(
         &mut self,
@@ -135,8 +144,8 @@ impl BrokerHandle {
             DirectRequest::Open(id, subjects) => self.open_direct_route(cx, conn, &id, &subjects),
             DirectRequest::Report(_, traffic) => {
                 count_traffic(cx, traffic);
-                // The publisher's router enforces the limits of the grant, which a reload can
-                // change.
+                // Revoke the route if a reload has changed the message limits, because the
+                // publisher's router enforces those of the grant.
                 let granted = cx.shared.router.read().direct.get(conn).map(|route| route.limits);
                 if granted.is_some_and(|limits| limits != message_limits(cx)) {
                     cx.shared.router.with_direct(|routes| routes.revoke(conn));
@@ -146,6 +155,8 @@ impl BrokerHandle {
                 count_traffic(cx, traffic);
                 self.close_direct_route(cx, conn);
             }
+            // A receiver has declined its invitation. Revoke the route, unless a newer one has
+            // replaced it.
             DirectRequest::Decline(publisher, number) => cx.shared.router.with_direct(|routes| {
                 if routes.get(publisher).is_some_and(|route| route.id.number == number) {
                     routes.revoke(publisher);
@@ -168,7 +179,8 @@ impl BrokerHandle {
         self.submit_batch(cx.sink);
 
         let memory_max = cx.budget().share(QUOTA_SHARE, BYTES_MAX);
-        // The invitations must follow all earlier messages of the publisher.
+        // Refuse the route while the publisher has messages in flight, because the invitations must
+        // follow all of those.
         let is_possible = cx.shared.shards.is_home()
             && (1..=DIRECT_SUBJECTS_MAX).contains(&subjects.len())
             && !self.order.is_pending(publisher)
@@ -177,7 +189,8 @@ impl BrokerHandle {
             return cx.sink.notice(publisher, DirectNotice::Revoked(id.number).into());
         }
 
-        // From now on, a change of the router on another worker revokes the route.
+        // Register the route before computing its targets, so that a concurrent change of the
+        // subscriptions revokes it.
         cx.shared.router.with_direct(|routes| routes.insert(publisher, id.clone(), subjects));
         let mut receivers = Receivers::default();
         let targets = subjects.iter().map(|subject| {
@@ -241,7 +254,7 @@ impl BrokerHandle {
         for conn in receivers {
             cx.sink.notice(conn, DirectNotice::Closed(id.clone()).into());
         }
-        // The notices must precede the replies that wait for this route, on whichever worker.
+        // Flush the notices now, so that they precede the replies that other workers send below.
         cx.sink.flush();
 
         let mut state = self.broker.lock();
@@ -250,12 +263,13 @@ impl BrokerHandle {
             routes.open_revocations()
         });
 
-        // An event is due when the newest revocation that it awaits is older than all open ones.
-        let is_due = |(awaited, ..): &mut (u64, _, _)| {
-            open_revocations.is_none_or(|(oldest, _)| *awaited < oldest)
+        // Post the events that no longer wait. Revocations are numbered in order, so an event is
+        // due when the number that it awaits is below that of the oldest unfinished one.
+        let is_due = |waiting: &mut EventAfterRevocation| {
+            open_revocations.is_none_or(|(oldest, _)| waiting.revocation < oldest)
         };
-        while let Some((_, worker, event)) = state.after_revocations.pop_front_if(is_due) {
-            cx.post(worker, event);
+        while let Some(due) = state.after_revocations.pop_front_if(is_due) {
+            cx.post(due.worker, due.event);
         }
         state.admission().account_memory(cx);
     }
@@ -315,7 +329,8 @@ impl ConfirmationHandler<'_> {
         event: EventKind,
     ) -> Option<EventKind> {
         let Some(newest) = newest_revocation(cx) else { return Some(event) };
-        self.after_revocations.push_back((newest, conn.worker, event));
+        let waiting = EventAfterRevocation { revocation: newest, worker: conn.worker, event };
+        self.after_revocations.push_back(waiting);
         None
     }
 }

@@ -1,5 +1,8 @@
 //! The messages between the home of a tenant and its hosts, other than those of the relay and the
 //! copy of the catalog: reports, quotas, queries, and what a host publishes (ADR 91).
+//!
+//! The home is the shard that owns a tenant's catalog. A host is another shard that can store
+//! partitions of the tenant.
 
 use std::sync::{Arc, PoisonError};
 
@@ -10,11 +13,11 @@ use model::subject::Subject;
 use model::tree::subtree_end;
 use storage::{LogId, SubjectSpan};
 
-use crate::broker::Broker;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::TenantBroker;
+use crate::broker::handle::TenantHandle;
 use crate::context::loader::Lookup;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropSite, count_drops};
+use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::sharding::moves::StepCaller;
@@ -37,7 +40,7 @@ const INLINE_REPORT_MAX: usize = 256;
 /// The number of sweeps between two removals of tombstones.
 const TOMBSTONE_TICKS: u64 = 10;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Handles a channel that has opened.
     pub(crate) fn open_channel(&mut self, cx: &mut RequestContext<'_>, channel: TenantChannel) {
         let shards = &cx.shared.shards;
@@ -62,7 +65,7 @@ impl BrokerHandle {
         match message {
             TenantMessage::Relay(message) => self.on_relay_message(cx, channel, message),
             TenantMessage::Report(mut report) => {
-                // A report can follow the deletion of its stream.
+                // Ignore the logs of streams that were deleted after the report was sent.
                 report.logs.retain(|(log, _)| shared.shards.is_relay_log(LogId(*log)));
                 shared.shards.reports().apply(channel.peer, &report);
                 for (counter, growth) in shared.counters.of_traffic().iter().zip(report.traffic) {
@@ -103,7 +106,7 @@ impl BrokerHandle {
         let is_sent = channel.is_some_and(|channel| shards.send_message(channel, message));
         if !is_sent {
             let reason = "the home shard of the tenant is unreachable or congested";
-            count_drops(cx, DropKind::NoMemory, 1, DropSite::Address(&to), reason);
+            count_drops(cx, DropKind::NoMemory, 1, DropLocation::Address(&to), reason);
         }
         None
     }
@@ -120,9 +123,20 @@ impl BrokerHandle {
             return self.report_soon(cx);
         }
 
-        // The hosts learn of every change in the exhausted quotas.
+        let ticks = self.announce_exhausted_quotas(cx);
+
+        if ticks.is_multiple_of(TOMBSTONE_TICKS) {
+            self.sweep_tombstones(cx);
+        }
+    }
+
+    /// Tells the hosts if the exhausted quotas have changed. Returns the tenant's tick count,
+    /// which is read under the same lock.
+    fn announce_exhausted_quotas(&self, cx: &RequestContext<'_>) -> u64 {
+        let shards = &cx.shared.shards;
         let (quotas, ticks) = {
             let state = self.broker.lock();
+            // List the streams that are spread over shards and whose owners are over their quota.
             let mut streams = Vec::new();
             for stream in state.catalog.streams() {
                 if !cx.shared.resources.any_owner_over_quota() {
@@ -142,10 +156,7 @@ impl BrokerHandle {
                 shards.send_message(channel, TenantMessage::Quotas(quotas.clone()));
             }
         }
-
-        if ticks.is_multiple_of(TOMBSTONE_TICKS) {
-            self.sweep_tombstones(cx);
-        }
+        ticks
     }
 
     /// Returns `true` if a worker can collect the report without a reader thread.
@@ -169,7 +180,7 @@ impl BrokerHandle {
     /// Answers a query of the home. All but a small report are executed on a reader thread.
     fn answer(&self, cx: &RequestContext<'_>, channel: TenantChannel, id: u64, query: Query) {
         let broker = self.broker.clone();
-        let send = move |broker: &Arc<Broker>, result| {
+        let send = move |broker: &Arc<TenantBroker>, result| {
             broker.shared.shards.send_message(channel, TenantMessage::Answer(id, result));
         };
 
@@ -194,8 +205,9 @@ fn scan_position(text: Bytes) -> Result<Subject, RequestError> {
     }
 }
 
-impl Broker {
-    /// Executes a query of the home. It can wait for the disk.
+impl TenantBroker {
+    /// Executes a query of the home. It can wait for the disk. A query for a number is answered
+    /// with `Answer::Done` if the exact number is unknown.
     fn run_query(&self, query: Query) -> Result<Answer, RequestError> {
         let shared = &self.shared;
         match query {
@@ -227,7 +239,7 @@ impl Broker {
                 let reader = self.local_reader(Permit::already_authorized(&stream), partition);
                 reader.ok_or(RequestError::NotFound)?.search(*request).map(Answer::Search)
             }
-            // A worker executes these.
+            // `on_tenant_message` executes the steps of a move itself, so they never arrive here.
             Query::Move(..) => Err(RequestError::NotFound),
             Query::Statuses(lookup) => Ok(Answer::Statuses(self.consumer_statuses(&lookup))),
             Query::Subject { log, subject, span: (first, last), max_bytes, read } => {
@@ -286,7 +298,7 @@ impl Broker {
     fn send_report(&self) {
         let shared = &self.shared;
         let shards = &self.shared.shards;
-        // `open_channel` sends a complete report when the home is reachable again.
+        // Send nothing while the home is unreachable. `open_channel` sends a complete report later.
         let Some(channel) = shards.channel(shards.home()) else { return };
         let _in_order = shards.report_lock.lock().unwrap_or_else(PoisonError::into_inner);
 

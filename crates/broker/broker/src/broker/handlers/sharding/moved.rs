@@ -3,6 +3,10 @@
 //! The check precedes the authorization, which the other shard performs. Only the home knows the
 //! bindings (ADR 94), so a write is returned for another host only if it needs no further check of
 //! them. Only routers see the result.
+//!
+//! The home is the shard with a tenant's catalog, sessions and queues. A host is another shard that
+//! stores partitions of the tenant. A `Moved` reply returns the request to the client's router,
+//! which sends it to the named shard.
 
 use broker_api::{
     AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId, ShardNotice,
@@ -13,7 +17,7 @@ use model::record::{Address, Record};
 use storage::LogId;
 
 use crate::auth::denies;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::reject_denied;
 use crate::broker::handlers::publish::persist::{can_be_stored, partition_of};
 use crate::context::sink::ReplyTo;
@@ -23,8 +27,10 @@ use crate::sharding::shards::placement::is_routed_write;
 use crate::streams::registry::{find_filter_view, stream_name};
 use crate::streams::source::PartitionSource;
 
-impl BrokerHandle {
-    /// Returns the request if this kernel must execute it. Otherwise answers it with `Moved`.
+impl TenantHandle {
+    /// Returns the request if this shard must execute it now. Otherwise returns `None`: the request
+    /// waits for a moving partition, is denied, or is sent back in a `Moved` reply that names its
+    /// shard.
     pub(crate) fn keep_or_move(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -34,30 +40,22 @@ impl BrokerHandle {
         let ReplyTo { conn, request_id } = reply_to;
         let shards = &cx.shared.shards;
         let mut shard = self.shard_of(cx, conn, &request);
+        // Hold the request while its partition moves between shards.
         if self.must_park(cx, conn, &request) {
             self.park(cx, reply_to, request);
             return None;
         }
 
+        // A host can have to send a write to the home instead of the shard of its partition.
         if !shards.is_home() && is_routed_write(&request) {
-            // Here the mark of a direct publisher covers one write, which the home has authorized.
-            let is_authorized = self.direct_publishers.remove(&conn);
-            if !is_authorized
-                && shard != shards.home()
-                && (self.restricted_writers.contains(&conn)
-                    || self.needs_bindings(cx, conn, shard, &request))
-            {
-                // Only the home can check this write, and later ones must not overtake it.
-                self.restricted_writers.insert(conn);
-                shard = shards.home();
-            }
+            shard = self.redirect_restricted_write(cx, conn, shard, &request);
         }
 
         if shard == shards.own() {
             return Some(request);
         }
 
-        // A write for another host is authorized before it is returned.
+        // Authorize a write here before redirecting it to a shard other than the home.
         if shard != shards.home() && is_routed_write(&request) {
             if let Err(error) = self.authorize(cx, conn, &request) {
                 reject_denied(cx, reply_to, &request, error);
@@ -65,14 +63,11 @@ impl BrokerHandle {
             }
             if shards.is_home() {
                 self.remember_origins(cx, conn, &request);
-                let moves = shards.seals.completed_moves();
-                let last_announced = self.announced_moves.insert(conn, moves);
-                if last_announced != Some(moves) {
-                    cx.sink.notice(conn, ShardNotice::PartitionMoved.into());
-                }
+                self.announce_completed_moves(cx, conn);
             }
         }
 
+        // Only a shard other than the home has `session_hashes`, for publishers with a session.
         if is_routed_write(&request) && self.session_hashes.contains_key(&conn) {
             // The later messages of the session must follow this one through the home.
             self.restricted_writers.insert(conn);
@@ -82,6 +77,43 @@ impl BrokerHandle {
         let reply = Reply::Moved(host, Box::new(request));
         cx.sink.reply(conn, request_id.unwrap_or(RequestId::NONE), reply);
         None
+    }
+
+    /// On a host, returns where a write for `shard` must go: to the home if only the home can
+    /// check it, and otherwise to `shard`.
+    #[inline]
+    fn redirect_restricted_write(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        shard: ShardId,
+        request: &Request,
+    ) -> ShardId {
+        let home = cx.shared.shards.home();
+        // On a host, an entry in `direct_publishers` means that the home has authorized this
+        // one write, so the entry is used up.
+        let is_authorized = self.direct_publishers.remove(&conn);
+        if is_authorized || shard == home {
+            return shard;
+        }
+
+        if self.restricted_writers.contains(&conn) || self.needs_bindings(cx, conn, shard, request)
+        {
+            // Send the later writes to the home too, so that they cannot overtake this one.
+            self.restricted_writers.insert(conn);
+            return home;
+        }
+        shard
+    }
+
+    /// Tells a connection's router if partitions have moved since it was last told.
+    #[inline]
+    fn announce_completed_moves(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let moves = cx.shared.shards.seals.completed_moves();
+        let last_announced = self.announced_moves.insert(conn, moves);
+        if last_announced != Some(moves) {
+            cx.sink.notice(conn, ShardNotice::PartitionMoved.into());
+        }
     }
 
     /// Returns `true` if [`Self::keep_or_move`] would keep a publish, and would change nothing.
@@ -104,8 +136,9 @@ impl BrokerHandle {
                 || self.needs_bindings(cx, conn, shards.own(), request))
     }
 
-    /// Returns `true` if a deny grant can apply to a write through a binding, which only the home
-    /// knows. A partition whose records the home does not take has no bindings.
+    /// Returns `true` if the home must authorize a write to `shard`. That is so if the writer has
+    /// deny grants that can apply through a binding, because only the home knows the bindings. The
+    /// result is also `true` if this shard cannot rule out a binding.
     fn needs_bindings(
         &mut self,
         cx: &RequestContext<'_>,
@@ -116,7 +149,7 @@ impl BrokerHandle {
         if !denies::restricts_bindings(&self.permissions.get(&cx.shared.authorizer, conn)) {
             return false;
         }
-        // This kernel knows the relays only of its own partitions.
+        // Assume a binding for a partition on another shard, whose relay is unknown here.
         if shard != cx.shared.shards.own() {
             return true;
         }
@@ -131,12 +164,13 @@ impl BrokerHandle {
         let state = self.broker.lock();
         if let Request::Write(WriteRequest::Append(append)) = request {
             let name = stream_name(&state.catalog, &append.stream);
-            // The log of a view can change, so a view is always checked.
+            // Assume a binding for a view too, because its log can change.
             let Some(stream) = name.and_then(|name| state.catalog.stream(name)) else {
                 return true;
             };
             logs.extend(stream.logs.get(append.partition as usize).copied().map(LogId));
         }
+        // A binding can apply only if one of the partitions keeps its records for the home.
         logs.iter().any(|log| state.relays.ends.get(log).is_some_and(|end| end.is_kept))
     }
 
@@ -158,7 +192,8 @@ impl BrokerHandle {
         let home = cx.shared.shards.home();
         let publishes_directly = true;
 
-        // Shard 0 stores no partitions, and has no copy of the catalogs.
+        // The meta shard has no partitions or catalogs, so it sends all but its own requests to the
+        // home.
         if own == ShardId::META {
             let is_own = matches!(
                 request.destination(publishes_directly),
@@ -174,7 +209,8 @@ impl BrokerHandle {
             Destination::Partition(stream, partition) => {
                 let stream: StreamRef = stream.into();
                 let mut state = self.broker.lock();
-                // A filter view only returns the records, which the session then publishes.
+                // Execute an append to a filter view here, because it stores nothing. It only
+                // returns the decoded records, which the session then publishes.
                 let is_append = matches!(request, Request::Write(WriteRequest::Append(_)));
                 match is_append && find_filter_view(&state.catalog, &stream).is_some() {
                     true => own,
@@ -276,7 +312,8 @@ fn shard_of_partition(
     let Some(view) = catalog.view(name).cloned() else { return shards.home() };
     let log = PartitionSource::of_view(&cx.shared.router, view.clone()).log();
     if shards.is_relay_log(log) && catalog.is_listed(name) {
-        // A listed view has no row, so the other shard does not know it yet.
+        // This view exists only in memory, as the result of a topic listing. Store its row, so that
+        // the other shard learns of it.
         let mut changes = Vec::new();
         catalog.add_view(catalog::View { log: log.0, ..view }, &mut changes);
         cx.reply_after_catalog_change(catalog_ops(changes), ReplyTo::NOBODY, Reply::Done);
@@ -284,8 +321,8 @@ fn shard_of_partition(
     cx.shard_of(log)
 }
 
-/// Returns the shard of a tail request. A router asks each shard for the start offsets of its own
-/// partitions, whereas a client inside the server needs those of all.
+/// Returns the shard that must execute a tail request: the first other shard that has one of the
+/// requested partitions, or else this shard.
 fn shard_of_tail(
     catalog: &mut Catalog,
     cx: &RequestContext<'_>,
@@ -313,7 +350,11 @@ fn shard_of_tail(
             let shards: Vec<_> = (0..count)
                 .map(|partition| shard_of_partition(catalog, cx, stream, partition))
                 .collect();
-            match shards.contains(&own) && !cx.shared.is_in_process(conn) {
+            // The request covers the whole stream. As an exception, keep a router's request if any
+            // partition is here, because a router asks each shard for its own partitions. A client
+            // inside the server needs all partitions from one request.
+            let is_from_router = || !cx.shared.is_in_process(conn);
+            match shards.contains(&own) && is_from_router() {
                 true => own,
                 false => first_other(shards.into_iter(), own),
             }

@@ -2,6 +2,8 @@
 //!
 //! [`home`] starts the moves and decides their steps, which [`steps`] executes on the old and the new
 //! shard. [`parked`] holds the requests of clients meanwhile. This module applies the result.
+//!
+//! A partition is sealed for the last part of its move: requests for it wait until the seal ends.
 
 mod balance;
 mod home;
@@ -13,8 +15,8 @@ use std::sync::atomic::Ordering;
 use catalog::{Catalog, Stream};
 use storage::{LogId, Op, WriteMode};
 
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::tables::{TableScanner, rows_of_log, table};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
@@ -48,7 +50,11 @@ fn resume_requests(cx: &RequestContext<'_>) {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
+    /// Handles an event of a partition's move.
+    ///
+    /// A move stops the partition in two stages. Sealing makes new requests wait, while those that
+    /// have begun can still write. Freezing then stops all writes, so the log has its final end.
     pub(crate) fn on_move_event(&mut self, cx: &mut RequestContext<'_>, event: MoveEvent) {
         match event {
             _ if !HAS_SHARDS => {}
@@ -63,16 +69,18 @@ impl BrokerHandle {
                 let answer = TenantMessage::Answer(query, (*result).map(Answer::Move));
                 cx.shared.shards.send_message(channel, answer);
             }
-            // The event passes through all workers, and the last one freezes the partition.
-            MoveEvent::Freeze(step)
-                if cx.worker + 1 < cx.shared.workers.load(Ordering::Relaxed) =>
-            {
-                cx.post(cx.worker + 1, MoveEvent::Freeze(step));
-            }
             MoveEvent::Freeze(step) => {
+                // Pass the event through all workers before freezing, so that each has submitted
+                // the writes that it began before the seal.
+                let next_worker = cx.worker + 1;
+                if next_worker < cx.shared.workers.load(Ordering::Relaxed) {
+                    cx.post(next_worker, MoveEvent::Freeze(step));
+                    return;
+                }
+
                 let (caller, id) = *step;
                 self.broker.lock().freeze(cx, caller, id);
-                // The delayed fetches end, so that their clients ask again.
+                // End the delayed fetches, so that their clients ask again.
                 self.read_handler().wake_readers(cx, LogId(id.log), WAKE_ALL_BYTES);
             }
             MoveEvent::Written(write) => self.broker.lock().on_step_written(cx, *write),
@@ -81,8 +89,10 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
-    /// Activates a changed stream on a host, whose partitions can have been sealed or moved.
+impl TenantState {
+    /// Applies a changed stream on a host, which is a shard other than the tenant's home. It pauses
+    /// the requests for sealed partitions, releases the partitions that have moved away, and starts
+    /// to serve those that have arrived.
     pub(crate) fn follow_moves(&mut self, cx: &mut RequestContext<'_>, stream: &Stream) {
         let shards = &cx.shared.shards;
         let mut arrived = Vec::new();
@@ -99,6 +109,7 @@ impl BrokerState {
                 shards.reports().forget_logs(&[log.0]);
                 self.leave_partition(cx, log);
             } else if shards.seals.is_paused(log) {
+                // The move no longer seals the partition, so let its requests continue.
                 self.unseal(cx, log);
             }
 
@@ -137,8 +148,8 @@ impl BrokerState {
 
     /// Adds the removal of the rows that move with a partition.
     fn remove_partition_rows(&self, cx: &RequestContext<'_>, log: LogId, ops: &mut Vec<Op>) {
-        self.checkpoints.remove_log(cx.engine(), log, ops);
-        for table in MOVED_TABLES.into_iter().filter(|name| *name != table::CHECKPOINTS) {
+        self.bookmarks.remove_log(cx.engine(), log, ops);
+        for table in MOVED_TABLES.into_iter().filter(|name| *name != table::BOOKMARKS) {
             ops.extend(
                 rows_of_log(cx.engine(), table, log).map(|(key, _)| Op::Remove { table, key }),
             );
@@ -160,22 +171,26 @@ impl BrokerState {
         }
     }
 
-    /// Drops the originals of completed moves and the copies of cancelled ones. The copy of the
-    /// catalog must be current.
+    /// Drops the logs that moves have left on this shard: the originals of completed moves and the
+    /// copies of cancelled ones. This shard's catalog must be up to date.
     fn drop_obsolete_logs(&self, cx: &RequestContext<'_>) {
         for (key, value) in TableScanner::new(cx.engine(), table::MOVES).flatten() {
             let log = key.first_chunk().map(|id| LogId(u64::from_be_bytes(*id)));
             // A malformed row names nothing to drop.
             let (Some(log), Some((stream, stored))) = (log, watched(&value)) else { continue };
 
+            // The row names a log, `stored`, that a move has used on this shard. Keep both while
+            // that log is the original or the copy of a running move, or is being written.
             let moves = stream_by_id(&self.catalog, &stream).map(|stream| &stream.moves);
-            let is_partition = moves.is_some_and(|moves| moves.stored_log(log.0) == stored);
+            let holds_partition = moves.is_some_and(|moves| moves.stored_log(log.0) == stored);
             let current = moves.and_then(|moves| moves.current(log.0));
-            let is_moving = current.is_some_and(|moving| is_partition || moving.copy == stored);
-            if is_moving || self.moves.storing.contains(&log) {
+            let is_used_by_move =
+                current.is_some_and(|moving| holds_partition || moving.copy == stored);
+            if is_used_by_move || self.moves.storing.contains(&log) {
                 continue;
             }
 
+            // The move is over. Drop the log too, unless the partition has ended up on this shard.
             let mut ops = vec![Op::Remove { table: table::MOVES, key }];
             if !cx.is_local(log) {
                 if cx.engine().bounds(LogId(stored)).is_some() {

@@ -2,6 +2,9 @@
 //!
 //! [`send`] and [`receive`] move records in both directions, [`demand`] starts and stops the
 //! direction to the home, and [`transactions`] carries transactional batches and markers.
+//!
+//! The home is the shard with the tenant's subscriptions and queues. Each side of a relay keeps its
+//! state in an end, and sends its records in steps, one at a time.
 
 pub(crate) mod demand;
 pub(super) mod lifecycle;
@@ -13,18 +16,17 @@ mod transactions;
 use broker_api::{Now, Reply};
 use storage::LogId;
 
-use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::sharding::relay::transactions::append_for_home;
-use crate::context::EventContext;
+use self::send::schedule_send;
+use self::transactions::append_for_home;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::{ConnectionSink, ReplyTo};
-use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::sharding::moves::ParkedRequest;
 use crate::sharding::shards::relay_message::RelayMessage;
 use crate::sharding::shards::{HAS_SHARDS, TenantChannel};
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Continues the relays with a shard. Its copy of the catalog is current.
     pub(crate) fn on_channel_opened(
         &mut self,
@@ -142,6 +144,8 @@ impl BrokerHandle {
         }
     }
 
+    /// Continues the work of a relay after a read or a write, or runs work that was posted to this
+    /// worker.
     pub(crate) fn on_relay_event(&mut self, cx: &mut RequestContext<'_>, event: RelayEvent) {
         match event {
             _ if !HAS_SHARDS => {}
@@ -171,9 +175,4 @@ impl BrokerHandle {
             RelayEvent::Appended(append) => self.on_appended_for_home(cx, &append),
         }
     }
-}
-
-/// Lets the worker of a log send its next step.
-fn schedule_send(cx: &RequestContext<'_>, log: LogId) {
-    cx.post(cx.shared.worker_of(log), EventKind::Relay(RelayEvent::Send(log)));
 }

@@ -50,7 +50,10 @@ impl StreamHandler<'_> {
             ops.push(Op::CreateLog { log, mode: durability_of(stream.durability), first: 0 });
             stream.logs.push(log.0);
         }
-        if stream.shards.is_empty() {
+        // Do not store the row of a spread stream yet, because other shards would serve the new
+        // partitions at once.
+        let is_spread = !stream.shards.is_empty();
+        if !is_spread {
             ops.extend(catalog_ops([stream.row()]));
         }
 
@@ -72,10 +75,11 @@ impl StreamHandler<'_> {
     ) -> Result<Stream, RequestError> {
         let stream = match find_stream(self.catalog, &add.stream) {
             Some(StreamOrView::Stream(stream)) => stream,
-            None if find_filter_view(self.catalog, &add.stream).is_none() => {
-                return Err(RequestError::NotFound);
+            Some(StreamOrView::View(_)) => return Err(PERMANENT),
+            None => {
+                let is_filter_view = find_filter_view(self.catalog, &add.stream).is_some();
+                return Err(if is_filter_view { PERMANENT } else { RequestError::NotFound });
             }
-            Some(StreamOrView::View(_)) | None => return Err(PERMANENT),
         };
 
         let added = (add.total as usize).saturating_sub(stream.logs.len());
@@ -88,7 +92,7 @@ impl StreamHandler<'_> {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         }
 
-        let has_permanent_partitions = stream.single_subject().is_none()
+        let has_fixed_partition_count = stream.single_subject().is_none()
             || options.transform.is_some()
             || options.allow_schedules
             || !options.metadata.is_empty()
@@ -96,13 +100,13 @@ impl StreamHandler<'_> {
             || options.consumption == broker_api::Consumption::Interest
             || security::is_service_stream(&stream.name)
             || !self.catalog.views_within(&stream.filters).is_empty();
-        if has_permanent_partitions {
+        if has_fixed_partition_count {
             return Err(PERMANENT);
         }
 
         let sessions = self.sessions_overlapping(cx, &stream.filters).len();
-        let cursors = sessions * added * (CURSOR_BYTES + ROW_BYTES);
-        self.admission().admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursors)?;
+        let cursor_bytes = sessions * added * (CURSOR_BYTES + ROW_BYTES);
+        self.admission().admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursor_bytes)?;
         Ok(stream)
     }
 
@@ -120,8 +124,8 @@ impl StreamHandler<'_> {
         let name = self.catalog.name_of(&stream);
         let current = name.and_then(|name| self.catalog.stream(name)).cloned();
         let Some(mut stream) = current.clone().filter(|stream| stream.logs.len() == before) else {
-            // The first write may have stored a row with the new logs, which the current one
-            // replaces.
+            // The stream was deleted or extended meanwhile, so drop the new logs. Store its current
+            // row again, because the first write may have stored one that names them.
             let mut ops = catalog_ops(current.as_ref().map(Stream::row));
             ops.extend(logs.into_iter().map(|log| Op::DropLog(LogId(log))));
             let error = match current {
@@ -135,14 +139,17 @@ impl StreamHandler<'_> {
         let mut ops = vec![Op::UseReserve];
         let sessions = self.sessions_overlapping(cx, &stream.filters);
         let added = Stream { logs, ..stream.clone() };
-        self.sessions.open_cursors(&added, &sessions, 0, CURSORS_MAX, &mut ops);
+        let first_offset = 0;
+        self.sessions.open_cursors(&added, &sessions, first_offset, CURSORS_MAX, &mut ops);
         stream.logs.extend(added.logs);
-        if !stream.shards.is_empty() {
+        let is_spread = !stream.shards.is_empty();
+        if is_spread {
             stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());
         }
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
 
-        // The cursors must precede the first record of the new logs.
+        // Submit the write before activating the stream, so that the cursors precede the first
+        // records.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
         self.announce_partitions(cx, &stream.logs);

@@ -34,7 +34,8 @@ impl StreamHandler<'_> {
         old: &Stream,
         alter: &Alter,
     ) -> Result<Stream, RequestError> {
-        if (old.internal && (alter.options.is_some() || alter.filters.is_some()))
+        let changes_more_than_retention = alter.options.is_some() || alter.filters.is_some();
+        if (old.internal && changes_more_than_retention)
             || security::is_service_stream(&old.name)
             || alter.filters.iter().flatten().any(is_service_filter)
         {
@@ -45,33 +46,17 @@ impl StreamHandler<'_> {
         if let Some(options) = &alter.options {
             new.options = self.altered_options(cx, old, options)?.into();
         }
-        // A protocol that lacks this setting passes the old value, even if it changes the policy.
+        // Clear `keep_unread` unless the stream has interest retention. A protocol that lacks the
+        // setting passes its old value, even if it changes the policy.
         new.retention.keep_unread &= new.options.consumption == Consumption::Interest;
-        // Retention finds the sessions by the stored subject, but they subscribe to the published one.
-        if new.retention.keep_unread && new.options.transform.is_some() {
-            return Err(RequestError::InvalidRecord(
-                "a subject transform requires discard_unread under interest retention",
-            ));
-        }
-        let is_spread = !new.shards.is_empty();
-        if is_spread && let Some(reason) = home_setting(&new) {
-            return Err(RequestError::InvalidRecord(reason));
-        }
+        check_compatible_settings(&new)?;
 
-        if new.options.no_capture {
-            if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
-                return Err(RequestError::InvalidNumber);
-            }
-            new.filters.clear();
-        } else if alter.filters.is_some() || old.options.no_capture {
-            let filters = alter.filters.as_deref().unwrap_or_default();
-            let filters = self.catalog.check_filters(&old.name, filters)?;
-            new.filters = filters.iter().map(Filter::detached).collect();
-        }
+        self.apply_filter_change(old, alter, &mut new)?;
 
         if old.options.sealed && new != *old {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         }
+        // On an edge site, the upload buffer must still be able to copy each record once.
         check_uploaded(self.catalog, &new.name, &new.filters, &new.options, &new.retention, None)?;
 
         let added = added_filters(old, &new);
@@ -85,13 +70,36 @@ impl StreamHandler<'_> {
         }
         update_former_filters(old, &mut new)?;
 
-        let routes: usize = added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
-        let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
-        let growth = new.memory().saturating_sub(old.memory()) + routes + cursors;
+        // Check that there is memory for the larger settings, and for the routes and session
+        // cursors of the added filters.
+        let route_bytes: usize =
+            added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
+        let cursor_bytes = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
+        let growth = new.memory().saturating_sub(old.memory()) + route_bytes + cursor_bytes;
         if growth > 0 {
             self.admission().admit(cx, Lifetime::Shared, growth)?;
         }
         Ok(new)
+    }
+
+    /// Gives `new` the requested filters, or none if it does not capture messages.
+    fn apply_filter_change(
+        &self,
+        old: &Stream,
+        alter: &Alter,
+        new: &mut Stream,
+    ) -> Result<(), RequestError> {
+        if new.options.no_capture {
+            if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
+                return Err(RequestError::InvalidNumber);
+            }
+            new.filters.clear();
+        } else if alter.filters.is_some() || old.options.no_capture {
+            let filters = alter.filters.as_deref().unwrap_or_default();
+            let filters = self.catalog.check_filters(&old.name, filters)?;
+            new.filters = filters.iter().map(Filter::detached).collect();
+        }
+        Ok(())
     }
 
     /// Checks that a stream can change to the requested options, and returns the ones to store.
@@ -118,6 +126,7 @@ impl StreamHandler<'_> {
             check_interest_retention(self.catalog, old)?;
         }
 
+        // Keep the old first offset, and copy the metadata out of the request's buffer.
         let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
         let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
         let creator = || encoded_requester(cx);
@@ -141,6 +150,22 @@ impl StreamHandler<'_> {
             self.sessions.open_cursors(new, &sessions, end, CURSORS_MAX, ops);
         }
     }
+}
+
+/// Rejects settings that exclude each other, or that a spread stream cannot have.
+fn check_compatible_settings(new: &Stream) -> Result<(), RequestError> {
+    // A transform rules out `keep_unread`: retention finds the sessions by the stored subject,
+    // but they subscribe to the published one.
+    if new.retention.keep_unread && new.options.transform.is_some() {
+        return Err(RequestError::InvalidRecord(
+            "a subject transform requires discard_unread under interest retention",
+        ));
+    }
+    let is_spread = !new.shards.is_empty();
+    if is_spread && let Some(reason) = home_setting(new) {
+        return Err(RequestError::InvalidRecord(reason));
+    }
+    Ok(())
 }
 
 /// Remembers the filters that a stream no longer has, because it can still hold their records.
@@ -213,7 +238,8 @@ pub(super) fn check_removal(
     found: &StreamOrView,
     selector: &PurgeSelector,
 ) -> Result<(), RequestError> {
-    // Lost records would otherwise block the readers of a protected stream forever.
+    // Always allow the removal of lost records, because they would block the readers of a protected
+    // stream forever.
     if matches!(selector, PurgeSelector::Lost(_)) {
         return Ok(());
     }
@@ -230,6 +256,8 @@ pub(super) fn check_removal(
     let violation = match found {
         StreamOrView::Stream(stream) => violation_of(stream),
         StreamOrView::View(view) => {
+            // Check both the stream that owns the view's log and the one that now stores its
+            // subject.
             let target =
                 shared.router.target_stream(&view.subject).map(|stream| stream.name.clone());
             let holds = |stream: &&Stream| {

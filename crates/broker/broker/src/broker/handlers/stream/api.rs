@@ -19,11 +19,14 @@ use crate::limits::resources::stored_bytes;
 use crate::request_context::RequestContext;
 
 impl ReadHandler<'_> {
-    /// Authorizes and executes a step of a call.
+    /// Handles a request that a protocol makes for a call of its stream API. `Admit` checks that
+    /// the client may use the call's subject and that the tenant has the API. `Get` makes the same
+    /// checks and then reads records. `Count` only updates the metrics.
     pub(crate) fn api_call(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, call: ApiCall) {
         let (to, get) = match call {
             ApiCall::Admit(to) => (to, None),
             ApiCall::Get(to, get) => (to, Some(get)),
+            // An attempt asks only for the permission check that precedes this handler.
             ApiCall::Attempt(..) => return cx.reply(reply_to, Reply::Done),
             ApiCall::Count { failed } => {
                 add(&cx.shared.counters.stream_api_calls, 1);
@@ -37,20 +40,14 @@ impl ReadHandler<'_> {
         let conn = reply_to.conn;
         let permissions =
             cx.permissions.clone().unwrap_or_else(|| cx.shared.authorizer.permissions(conn));
-        // Explicit permissions must allow the subject of the call. Others must only not deny it.
-        let checked = match resource_of(&to) {
-            Some((kind, name)) if permissions.is_explicit() => {
-                check_permission(&permissions, (Action::Publish, kind, name))
-            }
-            Some(_) | None => denies::check_address(&permissions, Action::Publish, &to),
-        };
-        let checked = checked.and_then(|()| check_without_partition(&permissions, &to));
-        if let Err(denied) = checked {
+        if let Err(denied) = check_call_subject(&permissions, &to) {
             cx.deny(conn, denied);
-            if get.is_none() {
+            let is_admit = get.is_none();
+            if is_admit {
                 return cx.reject(reply_to, RequestError::PermissionDenied);
             }
-            // The error of a get stands for a denied read, so a denied subject is a notice.
+            // Report the denied subject of a get in a notice, because an error would mean that the
+            // read itself was denied.
             cx.sink.notice(conn, Notice::PublishDenied(detached_address(&to)));
             return cx.reply(reply_to, Reply::Done);
         }
@@ -72,6 +69,17 @@ impl ReadHandler<'_> {
     }
 }
 
+/// Checks the subject of a call. Explicit permissions must allow it. Others must only not deny it.
+fn check_call_subject(permissions: &Permissions, to: &Address) -> Result<(), String> {
+    match resource_of(to) {
+        Some((kind, name)) if permissions.is_explicit() => {
+            check_permission(permissions, Action::Publish, kind, name)?;
+        }
+        Some(_) | None => denies::check_address(permissions, Action::Publish, to)?,
+    }
+    check_without_partition(permissions, to)
+}
+
 /// Applies a deny for a subject of the API that names the stream `S` to the name `S:0` too, which
 /// stands for a partition of the same stream.
 fn check_without_partition(permissions: &Permissions, to: &Address) -> Result<(), String> {
@@ -81,7 +89,7 @@ fn check_without_partition(permissions: &Permissions, to: &Address) -> Result<()
         let digits = token.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
         if let Some(stream) = token[..token.len() - digits].strip_suffix(b":") {
             let plain = [&name[..start], stream, &name[start + token.len()..]].concat();
-            return denies::check_name(permissions, (Action::Publish, kind, &plain));
+            return denies::check_name(permissions, Action::Publish, kind, &plain);
         }
         start += token.len() + 1;
     }

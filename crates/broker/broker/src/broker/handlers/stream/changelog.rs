@@ -8,12 +8,13 @@ use bytes::Bytes;
 use catalog::Stream;
 use model::render;
 use model::system_subjects::AUDIT_STREAM;
+use storage::batch::{BuiltBy, EncodedRecord};
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
 use crate::auth::audit::AuditKind;
 use crate::broker::borrow::TransactionHandler;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::allocate_log;
@@ -26,34 +27,42 @@ use crate::streams::registry::store_stream;
 /// Maximum number of records in one batch.
 const BATCH_RECORDS_MAX: usize = 128;
 
-impl BrokerHandle {
-    /// Handles the end of a coordinator's write.
+impl TenantHandle {
+    /// Completes a coordinator's write: appends its stored changes to the coordinator's changelog,
+    /// if there is one, and sends the replies that have waited for the write.
     pub(crate) fn on_coordinator_write(
         &self,
         cx: &mut RequestContext<'_>,
         mut event: CompletedWrite,
     ) {
         let mut state = self.broker.lock();
-        let BrokerState { coordinators, timers, .. } = &mut *state;
-        let schemas = coordinators.schema_keys(&event);
+        let TenantState { coordinators, timers, .. } = &mut *state;
+        let changed_schemas = coordinators.schema_keys(&event);
+        // Collect in `event` the replies that wait for no other write. They are sent at the end.
         coordinators.release_replies(cx, timers, &mut event);
 
         let is_stored = event.error.is_none();
-        if let Some(name) = state.coordinators.on_written(event.index, is_stored)
+        let changelog_name = state.coordinators.on_written(event.index, is_stored);
+        if let Some(changelog_name) = changelog_name
             && is_stored
             && !event.records.is_empty()
         {
             let conn = event.replies.first().map(|(to, _)| to.conn);
-            state.transaction_handler().append_changes(cx, conn, name.as_bytes(), &event.records);
+            state.transaction_handler().append_changes(
+                cx,
+                conn,
+                changelog_name.as_bytes(),
+                &event.records,
+            );
         }
         drop(state);
 
-        // In a cluster, the hosts copy changed schemas. The replies wait for that only if the hosts
-        // have partitions of the tenant.
-        if !schemas.is_empty() && cx.shared.shards.has_spread_streams() {
-            self.copy_schemas(cx, schemas, std::mem::take(&mut event.replies));
-        } else if !schemas.is_empty() && cx.shared.shards.shard_channels.is_cluster() {
-            self.copy_schemas(cx, schemas, Vec::new());
+        // In a cluster, copy changed schemas to the other shards. Hold the replies until then only
+        // if those shards have partitions of the tenant.
+        if !changed_schemas.is_empty() && cx.shared.shards.has_spread_streams() {
+            self.copy_schemas(cx, changed_schemas, std::mem::take(&mut event.replies));
+        } else if !changed_schemas.is_empty() && cx.shared.shards.shard_channels.is_cluster() {
+            self.copy_schemas(cx, changed_schemas, Vec::new());
         }
         event.send_replies(cx);
     }
@@ -93,7 +102,8 @@ impl TransactionHandler<'_> {
         stream
     }
 
-    /// Appends records to a changelog. The first change that a client has caused creates it.
+    /// Appends records to a changelog. `conn` is the client that has caused the changes, if any.
+    /// A missing changelog is created only for a client's changes.
     pub(crate) fn append_changes(
         &mut self,
         cx: &RequestContext<'_>,
@@ -117,11 +127,12 @@ impl TransactionHandler<'_> {
 
         let log = LogId(stream.logs[0]);
         for chunk in records.chunks(BATCH_RECORDS_MAX) {
-            let tails = (0..)
-                .zip(chunk)
-                .map(|(offset, record)| (offset, cx.now.unix_ms, key_value_tail(record)));
-            let is_trusted = false;
-            let encoded = batch::build(tails, is_trusted);
+            let tails = (0..).zip(chunk).map(|(offset, record)| EncodedRecord {
+                offset,
+                timestamp_ms: cx.now.unix_ms,
+                tail: key_value_tail(record),
+            });
+            let encoded = batch::build(tails, BuiltBy::Client);
             let bytes = encoded.len();
             let body = Body::Batch { bytes: encoded, subject: subject.clone(), producer: None };
             let append = Append { log, body, targets: Vec::new(), dedup_id: None, rules: None };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
@@ -60,7 +60,7 @@ impl StreamHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Takes the next step of a measurement, and tells its waiter if it is complete.
     pub(crate) fn continue_measurement(
         &self,
@@ -75,22 +75,24 @@ impl BrokerHandle {
         }
     }
 
-    /// Publishes the messages of a pass, and then deletes its records. A crash in between leaves no
-    /// subject empty without a marker.
+    /// Publishes the scheduled messages and the expiry markers of a pass, and then deletes its
+    /// records. In this order, a crash cannot leave a subject empty without its marker.
     pub(crate) fn on_expiry_selected(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pass: Box<ExpiryPass>,
     ) {
         add(&cx.shared.counters.scheduled_messages, pass.scheduled.len());
-        let has_runs = !pass.scheduled.is_empty();
+        let has_scheduled_messages = !pass.scheduled.is_empty();
+        // A run is one execution of a schedule, with the message that it publishes.
         for run in std::mem::take(&mut pass.scheduled) {
             if self.authorize_run(cx, &run) {
                 self.publish(cx, None, run.message);
             } else if let Some(schedule_offset) =
                 run.message.extras.stream_write.as_ref().and_then(|write| write.replaces)
             {
-                // The denied message would have replaced the record of its schedule.
+                // Delete the record of the schedule here, because the denied message will not
+                // replace it.
                 pass.delete(schedule_offset);
             }
         }
@@ -100,9 +102,9 @@ impl BrokerHandle {
 
         let log = pass.log;
         let mut ops = pass.removal_ops();
-        if has_runs && ops.is_empty() {
-            // This operation changes nothing. The next pass waits for it, and so for the messages
-            // of this one, which keeps many due schedules from filling the write queue.
+        if has_scheduled_messages && ops.is_empty() {
+            // Submit an operation without effect, so that the next pass waits until the messages
+            // of this one are written. Otherwise many due schedules could fill the write queue.
             ops.push(Op::Advance { log, end: 0, is_exact: false });
         }
         if ops.is_empty() {

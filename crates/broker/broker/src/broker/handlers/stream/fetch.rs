@@ -3,6 +3,9 @@
 //!
 //! A fetch waits for the object store as it waits for new records, without a thread. Its other
 //! partitions can complete it meanwhile, and the next fetch finds the downloads in the cache (ADR 115).
+//!
+//! Records are resident if a worker can read them without waiting. A read that meets other records
+//! is incomplete, and is repeated on a reader thread, which is called a load.
 
 use std::time::Duration;
 
@@ -16,13 +19,13 @@ use security::Action;
 use storage::batch::BatchHeader;
 use storage::{Downloads, Engine, LogId, ReadError, batch};
 
-use super::renew_capture_lease;
 use crate::auth::permissions::MatchedBytes;
-use crate::broker::Broker;
+use crate::broker::TenantBroker;
 use crate::broker::borrow::ReadHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::Lifetime;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::capture::renew_capture_lease;
+use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::{BrokerEvent, EventKind};
@@ -60,7 +63,7 @@ const READ: Access<'_> = Access::Whole(Action::Consume);
 /// The partitions of a fetch, each with its source or the reason why it cannot be read.
 type FetchItems = [(ReadItem, Result<PartitionSource, RequestError>)];
 
-impl Broker {
+impl TenantBroker {
     /// Returns a reader for a partition that this kernel stores.
     pub(crate) fn local_reader(
         &self,
@@ -94,7 +97,7 @@ impl Broker {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns a reader for a partition, or `None` if it does not exist or the caller cannot read it.
     pub fn partition_reader(
         &self,
@@ -133,26 +136,24 @@ impl ReadHandler<'_> {
         }
 
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
-        let first = read_partitions(self.broker, &items, max_bytes);
-        if !first.is_incomplete() && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
-            return cx.reply(reply_to, read_reply(self.broker, first));
+        // The result is incomplete if records are not resident and need a load from storage.
+        let first_read = read_partitions(self.broker, &items, max_bytes);
+        if !first_read.is_incomplete()
+            && (read.wait_ms == 0 || first_read.is_enough(read.min_bytes))
+        {
+            return cx.reply(reply_to, read_reply(self.broker, first_read));
         }
 
         let mut guard = self.broker.lock();
         // Without memory to wait, the fetch returns what there is and the client asks again.
         if guard.admission().admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
             drop(guard);
-            if !first.is_incomplete() {
-                return cx.reply(reply_to, read_reply(self.broker, first));
+            if first_read.is_incomplete() {
+                self.load_and_reply(cx, reply_to, items, max_bytes);
+            } else {
+                cx.reply(reply_to, read_reply(self.broker, first_read));
             }
-            let broker = self.broker.clone();
-            let bytes = reply_bytes(&items, max_bytes);
-            return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
-                let must_wait = true;
-                let result = load_partitions(&broker, &items, max_bytes, must_wait);
-                let reply = read_reply(&broker, result);
-                EventKind::Reply { reply_to, reply }
-            });
+            return;
         }
 
         let state = &mut *guard;
@@ -170,22 +171,42 @@ impl ReadHandler<'_> {
             deadline,
         );
         if read.wait_ms == 0 {
+            // The client does not wait for new records, so the fetch waits only for its load.
             state.fetches.expire(id);
         }
 
-        // A commit between the first read and the registration has woken no fetch.
+        // Read again if a log grew before the fetch was registered, which has woken nobody, or if
+        // `end_attempt` finds that enough bytes were committed since.
         let has_grown =
-            |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first.log_ends;
-        let is_due = !first.is_incomplete()
+            |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first_read.log_ends;
+        let must_read_again = !first_read.is_incomplete()
             && (state.fetches.get(id).is_some_and(has_grown)
-                || state.fetches.end_attempt(id, first.bytes));
+                || state.fetches.end_attempt(id, first_read.bytes));
         drop(guard);
 
-        if first.is_incomplete() {
+        if first_read.is_incomplete() {
             self.load_fetch(cx, id);
-        } else if is_due {
+        } else if must_read_again {
             self.try_complete_fetch(cx, id);
         }
+    }
+
+    /// Answers a fetch from a reader thread, without registering it to wait for new records.
+    fn load_and_reply(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
+        max_bytes: usize,
+    ) {
+        let broker = self.broker.clone();
+        let bytes = reply_bytes(&items, max_bytes);
+        cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
+            let must_wait = true;
+            let result = load_partitions(&broker, &items, max_bytes, must_wait);
+            let reply = read_reply(&broker, result);
+            EventKind::Reply { reply_to, reply }
+        });
     }
 
     /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
@@ -200,6 +221,7 @@ impl ReadHandler<'_> {
             let state = &mut *self.broker.lock();
             state.expiry.on_log_grown(cx, &mut state.timers, log);
         }
+        // Relay the new records if the partition is not on the tenant's home shard.
         if cx.shared.shards.spread_shard(log).is_some_and(|shard| shard != cx.shared.shards.home())
         {
             self.send_step(cx, log);
@@ -239,11 +261,12 @@ impl ReadHandler<'_> {
         result: FetchResult,
     ) -> bool {
         let mut state = self.broker.lock();
-        let BrokerState { fetches, timers, .. } = &mut *state;
+        let TenantState { fetches, timers, .. } = &mut *state;
         let Some(fetch) = fetches.get_mut(id) else { return false };
         if !fetch.accepts(&result) {
+            // Keep waiting. If the read has started downloads, try again when they complete.
             fetch.downloads.clone_from(&result.downloads);
-            let is_due = fetches.end_attempt(id, result.bytes);
+            let must_read_again = fetches.end_attempt(id, result.bytes);
             drop(state);
             if let Some(downloads) = result.downloads {
                 let events = cx.shared.events.clone();
@@ -252,14 +275,15 @@ impl ReadHandler<'_> {
                     events.post(worker, BrokerEvent(StreamEvent::FetchDownloaded(id).into()));
                 });
             }
-            return is_due;
+            return must_read_again;
         }
 
         let Some(fetch) = fetches.take(id, timers) else {
             debug_assert!(false, "the fetch was just found under the same lock");
             return false;
         };
-        // The reader's own worker may not yet know of a new origin or a changed grant.
+        // Authorize the fetch again, because a grant or a source of the stream can have changed
+        // before the reader's own worker has learned of it.
         let is_allowed = is_allowed(cx, &state.catalog, &fetch);
         drop(state);
         if is_allowed {
@@ -376,14 +400,14 @@ impl ReadHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Completes the delayed fetches that have lost the permission for one of their partitions.
     pub(crate) fn reauthorize_fetches(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         let broker = self.broker.clone();
         let waiting: Vec<u64> = broker.lock().fetches.of_connection(conn).collect();
         for id in waiting {
             let mut state = broker.lock();
-            let BrokerState { catalog, fetches, timers, .. } = &mut *state;
+            let TenantState { catalog, fetches, timers, .. } = &mut *state;
             if fetches.get(id).is_some_and(|fetch| !is_allowed(cx, catalog, fetch))
                 && let Some(fetch) = fetches.take(id, timers)
             {
@@ -412,7 +436,8 @@ pub(crate) fn partition_source(
     source.filter(|source| shared.shards.is_local(source.log()))
 }
 
-/// Resolves a partition on any shard.
+/// Returns the logs and subjects from which a partition of a stream or view is read, even if
+/// another shard stores them. Returns `None` if the partition does not exist.
 pub(crate) fn resolve_partition(
     catalog: &Catalog,
     shared: &SharedState,
@@ -432,7 +457,8 @@ pub(crate) fn resolve_partition(
         StreamOrView::View(_) => return None,
         StreamOrView::Stream(stream) => {
             let log = LogId(*stream.logs.get(partition as usize)?);
-            // The first partition of a promoted stream continues the log of its predecessor.
+            // A promoted stream has taken over the subject of a view. Its first partition also
+            // reads the older records in the view's log (the predecessor) until they expire.
             let predecessor =
                 if partition == 0 { stream.predecessor.zip(stream.single_subject()) } else { None };
             match predecessor
@@ -451,7 +477,7 @@ pub(crate) fn resolve_partition(
 }
 
 /// Builds the reply of a fetch and counts its records.
-fn read_reply(broker: &Broker, result: FetchResult) -> Reply {
+fn read_reply(broker: &TenantBroker, result: FetchResult) -> Reply {
     broker.shared.counters.add_fetched(&result.outcomes);
     Reply::Read(result.outcomes)
 }
@@ -470,7 +496,7 @@ fn log_ends(engine: &dyn Engine, items: &FetchItems) -> u64 {
 /// Reads the partitions on a reader thread, and starts the downloads of those in the object store.
 /// With `must_wait`, it waits for the first of them unless another partition has records.
 fn load_partitions(
-    broker: &Broker,
+    broker: &TenantBroker,
     items: &FetchItems,
     max_bytes: usize,
     must_wait: bool,
@@ -489,10 +515,11 @@ fn load_partitions(
 }
 
 /// Reads the partitions of a fetch in order, which share `max_bytes`.
-fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> FetchResult {
+fn read_partitions(broker: &TenantBroker, items: &FetchItems, max_bytes: usize) -> FetchResult {
     let mut result = FetchResult::default();
     for (index, (item, source)) in items.iter().enumerate() {
-        // A worker leaves the remaining partitions to the load.
+        // Once a partition is not resident, a worker reads no more records, because a load repeats
+        // the whole fetch.
         let max_len = if result.is_incomplete() && !storage::may_block() {
             0
         } else if result.bytes == 0 {
@@ -503,7 +530,8 @@ fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> Fet
         };
 
         let (mut outcome, mut is_resident) = read_item(broker, item, source, max_len, &mut result);
-        // The log can have become a relay log, whose newest records get other offsets.
+        // Discard the records if the partition has moved to another shard meanwhile. The newest
+        // records of this log then get other offsets there.
         if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
             outcome.batches.clear();
             outcome.error = Some(RequestError::ShardUnavailable);
@@ -511,6 +539,7 @@ fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> Fet
         }
 
         if is_resident {
+            // After an error, or with more records than fit, the fetch has no reason to wait.
             result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
         } else {
             result.first_missing.get_or_insert(index);
@@ -557,7 +586,7 @@ fn read_batches(
 
 /// Reads one partition. The flag is `false` if its records or its bounds are not resident.
 fn read_item(
-    broker: &Broker,
+    broker: &TenantBroker,
     item: &ReadItem,
     source: &Result<PartitionSource, RequestError>,
     max_len: usize,
@@ -581,6 +610,7 @@ fn read_item(
         }
     };
 
+    // Add to the sum of the logs' ends, by which the fetch later notices that a log has grown.
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
     let (start, end) = match source.bounds(engine) {
@@ -591,35 +621,57 @@ fn read_item(
         }
     };
 
-    // A reader whose offset is past the last record of a view is treated as being at its end.
+    // The high watermark is above `end` while a transaction is open.
     let high_watermark = match log_end > end {
         true => source.high_watermark(engine, end),
         false => end,
     };
-    let end = if high_watermark > end { end } else { end.max(item.offset.min(log_end)) };
+    let has_open_transaction = high_watermark > end;
+    // A view can end before its log does. If the reader is between the two ends, report its own
+    // offset as the end, so that it is not out of range.
+    let end = if has_open_transaction { end } else { end.max(item.offset.min(log_end)) };
     outcome.unstable = high_watermark.saturating_sub(end);
+    outcome.start = start;
+    outcome.end = end;
 
-    // An error would make the client reset its position, by default past the new records.
+    let starts_reply = result.bytes == 0;
+    let is_resident = read_within_bounds(broker, item, source, max_len, starts_reply, &mut outcome);
+    (outcome, is_resident)
+}
+
+/// Adds the batches or the error to an outcome that already has the partition's bounds. Returns
+/// `false` if the records are not resident.
+#[inline]
+fn read_within_bounds(
+    broker: &TenantBroker,
+    item: &ReadItem,
+    source: &PartitionSource,
+    max_len: usize,
+    starts_reply: bool,
+    outcome: &mut ReadOutcome,
+) -> bool {
+    let engine = &*broker.shared.engine;
+    let start = outcome.start;
+    // If the offset is in a gap before the first record, read from that record on. An error would
+    // make the client reset its position, by default past the new records.
     let is_skipped = item.offset < start && source.has_skipped(engine, item.offset, start);
-    let in_gap = item.offset < start
+    let is_in_gap = item.offset < start
         && (is_skipped
             || source.begins_in_gap(start)
             || is_compacted(&broker.lock().catalog, &item.stream));
-    let from = if in_gap { start } else { item.offset };
-    outcome.start = start;
-    outcome.end = end;
-    if from < start || item.offset > end + outcome.unstable {
+    let from = if is_in_gap { start } else { item.offset };
+    if from < start || item.offset > outcome.end + outcome.unstable {
         outcome.error = Some(RequestError::OutOfRange);
-        return (outcome, true);
+        return true;
     }
 
-    let read_end = readable_end(item, &outcome);
+    let read_end = readable_end(item, outcome);
     if from >= read_end || max_len == 0 {
         if is_skipped && max_len > 0 {
             // An empty control batch moves the reader past the skipped offsets.
             outcome.batches.push(batch::control_filler(start - 1..=start - 1));
         }
-        return (outcome, true);
+        return true;
     }
 
     match read_batches(engine, item, source, from, max_len) {
@@ -632,17 +684,16 @@ fn read_item(
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let deleted_below = in_gap.then_some(start);
-            let starts_reply = result.bytes == 0;
+            let deleted_below = is_in_gap.then_some(start);
             fit_batches(&mut batches, max_len, starts_reply, deleted_below);
             outcome.batches = batches;
         }
         // The records expired after the start offset was read. The next fetch reports it if needed.
         Err(ReadError::OutOfRange { first, .. }) if first > from => {}
-        Err(ReadError::NotResident) => return (outcome, false),
+        Err(ReadError::NotResident) => return false,
         Err(error) => outcome.error = Some(read_error(&error)),
     }
-    (outcome, true)
+    true
 }
 
 /// Keeps the batches that fit into `max_len` bytes, without their records below `deleted_below`.

@@ -1,4 +1,7 @@
 //! Creates and deletes filter views, and addresses the records that are produced to them (ADR 74).
+//!
+//! A filter view is a topic that presents the records of other streams whose subjects match a
+//! filter.
 
 use broker_api::{
     AckLevel, ConnId, Declared, FoundRecord, FoundRecords, Limit, Publish, Reply, Request,
@@ -12,10 +15,10 @@ use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::record::Address;
 use model::subject::Subject;
 use storage::Op;
-use storage::batch::{self, BatchHeader};
+use storage::batch::{self, BatchHeader, BuiltBy};
 
 use crate::broker::borrow::StreamHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::publish::record_rules::check_producer_rules;
 use crate::broker::handlers::publish::reply::too_large;
@@ -54,7 +57,7 @@ impl StreamHandler<'_> {
         cx.record_change(reply_to.conn, "create view", &view.name, details);
         let mut changes = Vec::new();
         self.catalog.add_filter_view(view.clone(), &mut changes);
-        cx.shared.router.update(|router| router.set_view_filter(&view, true));
+        cx.shared.router.update(|router| router.add_view_filter(&view));
         if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(&view)) {
             cx.shared.reauthorize(affected);
         }
@@ -87,7 +90,8 @@ impl StreamHandler<'_> {
         }
 
         let text = filter.to_mqtt().ok().filter(|text| !text.starts_with(b"$"));
-        // Parsing the text again makes leading wildcards skip private subjects.
+        // Rebuild the filter from its MQTT text, so that a leading wildcard does not match private
+        // subjects.
         let filter = text.and_then(|text| Filter::mqtt(&text).ok()).map(|filter| filter.detached());
         let filter = filter.ok_or(RequestError::InvalidRecord(
             "the filter of a view must be a topic filter that does not start with $",
@@ -135,7 +139,7 @@ impl StreamHandler<'_> {
     pub(crate) fn take_filter_view(&mut self, cx: &RequestContext<'_>, name: &Bytes) -> Vec<Op> {
         let mut changes = Vec::new();
         if let Some(view) = self.catalog.remove_filter_view(name, &mut changes) {
-            cx.shared.router.update(|router| router.set_view_filter(&view, false));
+            cx.shared.router.update(|router| router.remove_view_filter(&view));
             if let Some(affected) = cx.shared.authorizer.remove_stream(name) {
                 cx.shared.reauthorize(affected);
             }
@@ -165,10 +169,10 @@ impl StreamHandler<'_> {
     }
 }
 
-impl BrokerHandle {
-    /// Checks the records for a filter view as a producer's records in the streams that will store
-    /// them. They are then published one by one, so this check keeps a rejected batch from having an
-    /// effect.
+impl TenantHandle {
+    /// Checks each record that is produced to a filter view against the permissions and the rules
+    /// of the stream that will store it. The records are later published one by one, so all are
+    /// checked first, to avoid storing a part of a rejected batch.
     pub(crate) fn check_addressed(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -180,7 +184,7 @@ impl BrokerHandle {
             let publish = Publish::new(Address::shared(subject.clone()), record.clone());
             self.authorize(cx, conn, &Request::Publish(publish))?;
 
-            // The default stream stores this subject, and has none of these rules.
+            // A subject without a target goes to the default stream, which has no rules to check.
             let Some(target) = cx.shared.router.target_stream(subject) else { continue };
             let size = record.value.as_ref().map_or(0, Bytes::len);
             if let Some(bytes) = target.max_message_bytes.filter(|limit| size > *limit) {
@@ -197,6 +201,7 @@ impl BrokerHandle {
                 let timestamp_ms = record.timestamp_ms;
                 check_producer_rules(cx, rules, ack_level, timestamp_ms, timestamp_ms)?;
                 cx.check_schema_steps()?;
+                // Apply the rules to a copy, because only a rejection matters here.
                 self.apply_record_rules(cx, &target, &mut record.clone())?;
             }
         }
@@ -213,7 +218,7 @@ pub(crate) fn addressed_records(
     if header.attributes & TRANSACTIONAL != 0 {
         return Err(RequestError::InvalidRecord("a view cannot take part in a transaction"));
     } else if header.count as usize > WRITE_RECORDS_MAX {
-        // Producers split a batch that is too large.
+        // Report too many records as an exceeded size, because producers then split the batch.
         return Err(RequestError::TooLarge(bytes.len() / 2));
     }
 
@@ -231,8 +236,7 @@ pub(crate) fn addressed_records(
              filter matches",
         ))?;
 
-        let is_trusted = false;
-        let (_, record) = storage::record::decode(&subject, &view, is_trusted);
+        let (_, record) = storage::record::decode(&subject, &view, BuiltBy::Client);
         found.records.push(FoundRecord { offset: view.offset, subject, record });
     }
     Ok(found)

@@ -99,14 +99,7 @@ impl ReadHandler<'_> {
                 let mut selection =
                     select_partition(cx, catalog, &state.consumers, stream, *partition)?;
                 if let StreamDetail::Contents { .. } = detail {
-                    for details in &mut selection.page.partitions {
-                        let mirrors = catalog.mirrors_of(&details.declaration.name);
-                        details.contents.mirrors = mirrors
-                            .take(MIRRORS_MAX)
-                            .filter(|name| cx.can_access_stream(catalog, Action::Describe, name))
-                            .cloned()
-                            .collect();
-                    }
+                    add_mirrors(cx, catalog, &mut selection);
                 }
                 Ok(selection)
             }),
@@ -115,7 +108,7 @@ impl ReadHandler<'_> {
                 if let StreamDetail::Contents { .. } = detail {
                     detail = StreamDetail::Contents { subjects: None, deleted: false };
                 }
-                let has_usage = detail == StreamDetail::Usage;
+                let wants_usage = detail == StreamDetail::Usage;
                 let state = self.broker.lock();
                 select_page(
                     &state.catalog,
@@ -124,7 +117,7 @@ impl ReadHandler<'_> {
                     overlapping.as_ref(),
                     *skip,
                     *limit,
-                    has_usage,
+                    wants_usage,
                 )
             }
         };
@@ -133,10 +126,10 @@ impl ReadHandler<'_> {
             Err(error) => return cx.reject(reply_to, error),
         };
 
-        let is_single = matches!(selector, StreamSelector::One(..));
+        let is_single_partition = matches!(selector, StreamSelector::One(..));
         if detail == StreamDetail::Producers {
             let mut producers = Vec::new();
-            if is_single {
+            if is_single_partition {
                 for log in selection.logs.iter().flatten() {
                     producers.extend(producer_details(cx, *log));
                 }
@@ -148,7 +141,7 @@ impl ReadHandler<'_> {
             for (details, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
                 // A partition on another shard already has its reported figures.
                 let Some(log) = log else { continue };
-                if is_single {
+                if is_single_partition {
                     fill_offsets(cx.engine(), log, &detail, &mut details.contents);
                 } else {
                     fill_bounds(cx.engine(), log, &mut details.contents);
@@ -157,48 +150,17 @@ impl ReadHandler<'_> {
             return cx.reply(reply_to, Reply::StreamDetails(selection.page));
         }
 
-        cx.load_reply(reply_to, PAGE_BYTES_MAX, move |engine, cache| {
-            let Selection { mut page, logs, sized } = selection;
-            let filled = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
-                page.partitions.iter_mut().zip(logs).try_for_each(|(details, log)| {
-                    let Some(log) = log else { return Ok(()) };
-                    let filled = fill_contents(engine, cache, log, &detail, &mut details.contents);
-                    if is_single {
-                        fill_history(engine, log, &mut details.contents);
-                    }
-                    // The stream can have been deleted since the selection.
-                    if matches!(filled, Err(ReadError::NoLog)) { Ok(()) } else { filled }
-                })
-            });
-            if let Err(error) = filled {
-                return Reply::Error(read_error(&error));
-            }
-
-            for (log, durability) in sized {
-                let mut contents = PartitionContents::default();
-                fill_bounds(engine, log, &mut contents);
-                add_used_bytes(&mut page, durability, contents.bytes);
-            }
-            Reply::StreamDetails(page)
-        });
+        reply_with_contents(cx, reply_to, selection, detail, is_single_partition);
     }
 
-    /// Replies with the selected records of a partition. Only a lookup is tried on the worker.
+    /// Replies with the records of a partition that a request selects.
     pub(crate) fn get_records(
         &self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         get: GetRecords,
     ) {
-        let log = self.broker.inspect(|state| {
-            let permit = cx.permit(&state.catalog, &get.stream, access_of(&get.selector))?;
-            let (stream, log) = lookup_partition(&state.catalog, permit, get.partition)?;
-            match get.direct && !stream.options.allow_direct {
-                true => Err(RequestError::Stream(StreamViolation::DirectDenied)),
-                false => Ok(log),
-            }
-        });
-        let log = match log {
+        let log = match self.log_for_get(cx, &get) {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
         };
@@ -207,12 +169,14 @@ impl ReadHandler<'_> {
         let max_bytes = max_bytes.min(reply_bytes_max(cx.budget()));
         let query = RecordQuery { log, selector: get.selector, batch: get.batch, max_bytes };
 
-        // The reads of services are not traffic of the tenant.
+        // Count the records as traffic only for a client with a network address, which excludes the
+        // server's own services.
         let is_traffic = cx.shared.peers.address(reply_to.conn).is_some();
-        let counted_in = is_traffic.then(|| Arc::downgrade(cx.shared));
+        let tenant_to_count = is_traffic.then(|| Arc::downgrade(cx.shared));
+        // The outer error is a failed read, and the inner one is a rejection of the request.
         let to_reply = move |outcome: Result<Result<FoundRecords, _>, ReadError>| match outcome {
             Ok(Ok(found)) => {
-                if let Some(shared) = counted_in.and_then(|shared| shared.upgrade()) {
+                if let Some(shared) = tenant_to_count.and_then(|shared| shared.upgrade()) {
                     shared.counters.add_found(&found.records);
                 }
                 Reply::Records(found)
@@ -221,18 +185,88 @@ impl ReadHandler<'_> {
             Err(error) => Reply::Error(read_error(&error)),
         };
 
-        // Other searches can visit many records or subjects, which must not delay the worker.
-        let is_lookup = match &query.selector {
+        // Try only the lookup of one offset or subject on this worker. Other searches can visit
+        // many records, so they run on a reader thread, as does a lookup whose read fails here.
+        let is_point_lookup = match &query.selector {
             RecordSelector::Offset(_) => true,
             RecordSelector::Last(filter) => filter.is_literal(),
             RecordSelector::From(..) | RecordSelector::LastPerSubject { .. } => false,
         };
-        if is_lookup && let outcome @ Ok(_) = query.run(cx.engine(), cx.batches()) {
+        if is_point_lookup && let outcome @ Ok(_) = query.run(cx.engine(), cx.batches()) {
             return cx.reply(reply_to, to_reply(outcome));
         }
-        let bytes = if query.batch.is_some() { max_bytes } else { 0 };
-        cx.load_reply(reply_to, bytes, move |engine, cache| to_reply(query.run(engine, cache)));
+        let load_bytes = if query.batch.is_some() { max_bytes } else { 0 };
+        cx.load_reply(reply_to, load_bytes, move |engine, cache| {
+            to_reply(query.run(engine, cache))
+        });
     }
+
+    /// Returns the log that a get reads, if the client and the stream allow the read.
+    #[inline]
+    fn log_for_get(
+        &self,
+        cx: &RequestContext<'_>,
+        get: &GetRecords,
+    ) -> Result<LogId, RequestError> {
+        self.broker.inspect(|state| {
+            let permit = cx.permit(&state.catalog, &get.stream, access_of(&get.selector))?;
+            let (stream, log) = lookup_partition(&state.catalog, permit, get.partition)?;
+            match get.direct && !stream.options.allow_direct {
+                true => Err(RequestError::Stream(StreamViolation::DirectDenied)),
+                false => Ok(log),
+            }
+        })
+    }
+}
+
+/// Adds to each selected partition the mirrors that the client can describe.
+fn add_mirrors(cx: &RequestContext<'_>, catalog: &Catalog, selection: &mut Selection) {
+    for details in &mut selection.page.partitions {
+        let mirrors = catalog.mirrors_of(&details.declaration.name);
+        details.contents.mirrors = mirrors
+            .take(MIRRORS_MAX)
+            .filter(|name| cx.can_access_stream(catalog, Action::Describe, name))
+            .cloned()
+            .collect();
+    }
+}
+
+/// Reads the contents and the usage of a selection on a reader thread, and replies. The history is
+/// included only in the reply about a single partition.
+fn reply_with_contents(
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    selection: Selection,
+    detail: StreamDetail,
+    is_single: bool,
+) {
+    cx.load_reply(reply_to, PAGE_BYTES_MAX, move |engine, cache| {
+        let Selection { mut page, logs, usage_logs } = selection;
+        // Wait only a limited time for records that are in the object store.
+        let filled = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
+            page.partitions.iter_mut().zip(logs).try_for_each(|(details, log)| {
+                // A partition on another shard already has its reported figures.
+                let Some(log) = log else { return Ok(()) };
+                let filled = fill_contents(engine, cache, log, &detail, &mut details.contents);
+                if is_single {
+                    fill_history(engine, log, &mut details.contents);
+                }
+                // The stream can have been deleted since the selection.
+                if matches!(filled, Err(ReadError::NoLog)) { Ok(()) } else { filled }
+            })
+        });
+        if let Err(error) = filled {
+            return Reply::Error(read_error(&error));
+        }
+
+        // Sum the usage, which also covers the logs that are not on this page.
+        for (log, durability) in usage_logs {
+            let mut contents = PartitionContents::default();
+            fill_bounds(engine, log, &mut contents);
+            add_used_bytes(&mut page, durability, contents.bytes);
+        }
+        Reply::StreamDetails(page)
+    });
 }
 
 /// Adds the bounds and the history of a log, and its deleted offsets if `detail` asks for them.
@@ -286,7 +320,7 @@ struct Selection {
     /// The log of each partition on the page, or `None` if another shard stores it.
     logs: Vec<Option<LogId>>,
     /// The logs whose sizes are summed.
-    sized: Vec<(LogId, Durability)>,
+    usage_logs: Vec<(LogId, Durability)>,
 }
 
 impl Selection {
@@ -307,7 +341,7 @@ impl Selection {
         *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
 
         if cx.is_local(log) {
-            self.sized.push((log, stream.durability));
+            self.usage_logs.push((log, stream.durability));
         } else if cx.requester.is_some_and(|conn| cx.shared.is_in_process(conn)) {
             // For other clients, the router adds the usage of each shard.
             let reported = reported_contents(cx, log);
@@ -339,7 +373,7 @@ fn select_partition(
     let (stream, log) = lookup_partition(catalog, Permit::already_authorized(stream), partition)?;
     let partitions = vec![stream_details(cx, consumers, stream, partition, log)];
     let page = StreamPage { total: 1, partitions, ..StreamPage::default() };
-    Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })
+    Ok(Selection { page, logs: vec![Some(log)], usage_logs: Vec::new() })
 }
 
 /// Selects a page of the partitions that the client can describe. The total and the usage cover all
@@ -351,7 +385,7 @@ fn select_page(
     overlapping: Option<&Filter>,
     skip: u64,
     limit: u32,
-    has_usage: bool,
+    wants_usage: bool,
 ) -> Result<Selection, RequestError> {
     let streams = match overlapping {
         Some(filter) => catalog.streams_overlapping(filter),
@@ -362,8 +396,8 @@ fn select_page(
     let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
     let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
     let mut selection = Selection::default();
-    let mut bytes = 0;
-    if has_usage {
+    let mut page_bytes = 0;
+    if wants_usage {
         selection.page.usage.account = super::api::api_account(cx);
     }
 
@@ -374,10 +408,10 @@ fn select_page(
         for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
             let page = &mut selection.page;
             let is_on_page =
-                page.total >= skip && page.partitions.len() < limit && bytes < bytes_max;
+                page.total >= skip && page.partitions.len() < limit && page_bytes < bytes_max;
             if is_on_page {
-                bytes += stream.options.metadata.len();
-                bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
+                page_bytes += stream.options.metadata.len();
+                page_bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
                 let mut details = stream_details(cx, consumers, stream, partition, log);
                 if !cx.is_local(log) {
                     details.contents = reported_contents(cx, log);
@@ -387,7 +421,7 @@ fn select_page(
             }
             page.total += 1;
 
-            if has_usage {
+            if wants_usage {
                 selection.count_usage(cx, consumers, stream, log);
             }
         }

@@ -38,7 +38,8 @@ const LOOKUPS_MAX: usize = 256;
 const SUBJECT_BYTES: usize = 128;
 
 impl StreamHandler<'_> {
-    /// Starts to read the stored subjects. Returns `false` if the listing must do without.
+    /// Starts to read the stored subjects for a listing, which `on_subjects_listed` then answers.
+    /// Returns `false` if nothing was started. The caller must then reply itself.
     pub(super) fn list_subjects(&mut self, cx: &RequestContext<'_>, reply_to: ReplyTo) -> bool {
         let limit = cx.shared.node.get().topic_defaults.max_listed_subjects;
         if limit == 0 {
@@ -53,6 +54,8 @@ impl StreamHandler<'_> {
             return false;
         };
 
+        // Read the logs that can hold several subjects: first the local ones, then those of other
+        // shards.
         let streams = self.catalog.streams().filter(|stream| stream.single_subject().is_none());
         let captured = streams
             .filter(|stream| stream.captures_some(&any_subject))
@@ -78,7 +81,7 @@ impl StreamHandler<'_> {
                 |logs| Query::Subjects { logs, filter: any_subject.clone(), after: None, limit };
             let queries = by_shard.into_iter().map(|(shard, logs)| (shard, query(logs))).collect();
             shards.query_all(queries, move |answers| {
-                // A shard that does not answer has no subjects, like a log that cannot be read.
+                // Leave out the subjects of a shard that has not answered.
                 for answer in answers {
                     if let Ok(Answer::Subjects(subjects)) = answer {
                         for (log, subject, _) in subjects {
@@ -90,6 +93,7 @@ impl StreamHandler<'_> {
                 let event = StreamEvent::SubjectsListed(reply_to, found);
                 events.post(worker, BrokerEvent(event.into()));
             });
+            // The callback above posts the result, so the load itself has nothing to report.
             EventKind::Noop
         });
         true
@@ -109,18 +113,8 @@ impl StreamHandler<'_> {
             return false;
         }
 
-        let locate = |stream: &StreamRef| {
-            let StreamRef::Name(name) = stream else { return None };
-            let is_wanted = !self.catalog.has_name(name)
-                && cx.can_access_stream(self.catalog, Action::Describe, name);
-            if !is_wanted {
-                return None;
-            }
-            let subject = render::stream_name::parse(name).ok()?.detached();
-            let log = cx.shared.router.target_stream(&subject)?.log(&subject, None, None);
-            (!subject.is_private() && !cx.is_local(log)).then_some((subject, log))
-        };
-        let wanted: Vec<_> = streams.iter().filter_map(locate).collect();
+        let wanted: Vec<_> =
+            streams.iter().filter_map(|stream| self.remote_subject_of(cx, stream)).collect();
         if wanted.is_empty() {
             return false;
         }
@@ -136,10 +130,10 @@ impl StreamHandler<'_> {
         let worker = cx.worker;
         let streams = streams.to_vec();
         shards.query_all(queries, move |answers| {
-            // A subject counts as stored unless its shard has said otherwise, as with a cold index.
-            let is_empty = |index: usize| match answers.get(index) {
-                Some(Ok(Answer::Subjects(subjects))) => subjects.is_empty(),
-                Some(_) | None => false,
+            // Assume that a subject has records unless its shard has answered that it has none.
+            let is_empty = |index: usize| {
+                let answer = answers.get(index);
+                matches!(answer, Some(Ok(Answer::Subjects(subjects))) if subjects.is_empty())
             };
             let with_records = wanted
                 .into_iter()
@@ -151,6 +145,24 @@ impl StreamHandler<'_> {
             events.post(worker, BrokerEvent(StreamEvent::SubjectsFound(reply_to, found).into()));
         });
         true
+    }
+
+    /// Returns the subject that an unknown name stands for and its log, if the log is on another
+    /// shard and the client can describe the name.
+    fn remote_subject_of(
+        &self,
+        cx: &RequestContext<'_>,
+        stream: &StreamRef,
+    ) -> Option<(Subject, LogId)> {
+        let StreamRef::Name(name) = stream else { return None };
+        let is_wanted = !self.catalog.has_name(name)
+            && cx.can_access_stream(self.catalog, Action::Describe, name);
+        if !is_wanted {
+            return None;
+        }
+        let subject = render::stream_name::parse(name).ok()?.detached();
+        let log = cx.shared.router.target_stream(&subject)?.log(&subject, None, None);
+        (!subject.is_private() && !cx.is_local(log)).then_some((subject, log))
     }
 
     /// Continues a describe request with the answers of other shards.
@@ -181,21 +193,26 @@ impl StreamHandler<'_> {
     ) {
         let seed = self.catalog.stream(DEFAULT_STREAM).map_or([0; 16], |stream| stream.id);
         // The new views replace those of the last listing, whose memory is therefore available.
-        let listed = self.catalog.listed_views().map(|view| view_memory(&view.name, &view.subject));
-        let mut room = available(cx.budget(), Priority::Bulk).saturating_add(listed.sum());
+        let old_view_sizes =
+            self.catalog.listed_views().map(|view| view_memory(&view.name, &view.subject));
+        let mut free_bytes =
+            available(cx.budget(), Priority::Bulk).saturating_add(old_view_sizes.sum());
 
         let views = subjects.into_iter().filter_map(|(log, subject)| {
             let target = cx.shared.router.target_stream(&subject);
             let target = target.as_ref().unwrap_or(&cx.shared.default_stream);
             let name = render::stream_name::to_bytes(&subject).ok()?;
-            // New records of the subject may go to another log, which a view would read instead.
+            // List a subject only if its new records go to the log in which it was found, because a
+            // view reads that log. Also skip the subjects of single-subject streams and the names
+            // of changelogs.
             if target.single_subject
                 || target.log(&subject, None, None) != log
                 || self.coordinators.is_changelog(&name)
             {
                 return None;
             }
-            room = room.checked_sub(view_memory(&name, &subject))?;
+            // Skip a view that does not fit into the remaining memory.
+            free_bytes = free_bytes.checked_sub(view_memory(&name, &subject))?;
             Some(View { id: view_id(seed, &name), name, subject: subject.detached(), log: log.0 })
         });
         let views = views.collect();

@@ -78,7 +78,7 @@ fn is_rule_denied(
     let permissions = creator.permissions(&cx.shared.authorizer);
     let check_source = |filter| denies::check_filter(&permissions, Action::Consume, filter);
     let checked =
-        denies::check_name(&permissions, (Action::Consume, ResourceKind::Stream, &stream.name))
+        denies::check_name(&permissions, Action::Consume, ResourceKind::Stream, &stream.name)
             .and_then(|()| stream.filters.iter().try_for_each(check_source))
             .and_then(|()| denies::check_filter(&permissions, Action::Publish, destination));
     let Err(denied_action) = checked else { return false };

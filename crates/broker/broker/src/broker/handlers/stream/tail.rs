@@ -11,7 +11,7 @@ use model::filter::Filter;
 use storage::ReadError;
 
 use crate::broker::borrow::{ReadHandler, StreamHandler};
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::sharding::moved::partition_count;
 use crate::context::message::detach_stream;
@@ -98,20 +98,14 @@ impl ReadHandler<'_> {
         };
         let Ok(permit) = permit else { return cx.reject(reply_to, RequestError::PermissionDenied) };
 
+        // If the start is not a list of offsets, only reply with the offsets that it stands for.
+        // The client then asks again with those.
         let StartPosition::Offsets(positions) = from else {
             let count = partition_count(&self.broker.lock().catalog, &stream);
             let log_readers: Vec<Option<PartitionReader>> =
                 (0..count).map(|partition| self.broker.local_reader(permit, partition)).collect();
-            if let Some(reply) = start_reply(number, &log_readers, &filter, &from) {
-                return cx.reply(reply_to, reply);
-            }
-            // The start position depends on records that are not resident.
-            let filter = filter.detached();
-            return cx.load_for(reply_to, 0, move |_, _| {
-                let reply = start_reply(number, &log_readers, &filter, &from);
-                let reply = reply.unwrap_or(Reply::Error(RequestError::StorageUnavailable));
-                EventKind::Reply { reply_to, reply }
-            });
+            reply_with_start(cx, reply_to, number, log_readers, &filter, from);
+            return;
         };
 
         let log_reader = |position: PartitionOffset| {
@@ -151,7 +145,8 @@ impl ReadHandler<'_> {
             return cx.reply(reply_to, Reply::TailBatch(batch));
         }
 
-        // A reader ends with each reply, so the connection's other readers are counted here.
+        // Check the memory of this reader together with that of the connection's other readers,
+        // because a reader lasts only until its reply.
         let bytes = reader.memory() + state.tail_readers.memory_of(conn, COUNTED_READERS);
         if let Err(error) = state.admission().admit(cx, Lifetime::Connection, bytes) {
             return cx.reject(reply_to, error);
@@ -189,13 +184,15 @@ impl ReadHandler<'_> {
         let (conn, _) = key;
         let reader = {
             let mut state = self.broker.lock();
+            // If a load is running for this reader, poll again after it instead of now.
             if state.tail_readers.defer_poll(key) {
                 return 0;
             }
-            match state.tail_readers.get(key) {
-                Some(reader) if state.connections.is_ready(conn) => reader.clone(),
-                Some(_) | None => return 0,
+            let Some(reader) = state.tail_readers.get(key) else { return 0 };
+            if !state.connections.is_ready(conn) {
+                return 0;
             }
+            reader.clone()
         };
 
         let permissions = cx.shared.authorizer.permissions(conn);
@@ -210,6 +207,7 @@ impl ReadHandler<'_> {
             return bytes;
         }
 
+        // The records are not in memory, so repeat the read on a thread that can block.
         if self.broker.lock().tail_readers.begin_load(key) {
             let shared = cx.shared.clone();
             cx.load(REPLY_BYTES, move |_, _| {
@@ -260,7 +258,8 @@ impl ReadHandler<'_> {
                 cx.post(cx.worker, StreamEvent::PollTailReader(key));
             }
             Ok(batch) => {
-                // The reader's own worker may not yet know of a new origin or a changed grant.
+                // Authorize the read again, because a grant or a source of the stream can have
+                // changed before the reader's own worker has learned of it.
                 let permissions = cx.shared.authorizer.permissions(conn);
                 let access = Access::Replay(&reader.filter);
                 if let Err(denied) =
@@ -282,7 +281,28 @@ impl ReadHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+/// Replies with the offsets of a start position, from a reader thread if necessary.
+fn reply_with_start(
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    number: u32,
+    log_readers: Vec<Option<PartitionReader>>,
+    filter: &Filter,
+    from: StartPosition,
+) {
+    if let Some(reply) = start_reply(number, &log_readers, filter, &from) {
+        return cx.reply(reply_to, reply);
+    }
+    // The start position depends on records that are not resident.
+    let filter = filter.detached();
+    cx.load_for(reply_to, 0, move |_, _| {
+        let reply = start_reply(number, &log_readers, &filter, &from);
+        let reply = reply.unwrap_or(Reply::Error(RequestError::StorageUnavailable));
+        EventKind::Reply { reply_to, reply }
+    });
+}
+
+impl TenantHandle {
     /// Fails the tail readers of a connection that have lost their permission.
     pub(crate) fn reauthorize_tail_readers(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         let waiting = self.broker.lock().tail_readers.of_connection(conn);

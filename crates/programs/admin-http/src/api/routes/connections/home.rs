@@ -68,16 +68,16 @@ pub(in crate::api) async fn complete(
         }
     }
 
-    let renamed = open.iter_mut().filter(|((shard, _), _)| *shard != ShardId::META);
-    let renamed: Vec<_> = renamed.map(|(_, connection)| connection).collect();
-    if renamed.is_empty() {
+    let on_data_shards = open.iter_mut().filter(|((shard, _), _)| *shard != ShardId::META);
+    let on_data_shards: Vec<_> = on_data_shards.map(|(_, connection)| connection).collect();
+    if on_data_shards.is_empty() {
         return;
     }
 
-    let keys = renamed.iter().map(|connection| key_of(connection)).collect();
-    let listed = ask(cx, ShardId::META, keys).await.unwrap_or_default();
-    let ids: HashMap<_, _> = listed.into_iter().map(|one| (key_of(&one), one.id)).collect();
-    for connection in renamed {
+    let keys = on_data_shards.iter().map(|connection| key_of(connection)).collect();
+    let on_shard_0 = ask(cx, ShardId::META, keys).await.unwrap_or_default();
+    let ids: HashMap<_, _> = on_shard_0.into_iter().map(|one| (key_of(&one), one.id)).collect();
+    for connection in on_data_shards {
         if let Some(id) = ids.get(&key_of(connection)) {
             connection.id.clone_from(id);
         }

@@ -1,4 +1,9 @@
 //! Starts, advances and ends the moves of a tenant's partitions.
+//!
+//! A move copies the records of the original log to the target shard. When the copy has caught up,
+//! the partition is sealed, so that requests for it wait. The original is then frozen at its final
+//! end, and the rest is copied. A run is the state of a move in memory, and a ticket identifies the
+//! step or write that the run waits for.
 
 use broker_api::{MovePartition, MoveStatus, Reply, RequestError, ShardId};
 use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
@@ -6,7 +11,7 @@ use security::Action;
 use storage::{LogId, Op, RetentionPolicy};
 
 use super::{stream_by_id, submit};
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
@@ -50,7 +55,7 @@ fn refusal(
     }
 }
 
-impl BrokerState {
+impl TenantState {
     /// Starts the move of a partition for a client. A request without a target, or with the
     /// partition's present shard, cancels its move.
     pub(crate) fn move_partition(
@@ -64,7 +69,8 @@ impl BrokerState {
             LogId(*stream.logs.get(request.partition as usize).ok_or(RequestError::NotFound)?);
         let from = cx.shared.shards.shard_of(log);
         let to = request.to.filter(|to| *to != from);
-        if to == stream.moves.current(log.0).map(|moving| moving.to) {
+        let current_target = stream.moves.current(log.0).map(|moving| moving.to);
+        if to == current_target {
             // The requested move already runs, or there is none to cancel.
             cx.reply(reply_to, Reply::Done);
             return Ok(());
@@ -140,8 +146,9 @@ impl BrokerState {
         self.stream_of_run(log)?.moves.current(log.0)
     }
 
-    /// Changes or cancels the move of a partition. The catalog in memory changes at once, because any
-    /// later write of the stream stores its whole row. A seal ends only after the commit.
+    /// Sets the move of a partition to `moving`, or cancels it for `None`, and stores that together
+    /// with `ops`. The catalog in memory changes at once, because any later write of the stream
+    /// stores its whole row. A seal starts here, but ends only in [`Self::on_move_saved`].
     fn set_move(
         &mut self,
         cx: &RequestContext<'_>,
@@ -157,7 +164,7 @@ impl BrokerState {
             return;
         };
         let shards = &cx.shared.shards;
-        // A stream that is entirely at the home has no list of shards yet.
+        // Fill in the list of shards, which is empty for a stream that is entirely at the home.
         stream.shards.resize(stream.logs.len(), shards.home());
 
         let tenant = &*cx.shared.tenant;
@@ -172,6 +179,8 @@ impl BrokerState {
             }
         }
 
+        // The stream keeps up to two moves per partition: the last completed one and the current
+        // one.
         let mut completed = stream.moves.completed(log.0);
         match moving.map(|moving| (moving.phase, moving.to)) {
             Some((MovePhase::Done, to)) => {
@@ -213,7 +222,8 @@ impl BrokerState {
             views.map(|view| (view.key(), Some(view.encode()))).chain([stream.row()]),
         ));
         ops.extend(further_ops.iter().cloned());
-        // This stores the counter from which the id of the copy was taken.
+        // Allocate an unused log id only to store the id counter, from which `start_move` has taken
+        // the id of the copy.
         allocate_log(&mut self.catalog, &mut ops);
 
         let ticket = self.moves.begin_save(log, further_ops);
@@ -222,6 +232,8 @@ impl BrokerState {
         });
     }
 
+    /// Handles the result of [`Self::save_move`] and replies to the client. If the run was waiting
+    /// for this write and it has succeeded, the move continues.
     pub(super) fn on_move_saved(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -229,7 +241,7 @@ impl BrokerState {
         reply_to: ReplyTo,
         is_stored: bool,
     ) {
-        // The next sweep repeats a write that has failed.
+        // A failed write has an unknown outcome for the client, because the next sweep repeats it.
         cx.reply(
             reply_to,
             if is_stored { Reply::Done } else { Reply::Error(RequestError::UnknownOutcome) },
@@ -240,7 +252,8 @@ impl BrokerState {
 
         let log = ticket.log;
         let shards = &cx.shared.shards;
-        // The seal ends now that a row without it is stored.
+        // If requests are still paused although the stored row has no seal, let them continue: here
+        // if the partition is local, and otherwise on its shard.
         if let Some(stream) = self.stream_of_run(log).cloned()
             && shards.seals.is_paused(log)
             && !shards.is_sealed(&stream, log)
@@ -277,9 +290,12 @@ impl BrokerState {
         debug_assert_eq!(run.stage.is_sealed(), moving.phase == MovePhase::Sealed);
 
         let must_wait = if run.stage.is_sealed() {
-            // The original can be frozen only when it has no withheld records.
+            // The next step freezes the original, so wait while it has records that are withheld
+            // for a transaction.
             self.transactions.logs.contains_key(&log)
         } else {
+            // Limit the concurrent steps, and the parts of a backlog that are copied per tick.
+            // `admit_part` also counts this part.
             self.moves.steps_in_flight() >= RUNNING_MAX
                 || (run.has_backlog() && !shards.shard_channels.admit_part())
         };
@@ -373,6 +389,8 @@ impl BrokerState {
             }
             Ok(StepResult::Stored { end, .. }) => {
                 run.on_stored(end);
+                // Continue copying, or seal the partition once the copy has caught up. If it is too
+                // early for another seal, the next sweep continues the move.
                 if !run.has_caught_up() || run.stage.is_sealed() {
                     run.problem = None;
                     self.advance_move(cx, log);
@@ -385,19 +403,22 @@ impl BrokerState {
         }
     }
 
-    /// Makes the copy, which ends at `end`, the partition. An original at the home becomes its relay
-    /// log, which forwards the records from `end` on.
+    /// Completes a move: the copy, which ends at `end`, becomes the partition. If the original log
+    /// is at the home, it is reused as the partition's relay log, starting at `end`.
     fn complete_move(&mut self, cx: &RequestContext<'_>, moving: PartitionMove, end: u64) {
         let log = LogId(moving.log);
         let mut ops = Vec::new();
         let was_local = cx.is_local(log);
         if was_local {
+            // A relay log takes the records that the new shard sends for the home's subscribers and
+            // queues. Start it at `end`, without the partition's rows, retention and producers.
             self.remove_partition_rows(cx, log, &mut ops);
             ops.extend(floor_ops(log, Some(end)));
             ops.push(position_op(log, end));
             ops.push(Op::SetRetention { log, policy: RetentionPolicy::default() });
             ops.push(Op::ExpireProducers { log, idle_since_ms: i64::MAX });
-            // The partition must not look empty until its new shard reports it.
+            // Enter the present bounds as a report of the new shard, so that the partition does not
+            // look empty until that shard reports it.
             let logs =
                 vec![(log.0, LogReport::new(cx.engine().bounds(log).unwrap_or_default(), 0))];
             cx.shared.shards.reports().apply(moving.to, &Report { logs, ..Report::default() });

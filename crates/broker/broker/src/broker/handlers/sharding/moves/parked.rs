@@ -1,13 +1,15 @@
 //! Holds the requests for a sealed partition, and repeats them in order when its seal has ended.
 //!
 //! Returning them to their routers at once would let later requests overtake them.
+//!
+//! A partition is sealed during the last part of its move to another shard.
 
 use broker_api::{ConnId, Request, RequestError, WriteRequest};
 use model::log_throttle::LogThrottle;
 use storage::LogId;
 use storage::batch::BatchHeader;
 
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -21,7 +23,7 @@ use crate::streams::registry::stream_name;
 /// only a closing connection or a client inside the server has more.
 const PARKED_MAX: usize = 4_096;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Returns `true` if a request cannot be executed or returned now. Its shard must have been
     /// looked up with this context.
     #[inline]
@@ -44,7 +46,8 @@ impl BrokerHandle {
         })
     }
 
-    /// An original at the home is frozen only between transactions, so the open ones must continue.
+    /// Returns the availability of the partition of a transactional batch. A sealed partition stays
+    /// open for a transaction that has already written to it, because the move waits for its end.
     fn availability_in_transaction(
         &self,
         cx: &RequestContext<'_>,
@@ -72,7 +75,8 @@ impl BrokerHandle {
         request: Request,
     ) {
         let conn = reply_to.conn;
-        // On a host, the mark of a direct publisher covers one write, so it is parked with it.
+        // On a host, an entry in `direct_publishers` means that the home has authorized this one
+        // write. Take the entry, and restore it when the write is repeated.
         let is_authorized = !cx.shared.shards.is_home()
             && is_routed_write(&request)
             && self.direct_publishers.remove(&conn);
@@ -98,6 +102,8 @@ impl BrokerHandle {
             for parked in requests {
                 match parked {
                     ParkedRequest::Request { reply_to, request, is_authorized } => {
+                        // Restore the entry that parking has removed. On a host, it says that the
+                        // home has authorized this request.
                         if is_authorized {
                             self.direct_publishers.insert(conn);
                         }
@@ -112,7 +118,10 @@ impl BrokerHandle {
                 }
             }
 
-            if !self.parked.contains_key(&conn) && !self.unsubscribing.contains_key(&conn) {
+            // Let the connection send requests again, unless it waits for a broadcast.
+            let has_waiting_request =
+                self.parked.contains_key(&conn) || self.unsubscribing.contains_key(&conn);
+            if !has_waiting_request {
                 cx.sink.suspend_requests(conn, self.suspended.contains(&conn));
             }
         }

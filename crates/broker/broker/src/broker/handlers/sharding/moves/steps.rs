@@ -1,4 +1,8 @@
 //! Executes the steps of a move on the shards of the original and of the copy.
+//!
+//! The original is the log that moves, and the copy is its new log on the target shard. Requests
+//! for a sealed partition wait, and a frozen one has its final end. The floor of a log is the first
+//! offset that must still be relayed to the tenant's home shard.
 
 use broker_api::RequestError;
 use bytes::Bytes;
@@ -6,7 +10,7 @@ use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
 use storage::{Engine, LogId, Op, PartRequest, ReadError, RetentionPolicy};
 
 use super::{stream_by_id, submit};
-use crate::broker::state::BrokerState;
+use crate::broker::state::TenantState;
 use crate::context::tables::{catalog_ops, rows_of_log, table, write_error};
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
@@ -17,7 +21,7 @@ use crate::sharding::shards::move_message::{
     MoveId, MoveStep, MovedRow, PartitionPart, StepResult,
 };
 use crate::sharding::shards::seals::Seal;
-use crate::streams::checkpoints;
+use crate::streams::bookmarks;
 use crate::streams::registry::durability_of;
 use crate::streams::retention::log_policy;
 use crate::streams::source::read_error;
@@ -50,7 +54,7 @@ fn end_of(engine: &dyn Engine, log: u64) -> Option<u64> {
     engine.bounds(LogId(log)).map(|bounds| bounds.end + bounds.unstable)
 }
 
-impl BrokerState {
+impl TenantState {
     fn find_move(&self, id: MoveId) -> Result<(&Stream, PartitionMove), RequestError> {
         let stream = stream_by_id(&self.catalog, &id.stream).ok_or(NOT_READY)?;
         let moving = stream.moves.current(id.log).filter(|moving| moving.copy == id.copy);
@@ -102,7 +106,8 @@ impl BrokerState {
         self.find_move(id)?;
         let log = LogId(id.log);
         let shards = &cx.shared.shards;
-        // Only the log at the home grows while it is frozen.
+        // Check that a frozen original still ends at `until`. The home is exempt, because its log
+        // can grow while it is frozen.
         let is_frozen = shards.seals.get(log) == Some(Seal::Frozen)
             && (shards.is_home() || end_of(cx.engine(), id.log) == until);
         if cx.loader().is_full() || (until.is_some() && !is_frozen) {
@@ -123,7 +128,8 @@ impl BrokerState {
     pub(super) fn freeze(&mut self, cx: &mut RequestContext<'_>, caller: StepCaller, id: MoveId) {
         let log = LogId(id.log);
         let shards = &cx.shared.shards;
-        // A relay log never gets a marker, so a transaction that is open in it would block it.
+        // Do not freeze a log with an open transaction. It becomes a relay log, which never gets
+        // the marker that ends the transaction.
         let can_freeze = !self.transactions.logs.contains_key(&log);
         let stored = match self.find_move(id) {
             Ok((stream, moving)) if can_freeze && moving.phase == MovePhase::Sealed => {
@@ -136,7 +142,9 @@ impl BrokerState {
         self.tail_readers.reply_with_positions(cx, log, |_| true);
         shards.seals.set(log, Some(Seal::Frozen));
 
-        // Neither an empty write nor one that puts a row can overtake earlier ones.
+        // Submit a write even if it is empty, because its completion shows that the earlier writes
+        // have committed. On a shard other than the home, it stores the row that makes the shard
+        // drop the original after the move.
         let ops = match shards.is_home() {
             true => Vec::new(),
             false => vec![Op::UseReserve, watch_op(id.stream, id.log, stored)],
@@ -159,10 +167,10 @@ impl BrokerState {
         let copy = LogId(id.copy);
 
         // The remains of an earlier move must be dropped first, because their rows have the same keys.
-        let earlier =
+        let earlier_move =
             cx.engine().get(table::MOVES, &id.log.to_be_bytes()).and_then(|row| watched(&row));
-        if earlier.is_some_and(|(_, stored)| stored != id.copy) || self.moves.storing.contains(&log)
-        {
+        let has_remains = earlier_move.is_some_and(|(_, stored)| stored != id.copy);
+        if has_remains || self.moves.storing.contains(&log) {
             return Err(NOT_READY);
         }
 
@@ -179,18 +187,14 @@ impl BrokerState {
         let PartitionPart { records, floor, rows, .. } = part;
         let end = records.offsets.end;
         let is_complete = records.is_last();
-        // The home has the records of its own original, and relays only the later ones.
+        // If the original is at the home, the home already has the copied records. Set the floor
+        // to their end, so that only later records are relayed to it.
         let is_from_home = cx.shared.shards.shard_of(log) == cx.shared.shards.home();
-        let [cursor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });
-        // Only the original decides which records expire.
-        let policy = RetentionPolicy {
-            max_records: None,
-            max_bytes: None,
-            max_per_subject: None,
-            ..log_policy(stream)
-        };
+        let [set_floor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });
+        let policy = policy_of_copy(stream);
 
         let mut ops = vec![
+            // This row lets the shard find and drop the copy if the move is canceled.
             watch_op(id.stream, id.log, id.copy),
             Op::CreateLog {
                 log: copy,
@@ -198,18 +202,13 @@ impl BrokerState {
                 first: records.offsets.start,
             },
             Op::SetRetention { log: copy, policy },
-            cursor,
+            set_floor,
             Op::Import { log: copy, part: Box::new(records) },
         ];
         ops.extend(catalog_ops(self.catalog.reserve_log_id(id.copy)));
 
         if is_complete {
-            self.remove_partition_rows(cx, log, &mut ops);
-            for (table_index, key, value) in rows {
-                let table = MOVED_TABLES.get(table_index).copied().ok_or(RequestError::Corrupt)?;
-                ops.push(row_op(table, &key, Some(&value)));
-            }
-            self.consumers.renumber(&mut ops).ok_or(RequestError::Corrupt)?;
+            self.replace_partition_rows(cx, log, rows, &mut ops)?;
             if is_from_home {
                 ops.push(position_op(log, end));
             }
@@ -217,6 +216,23 @@ impl BrokerState {
 
         self.moves.storing.insert(log);
         write(cx, caller, id, ops, Some(StepResult::Stored { end, is_complete }));
+        Ok(())
+    }
+
+    /// Adds the operations that replace this shard's rows of a partition by the moved ones.
+    fn replace_partition_rows(
+        &mut self,
+        cx: &RequestContext<'_>,
+        log: LogId,
+        rows: Vec<MovedRow>,
+        ops: &mut Vec<Op>,
+    ) -> Result<(), RequestError> {
+        self.remove_partition_rows(cx, log, ops);
+        for (table_index, key, value) in rows {
+            let table = MOVED_TABLES.get(table_index).copied().ok_or(RequestError::Corrupt)?;
+            ops.push(row_op(table, &key, Some(&value)));
+        }
+        self.consumers.renumber(ops).ok_or(RequestError::Corrupt)?;
         Ok(())
     }
 
@@ -236,6 +252,17 @@ impl BrokerState {
             }),
         };
         finish(cx, caller, result);
+    }
+}
+
+/// Returns the retention of a partition's copy. It has no size limits, because only the original
+/// decides which records expire.
+fn policy_of_copy(stream: &Stream) -> RetentionPolicy {
+    RetentionPolicy {
+        max_records: None,
+        max_bytes: None,
+        max_per_subject: None,
+        ..log_policy(stream)
     }
 }
 
@@ -286,7 +313,8 @@ fn read_part(
     };
     let records = engine.export(log, &request)?;
     let rows = if records.is_last() { read_rows(engine, log)? } else { Vec::new() };
-    // A relay that has started meanwhile can need records that the part reports as expired.
+    // Read the floor again, because a relay that has started meanwhile can need records that the
+    // part reports as expired.
     Ok(PartitionPart { records, end, floor: floor(), rows })
 }
 
@@ -295,8 +323,8 @@ fn read_rows(engine: &dyn Engine, log: LogId) -> Result<Vec<MovedRow>, ReadError
     for (index, name) in MOVED_TABLES.into_iter().enumerate() {
         for (key, mut value) in rows_of_log(engine, name, log) {
             // The value can be in a log that stays on this shard.
-            if name == table::CHECKPOINTS
-                && let Some(stored) = checkpoints::read(engine, log, &key[size_of::<u64>()..])?
+            if name == table::BOOKMARKS
+                && let Some(stored) = bookmarks::read(engine, log, &key[size_of::<u64>()..])?
             {
                 value = Bytes::from([&stored.version.to_be_bytes()[..], &stored.value].concat());
             }

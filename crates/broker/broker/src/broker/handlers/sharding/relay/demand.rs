@@ -1,5 +1,10 @@
 //! Starts and stops the relay from a partition to the home, and confirms subscriptions and bindings
 //! after its start.
+//!
+//! The home is the shard with the tenant's subscriptions and queues, and the demand says whether
+//! they need the records of a stream. An end is the state of one side of a relay. Its floor is the
+//! first offset that it keeps for the other side. A drain waits until the home has the present
+//! records of a partition.
 
 use broker_api::{ConnId, Reply, RequestError};
 use model::filter::Filter;
@@ -7,8 +12,7 @@ use model::log_throttle::LogThrottle;
 use model::record::Exchange;
 use storage::{LogId, Op, WriteMode};
 
-use super::schedule_send;
-use super::send::report_progress;
+use super::send::{report_progress, schedule_send};
 use crate::broker::borrow::{ConfirmationHandler, RelayHandler};
 use crate::broker::handlers::sharding::direct_route::newest_revocation;
 use crate::context::metrics::add;
@@ -73,7 +77,8 @@ impl RelayHandler<'_> {
                 request_start(cx, log, end);
                 starting.push(log);
             } else if is_raised && demand == Demand::Stored && !end.is_receiving {
-                // A crash must not bring back the records that only live subscribers have got.
+                // Records are stored from now on. Store the position too, so that a crash does not
+                // bring back the records that only live subscribers have got.
                 cx.submit_detached(vec![position_op(log, end.received)], WriteMode::Async);
             }
         }
@@ -82,16 +87,19 @@ impl RelayHandler<'_> {
 
     /// Continues the requests whose relays have started, and fails those that have waited too long.
     pub(super) fn confirm_started(&mut self, cx: &mut RequestContext<'_>) {
-        let is_awaited = |AwaitedRelay { log, drain, forwarded }| {
+        // A request waits while its relay is starting, has not reached the offset `forwarded`, or
+        // has not finished the drain with the number `drain`.
+        let must_keep_waiting = |AwaitedRelay { log, drain, forwarded }| {
             self.relays.ends.get(&log).is_some_and(|end| {
-                matches!(end.start, StartState::Starting { .. })
-                    || end.position < forwarded
-                    || drain.is_some_and(|number| end.is_draining(number))
+                let is_starting = matches!(end.start, StartState::Starting { .. });
+                let is_forwarding = end.position < forwarded;
+                is_starting || is_forwarding || drain.is_some_and(|number| end.is_draining(number))
             })
         };
 
         let mut failed = 0;
-        for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_awaited) {
+        // A request that has waited too long comes without its event.
+        for (reply_to, event) in self.confirmations.take_due(cx.now.instant, must_keep_waiting) {
             if let Some(event) = event {
                 cx.post(reply_to.conn.worker, event);
             } else {
@@ -126,7 +134,8 @@ impl RelayHandler<'_> {
             if let StartState::Starting { sent_on, .. } = end.start
                 && sent_on == Some(channel)
             {
-                // The request may have preceded the new partition. Its repetition must skip nothing.
+                // Repeat the start request, which may have arrived before the partition existed.
+                // The repetition must not skip the records that were written since.
                 end.start = StartState::Starting { skips_backlog: false, sent_on: None };
             }
 
@@ -191,7 +200,9 @@ impl RelayHandler<'_> {
         for log in logs {
             // A partition at the home has no relay.
             let Some(end) = self.relays.ends.get_mut(&log) else { continue };
-            let is_needed = end.demand > Demand::None && (is_for_queues || end.sends_on.is_some());
+            // Queues must get the records in any case. A deletion skips a shard that is down.
+            let is_reachable = end.sends_on.is_some();
+            let is_needed = end.demand > Demand::None && (is_for_queues || is_reachable);
             if !is_needed {
                 continue;
             }
@@ -201,8 +212,9 @@ impl RelayHandler<'_> {
                 drain: Some(end.begin_drain(is_for_queues)),
                 forwarded: 0,
             });
-            // A drain behind a running one is requested by `on_drained`.
-            if end.next_drain.is_none() {
+            // Only one drain runs at a time. `on_drained` requests the one that follows it.
+            let follows_running_drain = end.next_drain.is_some();
+            if !follows_running_drain {
                 request_drain(cx, log, end);
             }
         }
@@ -259,13 +271,16 @@ impl RelayHandler<'_> {
         // The partition is gone, or has not arrived yet and will report when it is ready.
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
         let stable_end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
+        // Start after the existing records if the home does not want them, or if they were not kept
+        // for it.
         let skipped = if skips_backlog || !end.is_kept { stable_end } else { 0 };
         if let Some(from) = end.take_interruption(cx.now.instant) {
             count_missed(cx, log, stable_end.saturating_sub(from.max(position)));
         }
         end.position = end.position.max(position).max(skipped);
 
-        // A deposed leader must not confirm the start, so there is a write in any case.
+        // Forget the stored floor to force a write, which fails on a deposed leader.
+        // `on_floor_written` then confirms the start and begins to send.
         end.is_kept = true;
         end.sends_on = None;
         end.stored_floor = None;
@@ -277,7 +292,9 @@ impl RelayHandler<'_> {
         for log in logs.iter().map(|log| LogId(*log)) {
             // The partition is gone, or has not arrived yet.
             let Some(end) = self.relays.ends.get_mut(&log) else { continue };
-            // A new leader of the home has no live subscribers until their connections are restored.
+            // Treat the stop of a relay that has lost its channel as an interruption, so that
+            // missed records are counted. A new leader of the home sends it while its subscribers
+            // are not restored yet.
             if end.is_kept
                 && end.sends_on.is_none()
                 && (end.position > 0 || end.interruption.is_some())
@@ -417,7 +434,7 @@ pub(super) fn store_floor(
     starts: Option<TenantChannel>,
 ) {
     let stable_end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
-    let Some(ops) = end.checkpoint(log, stable_end) else { return };
+    let Some(ops) = end.store_floor_ops(log, stable_end) else { return };
     let mode = if starts.is_some() { WriteMode::Durable } else { WriteMode::Async };
     cx.submit(ops, mode, cx.worker, move |result| RelayEvent::FloorWritten {
         log,

@@ -1,4 +1,9 @@
 //! Creates, restores and removes the ends of relays, and does their periodic work.
+//!
+//! A spread stream has partitions on other shards (hosts) than the tenant's home. For each of them,
+//! the home has a relay log with the records to forward. An end is the state of one side of a
+//! relay, and its floor is the first offset that the other side still needs. The id of a stream's
+//! first log identifies the stream.
 
 use std::sync::atomic::Ordering;
 
@@ -9,8 +14,7 @@ use model::record::Exchange;
 use storage::{Bounds, LogId, Op, WriteMode};
 
 use super::demand::store_floor;
-use super::schedule_send;
-use super::send::{PARTITION_FULL, post_replies, send};
+use super::send::{PARTITION_FULL, post_replies, schedule_send, send};
 use crate::broker::borrow::RelayHandler;
 use crate::context::Context;
 use crate::context::metrics::set;
@@ -68,6 +72,7 @@ impl RelayHandler<'_> {
             .collect();
         let mut logs: Vec<_> = relayed.iter().map(|(log, _)| *log).collect();
 
+        // At the home, start to track whether subscriptions or queues need the stream's records.
         let mut demand = Demand::None;
         if is_home && !logs.is_empty() {
             let id = stream.logs[0];
@@ -76,6 +81,7 @@ impl RelayHandler<'_> {
             self.relays.streams.insert(id, logs.clone());
         }
 
+        // Keep only the logs whose ends the loop below creates, because they are the result.
         logs.retain(|log| !self.relays.ends.contains_key(log));
         for (log, shard) in relayed {
             let peer = if is_home { shard } else { home };
@@ -128,10 +134,12 @@ impl RelayHandler<'_> {
 
         let ends = &mut self.relays.ends;
         let mut transactions = Vec::new();
+        // The closure returns `false` for a malformed row, which fails the restore.
         each_row(cx.engine(), table::RELAY, |key, value| {
             let Some((log, row)) = rows::decode(&key, &value) else { return false };
             match (ends.get_mut(&log), row) {
-                // The rows of a partition arrive before the partition does.
+                // Keep the rows of a partition that is moving here, because they arrive before it
+                // has an end.
                 (None, _) if cx.shared.shards.seals.is_paused(log) => {}
                 (None, _) => orphans.push(rows::remove(key)),
                 (Some(_), RelayRow::Transaction(producer_id, epoch)) => {
@@ -182,31 +190,24 @@ impl RelayHandler<'_> {
             // The write that creates the log may not have committed yet.
             let Some(bounds) = cx.engine().bounds(log) else { continue };
 
-            // A failed step and the failed write of a start are tried again.
-            if matches!(end.sending, Some((_, Sending::Failed))) {
-                end.sending = None;
-            }
-            let starts = end.unconfirmed_start.take();
-            if starts.is_some() {
-                end.stored_floor = None;
-            }
-            store_floor(cx, log, end, starts);
+            retry_and_store_floor(cx, log, end);
 
             let unsent = bounds.end.saturating_sub(end.position);
             backlog += unsent;
-            match end.idle_channel() {
-                Some(_) if unsent > 0 => schedule_send(cx, log),
-                // An empty step finds out whether the partition has room again.
-                Some(channel) if end.is_peer_full => {
+            if let Some(channel) = end.idle_channel() {
+                if unsent > 0 {
+                    schedule_send(cx, log);
+                } else if end.is_peer_full {
+                    // Send no records, only to learn from the answer whether there is room again.
                     send(cx, channel, end, RelayStep { log: log.0, ..RelayStep::default() });
                 }
-                Some(_) | None => {}
             }
 
             let mut is_stalled = end.check_stall(unsent > 0);
             if is_home {
                 post_replies(cx, cx.shared.forwarding.sweep(log));
-                is_stalled |= limit_backlog(cx, log, end, bounds);
+                let is_over_limit = limit_backlog(cx, log, end, bounds);
+                is_stalled |= is_over_limit;
                 trim(cx, log, end, bounds);
             }
             if is_stalled {
@@ -214,13 +215,7 @@ impl RelayHandler<'_> {
             }
         }
 
-        let counters = cx.counters();
-        let gauge = match is_home {
-            true => &counters.relay_backlog_to_partitions,
-            false => &counters.relay_backlog_to_home,
-        };
-        set(gauge, usize::try_from(backlog).unwrap_or(usize::MAX));
-        set(&counters.relays_stalled, stalled);
+        report_backlog(cx, backlog, stalled);
     }
 
     /// Adapts the relays of a stream to its receivers.
@@ -238,6 +233,29 @@ impl RelayHandler<'_> {
     }
 }
 
+/// Stores a relay's floor, and lets a failed step and the failed write of a start be tried again.
+fn retry_and_store_floor(cx: &RequestContext<'_>, log: LogId, end: &mut RelayEnd) {
+    if matches!(end.sending, Some((_, Sending::Failed))) {
+        end.sending = None;
+    }
+    let starts = end.unconfirmed_start.take();
+    if starts.is_some() {
+        end.stored_floor = None;
+    }
+    store_floor(cx, log, end, starts);
+}
+
+/// Sets the gauges of the unsent records and of the stalled relays.
+fn report_backlog(cx: &RequestContext<'_>, backlog: u64, stalled: usize) {
+    let counters = cx.counters();
+    let gauge = match cx.shared.shards.is_home() {
+        true => &counters.relay_backlog_to_partitions,
+        false => &counters.relay_backlog_to_home,
+    };
+    set(gauge, usize::try_from(backlog).unwrap_or(usize::MAX));
+    set(&counters.relays_stalled, stalled);
+}
+
 /// On a partition whose stream is being deleted, logs the records that its home will not get.
 fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &RelayEnd) {
     // A log that was never created has no records to lose.
@@ -246,6 +264,8 @@ fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &
         return;
     }
 
+    // The home loses the unconfirmed records that were kept for it, and the unstable ones, which
+    // are in or after an open transaction.
     let first = if end.is_kept { end.position.min(bounds.end) } else { bounds.end };
     let offsets = first..bounds.end + bounds.unstable;
     let cause = match bounds.unstable {
@@ -280,8 +300,8 @@ fn subjects_of(stream: &Stream) -> Vec<StreamSubjects> {
     stream.filters.iter().map(captured).chain(named).collect()
 }
 
-/// Rejects the publishes to a relay log while too many of its records are not forwarded. Returns
-/// `true` if that is the case.
+/// Rejects the publishes to a relay log while its partition is full, or while its unsent records
+/// exceed the byte limit. Returns `true` if they exceed that limit.
 fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) -> bool {
     let forwarding = &cx.shared.forwarding;
     let unsent = bounds.end.saturating_sub(end.position).min(bounds.records);

@@ -6,7 +6,7 @@ use catalog::Catalog;
 use storage::{LogId, WriteMode};
 
 use super::demand::DrainPurpose;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -18,7 +18,7 @@ use crate::sharding::moves::ParkedRequest;
 use crate::sharding::relay::confirmations::AwaitedRelay;
 use crate::streams::registry::stream_name;
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Handles `ShardRequest::AwaitPublishes`.
     pub(crate) fn await_publishes(
         &mut self,
@@ -49,17 +49,21 @@ impl BrokerHandle {
         stage: &PublishStage,
     ) {
         let conn = reply_to.conn;
-        // A failed write blocks its publishes only when the worker of its log has seen the result.
+        // Wait until the results of the connection's writes are handled. Only then does `blocked`
+        // below include the publishes of a failed write.
         if self.order.is_pending(conn) {
             let successor = Successor::Stage(reply_to, Box::new(stage.clone()));
             return self.order.add_successor(conn, successor);
         }
 
         let state = &mut *self.broker.lock();
+        let needs_stored = matches!(stage, PublishStage::Stored | PublishStage::Forwarded(_));
+        if needs_stored && state.blocked.contains(conn) {
+            return cx.reject(reply_to, RequestError::ResourceExhausted);
+        }
+
+        // Register the relays that the reply must wait for.
         match stage {
-            PublishStage::Stored | PublishStage::Forwarded(_) if state.blocked.contains(conn) => {
-                return cx.reject(reply_to, RequestError::ResourceExhausted);
-            }
             PublishStage::Stored => {}
             PublishStage::Forwarded(partition) => {
                 if let Some(log) = log_of(&state.catalog, partition)

@@ -1,4 +1,7 @@
 //! Stores the steps that arrive from the other end of a relay, and acknowledges them.
+//!
+//! A step is a group of records that is sent and acknowledged together. Its position is the next
+//! offset in the sender's log, and its mark records which offsets of the local log it has filled.
 
 use storage::{
     Append, AppendRules, Body, DiscardPolicy, Engine, LogId, Op, StoredRecord, SubmitError,
@@ -6,7 +9,7 @@ use storage::{
 };
 
 use crate::broker::borrow::RelayHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::builder::WriteBuilder;
 use crate::context::metrics::add;
 use crate::context::write_scope::CrossScopeWrite;
@@ -56,7 +59,7 @@ impl RelayHandler<'_> {
     }
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// Stores the new records of a step with the position after them and with their mark.
     pub(super) fn receive_step(
         &mut self,
@@ -65,8 +68,9 @@ impl BrokerHandle {
         step: RelayStep,
     ) {
         let log = LogId(step.log);
-        let (received, demand, rules) = match self.broker.lock().relays.ends.get(&log) {
-            // The step was sent before the partition has stopped, so no receiver needs its records.
+        let (first_new_offset, demand, rules) = match self.broker.lock().relays.ends.get(&log) {
+            // The relay is starting again, and this step is from before its stop. Acknowledge the
+            // step without routing its records, because no receiver needs them.
             Some(end) if matches!(end.start, StartState::Starting { skips_backlog: true, .. }) => {
                 (end.received, Demand::None, None)
             }
@@ -75,19 +79,22 @@ impl BrokerHandle {
             None => return,
         };
 
-        let mut pending = Box::new(PendingStep::new(log, channel, received.max(step.next)));
+        // Planning adds the operations to `write` and counts their records in `pending`. The home
+        // lowers the position in `pending` if it takes only a part of the step.
+        let mut pending = Box::new(PendingStep::new(log, channel, first_new_offset.max(step.next)));
         let entries = step.entries;
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), WriteMode::Durable);
         if cx.shared.shards.is_home() {
             let planned =
-                self.plan_relayed(cx, entries, received, demand, &mut pending, &mut write);
-            if planned.is_none() {
+                self.plan_relayed(cx, entries, first_new_offset, demand, &mut pending, &mut write);
+            let is_refused = planned.is_none();
+            if is_refused {
                 // The home is short of memory, or too many broadcasts are waiting.
                 self.broker.lock().relay_handler().finish_step(cx, (channel, refusal(log)));
                 return;
             }
         } else {
-            write.ops = plan_forwarded(cx.engine(), entries, received, rules, &mut pending);
+            write.ops = plan_forwarded(cx.engine(), entries, first_new_offset, rules, &mut pending);
         }
 
         let PendingStep { position, count, .. } = *pending;
@@ -96,7 +103,8 @@ impl BrokerHandle {
             return self.on_written(cx, write.without_storing());
         }
 
-        // The first operation fails if the stream has been deleted.
+        // Make the write fail if the stream has been deleted. Advancing to offset 0 does that,
+        // because it needs the log but does not change it.
         write.ops.insert(0, Op::Advance { log, end: 0, is_exact: false });
         write.ops.extend([mark_op(log, position, count), position_op(log, position)]);
         let mut state = self.broker.lock();
@@ -106,8 +114,8 @@ impl BrokerHandle {
         write.submit(cx.shared, cx.worker);
     }
 
-    /// Records the result of a step's write, which is its last offset if it has stored records.
-    /// Returns the acknowledgement.
+    /// Updates the relay after the write of a step, and returns the acknowledgement for the sender.
+    /// `result` has the offset of the last stored record, or `None` if the step stored none.
     pub(crate) fn on_step_stored(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -154,7 +162,7 @@ impl BrokerHandle {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, bytes);
         }
-        // Records of this end can have been committed during the write.
+        // Continue the opposite direction, whose records can have been committed during the write.
         self.read_handler().send_step(cx, log);
         self.broker.lock().relay_handler().confirm_started(cx);
         (channel, ack)
@@ -176,6 +184,7 @@ fn plan_forwarded(
     rules: Option<Box<AppendRules>>,
     step: &mut PendingStep,
 ) -> Vec<Op> {
+    // Of the stream's rules, keep only the compression.
     let rules =
         rules.map(|rules| Box::new(AppendRules { compress: rules.compress, ..<_>::default() }));
     let policy = engine.retention(step.log).unwrap_or_default();
@@ -190,14 +199,7 @@ fn plan_forwarded(
                     step.count += 1;
                     step.bytes += tail.len();
                     let record = StoredRecord { subject: subject.clone(), timestamp_ms, tail };
-                    if let Some(Body::Records(list)) = bodies.last_mut() {
-                        list.push(record);
-                    } else if policy.discard == DiscardPolicy::New {
-                        // A single record is accepted at the limit if it replaces another one.
-                        bodies.push(Body::Record(record));
-                    } else {
-                        bodies.push(Body::Records(vec![record]));
-                    }
+                    add_forwarded_record(&mut bodies, record, policy.discard);
                 }
             }
             RelayEntry::Batch(subject, bytes) => {
@@ -215,6 +217,20 @@ fn plan_forwarded(
     let append =
         |body| Append { log, body, targets: Vec::new(), dedup_id: None, rules: rules.clone() };
     bodies.into_iter().map(append).map(Op::Append).collect()
+}
+
+/// Adds a record to the last body if that is a list of records, and otherwise starts a new body.
+#[inline]
+fn add_forwarded_record(bodies: &mut Vec<Body>, record: StoredRecord, discard: DiscardPolicy) {
+    if let Some(Body::Records(list)) = bodies.last_mut() {
+        list.push(record);
+    } else if discard == DiscardPolicy::New {
+        // Append each record separately, because a full partition accepts only a
+        // single record that replaces another one.
+        bodies.push(Body::Record(record));
+    } else {
+        bodies.push(Body::Records(vec![record]));
+    }
 }
 
 /// Returns `true` if a partition rejects every further record.

@@ -3,7 +3,6 @@
 use broker_api::{Limit, Reply, RequestError};
 use storage::{LogId, ReadError};
 
-use super::schedule_send;
 use crate::broker::borrow::{ReadHandler, RelayHandler};
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -77,9 +76,12 @@ impl RelayHandler<'_> {
         let bounds = cx.engine().bounds(log)?;
         let read = end.next_read(log, bounds.end);
 
-        // A drain is complete when the position has reached its offset.
+        // The home can have asked to be told when it has all records below an offset (a drain).
+        // Tell it once the position has reached that offset, even if there is nothing to read.
         if let Some((number, _)) = end.drain_end.take_if(|(_, offset)| *offset <= end.position) {
             let log_end = bounds.end + bounds.unstable;
+            // Report the end of the records that are still unsent, such as those of open
+            // transactions. The value 0 means that there are none.
             let withheld_end = if end.position < log_end { log_end } else { 0 };
             let drained = RelayMessage::Drained { log: log.0, number, withheld_end };
             cx.shared.shards.send(channel, drained);
@@ -160,4 +162,9 @@ pub(super) fn post_replies(cx: &RequestContext<'_>, replies: Vec<HeldReply>) {
         let reply = Reply::Published(published);
         cx.post(reply_to.conn.worker, EventKind::Reply { reply_to, reply });
     }
+}
+
+/// Lets the worker of a log send its next step.
+pub(super) fn schedule_send(cx: &RequestContext<'_>, log: LogId) {
+    cx.post(cx.shared.worker_of(log), EventKind::Relay(RelayEvent::Send(log)));
 }

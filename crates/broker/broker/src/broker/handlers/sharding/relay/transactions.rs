@@ -12,7 +12,7 @@ use storage::{Append, BatchKind, Body, Committed, LogId, Op, Producer, WriteMode
 
 use super::lifecycle::RemoteTransaction;
 use crate::broker::borrow::TransactionHandler;
-use crate::broker::handle::BrokerHandle;
+use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -83,7 +83,7 @@ impl TransactionHandler<'_> {
         let shards = &cx.shared.shards;
         let channel = match self.relays.ends.get(&log) {
             None => Err(RequestError::NotFound),
-            // The old shard of a partition must not be asked, because it would report a deleted
+            // Do not send while the partition moves, because its old shard would report a deleted
             // stream.
             Some(_) if shards.seals.is_paused(log) => Err(RequestError::ShardUnavailable),
             Some(end) => shards.channel(end.peer).ok_or(RequestError::ShardUnavailable),
@@ -199,7 +199,7 @@ pub(super) fn append_for_home(
         (true, true) => BatchKind::Commit,
         (true, false) => BatchKind::Abort,
     };
-    // A transaction must be able to end while the disk is full.
+    // Accept a marker even on a full disk, so that its transaction can end.
     if let Some(error) = cx.shared.resources.storage_error()
         && !kind.is_marker()
     {
@@ -232,7 +232,7 @@ pub(super) fn append_for_home(
     });
 }
 
-impl BrokerHandle {
+impl TenantHandle {
     /// On a partition, answers the home and wakes the readers.
     pub(super) fn on_appended_for_home(
         &mut self,

@@ -1,7 +1,7 @@
 //! The stored position of a task (ADR 54).
 
 use broker_api::{
-    Call, Checkpoint, CopyOrigin, DEFAULT_STREAM, NewRecord, PartitionRef, ReadCheckpoint,
+    Bookmark, Call, CopyOrigin, DEFAULT_STREAM, NewRecord, PartitionRef, ReadBookmark,
     RequestError, StreamRef, StreamViolation, WriteRecords, WriteTarget,
 };
 use bytes::Bytes;
@@ -15,7 +15,7 @@ pub fn default_partition() -> PartitionRef {
     PartitionRef { stream: StreamRef::Name(DEFAULT_STREAM.into()), partition: 0 }
 }
 
-/// Encodes the value of a checkpoint as JSON.
+/// Encodes the value of a bookmark as JSON.
 ///
 /// # Errors
 ///
@@ -25,19 +25,19 @@ pub fn encode_position(position: &impl Serialize) -> Result<Bytes, TaskError> {
     json.map_err(|error| TaskError::failed("encode the checkpoint", error))
 }
 
-/// One checkpoint. A write fails if another writer has changed the checkpoint since it was read.
+/// One bookmark. A write fails if another writer has changed the bookmark since it was read.
 #[derive(Debug)]
-pub struct CheckpointSlot {
+pub struct BookmarkSlot {
     partition: PartitionRef,
     key: Bytes,
-    /// The version of the checkpoint, or 0 if it does not exist.
+    /// The version of the bookmark, or 0 if it does not exist.
     version: u64,
     /// The changes of entries that the next write includes.
     staged: Vec<(Bytes, Option<Bytes>)>,
 }
 
-impl CheckpointSlot {
-    /// Reads a checkpoint, and returns its value if it exists.
+impl BookmarkSlot {
+    /// Reads a bookmark, and returns its value if it exists.
     ///
     /// # Errors
     ///
@@ -48,8 +48,8 @@ impl CheckpointSlot {
         key: Bytes,
     ) -> Result<(Self, Option<Bytes>), RequestError> {
         let read =
-            ReadCheckpoint { partition: partition.clone(), key: key.clone(), entries_from: None };
-        let stored = client.send(Call::read_checkpoint(read)).await?;
+            ReadBookmark { partition: partition.clone(), key: key.clone(), entries_from: None };
+        let stored = client.send(Call::read_bookmark(read)).await?;
         let version = stored.as_ref().map_or(0, |stored| stored.version);
         Ok((
             Self { partition, key, version, staged: Vec::new() },
@@ -57,7 +57,7 @@ impl CheckpointSlot {
         ))
     }
 
-    /// Deletes a checkpoint with its entries.
+    /// Deletes a bookmark with its entries.
     ///
     /// # Errors
     ///
@@ -86,8 +86,8 @@ impl CheckpointSlot {
     ) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
         let partition = self.partition.clone();
         let key = self.key.clone();
-        let read = ReadCheckpoint { partition, key, entries_from: Some(from.clone()) };
-        let reply = client.send(Call::read_checkpoint(read)).await?;
+        let read = ReadBookmark { partition, key, entries_from: Some(from.clone()) };
+        let reply = client.send(Call::read_bookmark(read)).await?;
         let page = reply.ok_or(RequestError::UnknownOutcome)?;
 
         if let Some((last, _)) = page.entries.last() {
@@ -129,12 +129,12 @@ impl CheckpointSlot {
         }
     }
 
-    /// Replaces this checkpoint with the one in another partition, if that exists, and deletes it there.
-    /// Returns its value. The value is written last, so an interrupted call can be repeated.
+    /// Replaces this bookmark with the one in another partition, if that exists, and deletes it
+    /// there. Returns its value. The value is written last, so an interrupted call can be repeated.
     ///
     /// # Errors
     ///
-    /// Returns the broker's error, also if a writer has changed the other checkpoint meanwhile.
+    /// Returns the broker's error, also if a writer has changed the other bookmark meanwhile.
     pub async fn take_from(
         &mut self,
         client: &LocalClient,
@@ -152,23 +152,24 @@ impl CheckpointSlot {
             if page.is_empty() {
                 break;
             }
+            // Write only the staged entries, without records and without a value.
             self.stage(page.into_iter().map(|(name, entry)| (name, Some(entry))).collect());
             self.write(client, None, Vec::new(), None).await?;
         }
         self.write(client, None, Vec::new(), value.clone()).await?;
 
-        // Unlike `remove`, this deletion fails if the old checkpoint has changed since it was read.
+        // Unlike `remove`, this deletion fails if the old bookmark has changed since it was read.
         old.write(client, None, Vec::new(), None).await?;
         Self::remove(client, &old.partition, &old.key).await?;
         Ok(value)
     }
 
-    /// Returns the partition that stores the checkpoint.
+    /// Returns the partition that stores the bookmark.
     pub fn partition(&self) -> &PartitionRef {
         &self.partition
     }
 
-    /// Returns `true` if the checkpoint exists.
+    /// Returns `true` if the bookmark exists.
     pub fn exists(&self) -> bool {
         self.version > 0
     }
@@ -194,7 +195,7 @@ impl CheckpointSlot {
         self.write_to(client, target, records, value).await
     }
 
-    /// Like [`Self::write`], for any target in the checkpoint's partition.
+    /// Like [`Self::write`], for any target in the bookmark's partition.
     ///
     /// # Errors
     ///
@@ -206,16 +207,16 @@ impl CheckpointSlot {
         records: Vec<NewRecord>,
         value: Option<Bytes>,
     ) -> Result<(), RequestError> {
-        let checkpoint = Checkpoint {
+        let bookmark = Bookmark {
             key: self.key.clone(),
             value,
             expected_version: Some(self.version),
             is_on_disk: false,
             entries: std::mem::take(&mut self.staged),
         };
-        let write = WriteRecords { target, records, checkpoint: Some(checkpoint) };
+        let write = WriteRecords { target, records, bookmark: Some(bookmark) };
         let written = client.send(Call::write_records(write)).await?;
-        self.version = written.checkpoint_version;
+        self.version = written.bookmark_version;
         Ok(())
     }
 
@@ -229,29 +230,29 @@ impl CheckpointSlot {
         client: &LocalClient,
         records: Vec<NewRecord>,
     ) -> Result<(), RequestError> {
-        // The broker checks the records before the version, and no checkpoint has this version.
+        // The broker checks the records before the version, and no bookmark has this version.
         let partition = self.partition.clone();
         let key = self.key.clone();
         let mut outdated = Self { partition, key, version: u64::MAX, staged: Vec::new() };
         match outdated.write(client, None, records, None).await {
-            Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => Ok(()),
+            Err(RequestError::Stream(StreamViolation::WrongBookmark)) => Ok(()),
             result => result,
         }
     }
 }
 
-/// A new position, and the records that are stored atomically with it in the checkpoint's partition.
+/// A new position, and the records that are stored atomically with it in the bookmark's partition.
 #[derive(Debug)]
 pub struct Commit<'a> {
     /// The client whose permissions apply.
     pub client: &'a LocalClient,
-    /// The checkpoint.
-    pub slot: &'a mut CheckpointSlot,
+    /// The bookmark.
+    pub slot: &'a mut BookmarkSlot,
     /// Records with an origin are stored as copies, and others are published.
     pub origin: Option<CopyOrigin>,
     /// The records.
     pub records: Vec<NewRecord>,
-    /// The value of the checkpoint.
+    /// The value of the bookmark.
     pub position: Bytes,
 }
 

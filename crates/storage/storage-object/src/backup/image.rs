@@ -1,9 +1,9 @@
-//! The catalogs in the store of the object tier (ADR 113).
+//! The recovery images in the store of the object tier (ADR 113).
 //!
-//! A catalog is a backup that has the state of the engine instead of files, and that refers to the
-//! objects of the tier instead of copying them. Each epoch of the uploader has its own repository,
-//! `catalogs/<namespace>/<epoch>`, so a deposed leader cannot delete the parts of its successor.
-//! Its subdirectory `copy` is a second repository with the same content.
+//! A recovery image is a backup that has the state of the engine instead of files, and that refers
+//! to the objects of the tier instead of copying them. Each epoch of the uploader has its own
+//! repository, `catalogs/<namespace>/<epoch>`, so a deposed leader cannot delete the parts of its
+//! successor. Its subdirectory `copy` is a second repository with the same content.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use bytes::Bytes;
 use storage_journal::format::tier_rows::TierEpoch;
 use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
 use storage_journal::wal::Clocks;
-use storage_journal::{CatalogSnapshot, CatalogStore};
+use storage_journal::{ImageStore, RecoveryImage};
 
-use super::manifest::{self, CatalogEntry, Manifest, Part};
+use super::manifest::{self, ImageEntry, Manifest, Part};
 use super::operations::backup_id;
 use super::repository::{Upload, is_backup_id};
 use super::{BackupError, BackupSummary, Repository};
@@ -32,14 +32,14 @@ fn repositories(store: &Arc<RemoteStore>, directory: &str) -> [Repository; 2] {
 /// to leave the row out. It describes what it has removed in the set.
 pub type RedactRow = fn(&str, &[u8], Bytes, &mut BTreeSet<String>) -> Option<Bytes>;
 
-/// Keeps the newest catalog of one engine in the store.
+/// Keeps the newest recovery image of one engine in the store.
 #[derive(Debug)]
-pub struct CatalogWriter {
+pub struct ImageWriter {
     store: Arc<RemoteStore>,
     shard: u16,
     cluster: Option<String>,
     redact: RedactRow,
-    /// The directory of the last catalog that was completed.
+    /// The directory of the last recovery image that was completed.
     directory: String,
     /// Its parts in each repository, or none after a failure.
     parts: [Vec<Part>; 2],
@@ -49,7 +49,7 @@ pub struct CatalogWriter {
     created_ms: i64,
 }
 
-impl CatalogWriter {
+impl ImageWriter {
     /// Creates the writer. It applies `redact` unless the store has an encryption key.
     pub fn new(
         store: Arc<RemoteStore>,
@@ -72,15 +72,17 @@ impl CatalogWriter {
         }
     }
 
-    /// Stores a catalog in both repositories of the epoch, and then deletes the older catalogs.
-    fn write(&mut self, epoch: TierEpoch, snapshot: &CatalogSnapshot) -> Result<(), BackupError> {
+    /// Stores a recovery image in both repositories of the epoch, and then deletes the older
+    /// recovery images.
+    fn write(&mut self, epoch: TierEpoch, snapshot: &RecoveryImage) -> Result<(), BackupError> {
         let namespace = format!("{ROOT}/{:032x}", epoch.namespace);
         let directory = |epoch: u32| format!("{namespace}/{epoch:010}");
         let repositories = repositories(&self.store, &directory(epoch.epoch));
 
-        // After a failure, all parts are uploaded again.
-        let previous = std::mem::take(&mut self.parts);
-        let stored = previous.iter().flatten().map(|part| (part.name.clone(), part.length));
+        // The parts of the previous image need no upload. Take them out of `self`, so that after a
+        // failure the next attempt uploads all parts again.
+        let previous_parts = std::mem::take(&mut self.parts);
+        let stored = previous_parts.iter().flatten().map(|part| (part.name.clone(), part.length));
         let mut uploads = repositories
             .each_ref()
             .map(|repository| Upload::new(repository, stored.clone().collect()));
@@ -99,40 +101,53 @@ impl CatalogWriter {
         let uploaded_bytes = uploads.into_iter().map(Upload::finish).sum::<Result<u64, _>>()?;
 
         // Parts are named by their content, so equal parts need no new manifest.
-        if parts != previous {
+        if parts != previous_parts {
             let Clocks { engine_ms, wall_ms } = snapshot.clocks;
             let shard = self.shard;
+            // The time becomes the id of the image, so it must increase even if the clock does not.
             let created_ms = wall_ms.max(self.created_ms + 1);
             self.created_ms = created_ms;
-            let older = PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
+            let existing_objects =
+                PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
             for (repository, parts) in repositories.iter().zip(parts.clone()) {
                 let id = backup_id(created_ms);
                 let omitted = omitted.clone();
                 let cluster = self.cluster.clone();
-                let entry = CatalogEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
+                let entry = ImageEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
                 repository.finish(&Manifest {
                     version: manifest::VERSION,
                     summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
                     files: Vec::new(),
                     objects: Vec::new(),
-                    catalog: Some(entry),
+                    image: Some(entry),
                     shards: Vec::new(),
                 })?;
             }
 
-            // Rows can have payloads, such as retained messages, so no older catalog is kept.
-            let needed: HashSet<_> = parts.iter().flatten().map(|part| &part.name).collect();
-            // Later epochs belong to a successor of this leader.
-            let next_epoch = directory(epoch.epoch + 1);
-            for object in older {
-                if object.name < next_epoch && !needed.contains(&object.name) {
-                    PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
-                }
-            }
+            self.delete_older(existing_objects, &parts, &directory(epoch.epoch + 1))?;
         }
 
         self.directory = directory(epoch.epoch);
         self.parts = parts;
+        Ok(())
+    }
+
+    /// Deletes the `older` objects that are not among the current `parts`, because their rows can
+    /// have deleted payloads, such as retained messages.
+    fn delete_older(
+        &self,
+        older: Vec<ObjectInfo>,
+        parts: &[Vec<Part>; 2],
+        next_epoch: &str,
+    ) -> Result<(), BackupError> {
+        let needed: HashSet<_> = parts.iter().flatten().map(|part| &part.name).collect();
+        // Keep the objects of later epochs, which belong to a successor of this leader. Names
+        // sort by epoch.
+        for object in older {
+            if object.name.as_str() < next_epoch && !needed.contains(&object.name) {
+                PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
+            }
+        }
         Ok(())
     }
 
@@ -152,9 +167,9 @@ impl CatalogWriter {
     }
 }
 
-impl CatalogStore for CatalogWriter {
-    fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
-        self.write(epoch, catalog).map_err(|error| error.to_string())
+impl ImageStore for ImageWriter {
+    fn replace(&mut self, epoch: TierEpoch, image: &RecoveryImage) -> Result<(), String> {
+        self.write(epoch, image).map_err(|error| error.to_string())
     }
 
     fn find_damage(&mut self) -> Option<String> {
@@ -169,9 +184,9 @@ impl CatalogStore for CatalogWriter {
     }
 }
 
-/// The identity of a catalog.
+/// The identity of a recovery image.
 #[derive(Debug)]
-pub struct CatalogSummary {
+pub struct ImageSummary {
     /// The shard, or 0 for a single node.
     pub shard: u16,
     /// The id of the cluster's Raft groups, which each founding changes. A single node has none.
@@ -180,22 +195,22 @@ pub struct CatalogSummary {
     pub uploaded: String,
 }
 
-/// A catalog that has been downloaded and verified.
+/// A recovery image that has been downloaded and verified.
 #[derive(Debug)]
-pub struct LoadedCatalog {
+pub struct LoadedImage {
     /// The UTC time of the upload.
     pub uploaded: String,
-    /// `false` if a later catalog exists, but is damaged.
+    /// `false` if a later recovery image exists, but is damaged.
     pub is_newest: bool,
-    /// The descriptions of the secrets that an unencrypted catalog lacks.
+    /// The descriptions of the secrets that an unencrypted recovery image lacks.
     pub omitted: BTreeSet<String>,
     pub(super) clocks: Clocks,
     pub(super) parts: Vec<Bytes>,
 }
 
-/// The newest catalog of one server or shard.
+/// The newest recovery image of one server or shard.
 #[derive(Debug)]
-pub struct StoredCatalog {
+pub struct StoredImage {
     /// The name of the directory of its objects.
     pub namespace: String,
     /// The repositories of all epochs, newest first. An older epoch remains until both copies of the
@@ -203,8 +218,8 @@ pub struct StoredCatalog {
     repositories: Vec<[Repository; 2]>,
 }
 
-impl StoredCatalog {
-    /// Finds the catalogs in the store of an object tier. Blocks.
+impl StoredImage {
+    /// Finds the recovery images in the store of an object tier. Blocks.
     ///
     /// # Errors
     ///
@@ -224,23 +239,23 @@ impl StoredCatalog {
             epochs.entry(namespace).or_default().insert(root);
         }
 
-        let catalogs = epochs.into_iter().map(|(namespace, roots)| Self {
+        let images = epochs.into_iter().map(|(namespace, roots)| Self {
             namespace: namespace.to_owned(),
             repositories: roots.iter().rev().map(|root| repositories(store, root)).collect(),
         });
-        Ok(catalogs.collect())
+        Ok(images.collect())
     }
 
-    /// Calls `read` with each repository, its catalog and the time of that, until it succeeds. Returns
-    /// the first error.
+    /// Calls `read` with each repository, its recovery image and the id of that image, until a call
+    /// succeeds. The newest epoch comes first. If all fail, it returns the first error.
     fn read_any<'a, T>(
         &'a self,
-        read: impl Fn(&'a Repository, CatalogEntry, String) -> Result<T, BackupError>,
+        read: impl Fn(&'a Repository, ImageEntry, String) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let missing = || BackupError::NotFound(self.namespace.clone());
         let attempt = |from: &'a Repository| {
             let manifest = from.newest()?.ok_or_else(missing)?;
-            read(from, manifest.catalog.ok_or_else(missing)?, manifest.summary.id)
+            read(from, manifest.image.ok_or_else(missing)?, manifest.summary.id)
         };
 
         let mut first_error = None;
@@ -254,7 +269,7 @@ impl StoredCatalog {
                 is_outage |= matches!(&error, BackupError::Store(error) if !error.is_permanent());
                 first_error = first_error.or(Some(error));
             }
-            // An outage of the store must not lead to an older catalog.
+            // After an outage, do not try an older epoch, because this newer image may be intact.
             if is_outage {
                 break;
             }
@@ -267,7 +282,7 @@ impl StoredCatalog {
     /// # Errors
     ///
     /// Fails if no copy can be read.
-    pub fn load(&self) -> Result<LoadedCatalog, BackupError> {
+    pub fn load(&self) -> Result<LoadedImage, BackupError> {
         self.read_any(|repository, entry, uploaded| {
             let mut parts = Vec::new();
             repository.read_parts(&entry.parts, |content| {
@@ -277,7 +292,7 @@ impl StoredCatalog {
             let is_newest =
                 self.repositories.iter().take(1).flatten().any(|own| std::ptr::eq(own, repository));
             let clocks = Clocks { engine_ms: entry.engine_ms, wall_ms: entry.wall_ms };
-            Ok(LoadedCatalog { uploaded, is_newest, omitted: entry.omitted, clocks, parts })
+            Ok(LoadedImage { uploaded, is_newest, omitted: entry.omitted, clocks, parts })
         })
     }
 
@@ -286,9 +301,9 @@ impl StoredCatalog {
     /// # Errors
     ///
     /// Fails if no copy can be read.
-    pub fn describe(&self) -> Result<CatalogSummary, BackupError> {
-        self.read_any(|_, CatalogEntry { shard, cluster, .. }, uploaded| {
-            Ok(CatalogSummary { shard, cluster, uploaded })
+    pub fn describe(&self) -> Result<ImageSummary, BackupError> {
+        self.read_any(|_, ImageEntry { shard, cluster, .. }, uploaded| {
+            Ok(ImageSummary { shard, cluster, uploaded })
         })
     }
 }

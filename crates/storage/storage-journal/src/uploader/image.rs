@@ -18,7 +18,7 @@ use bytes::Bytes;
 use storage::Engine;
 use storage::state::RowKey;
 
-use crate::files::state_table::{self, Table};
+use crate::files::state_table::{self, Table, Tombstones};
 use crate::format::codec::put_bytes;
 use crate::format::rows;
 use crate::format::tier_rows::{ObjectRow, TierEpoch, is_tier_table};
@@ -31,28 +31,28 @@ const PART_BYTES: usize = 1 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
 /// An upload is followed by a pause of this multiple of its duration.
 const PAUSE_FACTOR: u32 = 5;
-/// The interval is this multiple of the longest time for which a catalog waits for uploads.
+/// The interval is this multiple of the longest time for which a recovery image waits for uploads.
 const WAITS_PER_INTERVAL: u32 = 4;
 /// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The destination of the catalog.
-pub trait CatalogStore: Debug + Send {
-    /// Stores a catalog, and then deletes the earlier ones of its namespace. Blocks.
+/// The destination of the recovery image.
+pub trait ImageStore: Debug + Send {
+    /// Stores a recovery image, and then deletes the earlier ones of its namespace. Blocks.
     ///
     /// # Errors
     ///
-    /// Returns the reason for the operator. The previous catalog then stays valid.
-    fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String>;
+    /// Returns the reason for the operator. The previous recovery image then stays valid.
+    fn replace(&mut self, epoch: TierEpoch, image: &RecoveryImage) -> Result<(), String>;
 
-    /// Reads the next piece of the stored catalog back, and describes its damage, if it has any.
-    /// The next [`Self::replace`] repairs that damage. Blocks.
+    /// Reads the next piece of the stored recovery image back, and describes its damage, if it has
+    /// any. The next [`Self::replace`] repairs that damage. Blocks.
     fn find_damage(&mut self) -> Option<String>;
 }
 
 /// The state of an engine at one point in time, with the list of its objects.
 #[derive(Debug)]
-pub struct CatalogSnapshot {
+pub struct RecoveryImage {
     /// The state tables, base first.
     tables: Vec<Arc<Table>>,
     /// See [`crate::maintenance::tail`].
@@ -61,7 +61,7 @@ pub struct CatalogSnapshot {
     pub clocks: Clocks,
 }
 
-impl CatalogSnapshot {
+impl RecoveryImage {
     /// Encodes the state and passes its parts to `take`. `redact` receives the table, the key and the
     /// value of each row that a user of the engine has stored, and returns the value to keep.
     ///
@@ -75,27 +75,27 @@ impl CatalogSnapshot {
     ) -> Result<(), E> {
         let newest_first: Vec<_> = self.tables.iter().rev().map(Arc::as_ref).collect();
         let mut part = Vec::new();
-        let drop_tombstones = true;
-        for entry in state_table::merged(&newest_first, drop_tombstones) {
+        for entry in state_table::merged(&newest_first, Tombstones::Drop) {
             // An entry without a value marks a removed row.
             let (key, Some(mut value)) = entry.map_err(io::Error::other)? else { continue };
             let (row, _) = rows::row(&key, value.clone()).map_err(io::Error::other)?;
-            if let RowKey::Row(table, key) = row
+            if let RowKey::Row(table, row_key) = row
                 && !is_tier_table(&table)
             {
-                // The tables whose names start with a dot describe the files of this node.
+                // Omit the tables whose names start with a dot: they describe this node's files.
                 if table.starts_with('.') {
                     continue;
                 }
-                let Some(kept) = redact(&table, &key, value) else { continue };
+                let Some(kept) = redact(&table, &row_key, value) else { continue };
                 value = kept;
             }
 
             put_bytes(&mut part, &key);
             put_bytes(&mut part, &value);
-            // A row ends a part with a probability that is proportional to its size.
-            let is_end = crc32c::crc32c(&key) as usize % PART_BYTES < key.len() + value.len();
-            if is_end || part.len() >= PART_BYTES_MAX {
+            // Let the hash of the key decide where a part ends, so that unchanged rows give the
+            // same parts in the next image. Parts then have about `PART_BYTES` on average.
+            let ends_part = crc32c::crc32c(&key) as usize % PART_BYTES < key.len() + value.len();
+            if ends_part || part.len() >= PART_BYTES_MAX {
                 take(std::mem::take(&mut part).into())?;
             }
         }
@@ -118,31 +118,31 @@ struct Request {
     released: BTreeSet<u64>,
 }
 
-/// Decides when the catalog is uploaded.
+/// Decides when the recovery image is uploaded.
 #[derive(Debug)]
-pub(super) struct CatalogUploads {
-    store: Box<dyn CatalogStore>,
+pub(super) struct ImageUploads {
+    store: Box<dyn ImageStore>,
     interval: Duration,
-    /// The interval, or less if the records in the stored catalog must be erased sooner.
+    /// The interval, or less if the records in the stored recovery image must be erased sooner.
     current_interval: Duration,
     verified_at: Instant,
     request: Option<Request>,
     requested_at: Instant,
     not_before: Instant,
-    /// The time since which the catalog has waited for the upload of tails that do not fit.
+    /// The time since which the recovery image has waited for the upload of tails that do not fit.
     waiting_since: Option<Instant>,
     /// The objects have changed since the last request, or its upload has failed.
     is_urgent: bool,
     /// The number of the checkpoint in the store.
     uploaded: Option<u64>,
-    /// The released objects that the catalog in the store does not refer to.
+    /// The released objects that the recovery image in the store does not refer to.
     released: BTreeSet<u64>,
     /// The reason why the last upload has failed.
     pub(super) fault: Option<String>,
 }
 
-impl CatalogUploads {
-    pub(super) fn new(store: Box<dyn CatalogStore>, interval: Duration) -> Self {
+impl ImageUploads {
+    pub(super) fn new(store: Box<dyn ImageStore>, interval: Duration) -> Self {
         Self {
             store,
             interval,
@@ -241,8 +241,9 @@ impl CatalogUploads {
             };
 
         let began = Instant::now();
-        // If some tails do not fit, the catalog waits a limited time for their upload. Meanwhile
-        // the stored catalog has the replaced values and the earlier positions.
+        // The tails are the records that are in no object yet. If some did not fit, discard this
+        // checkpoint and retry after their upload, for a limited time. The stored image is better
+        // meanwhile, because it still has the values and positions that those records replace.
         if is_incomplete && let Some(tier) = read_state.tier() {
             let waiting_since = *self.waiting_since.get_or_insert(began);
             if began - waiting_since < self.interval / WAITS_PER_INTERVAL {
@@ -254,11 +255,12 @@ impl CatalogUploads {
         }
 
         let has_records = !tails.is_empty();
-        // The rows have the times of the shard, from which the engine clock of this node can differ.
+        // Store the shard's time, which the rows use. This node's own clock can differ from it.
         let clocks = Clocks { engine_ms: engine.clock_ms(), ..read_state.clocks() };
-        self.store.replace(epoch, &CatalogSnapshot { tables, tails, clocks })?;
+        self.store.replace(epoch, &RecoveryImage { tables, tails, clocks })?;
 
-        // A catalog with records must be replaced in time for the erasure of the deleted ones.
+        // If the image contains records, replace it sooner, so that deleted ones are erased in
+        // time.
         self.current_interval = self.interval;
         if has_records && let Some(tier) = read_state.tier() {
             let erasure_interval = match tier.options.erase_within_ms {
@@ -268,6 +270,8 @@ impl CatalogUploads {
             self.current_interval = self.interval.min(erasure_interval);
         }
 
+        // The new image does not refer to the objects that were released before its checkpoint, so
+        // it does not prevent their deletion.
         self.released = std::mem::take(&mut request.released);
         self.uploaded = Some(number);
         self.request = None;

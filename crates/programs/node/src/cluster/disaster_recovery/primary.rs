@@ -1,4 +1,4 @@
-//! A storage node of a cluster that has a standby site.
+//! A storage node of a cluster that has a standby cluster.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::registry::shard_directories::ShardDirectories;
 
 const STOPPED_FILE: &str = "stopped";
 
-/// The interval at which a node asks the other site whether that has replaced it.
+/// The interval at which a node asks the other cluster whether that has replaced it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The interval at which new replicas are told to keep their entries. An election takes longer.
@@ -71,9 +71,11 @@ impl PrimaryNode for LocalNode {
     fn stop(&self) -> io::Result<bool> {
         let id = self.cluster_id().unwrap_or_default();
         let stored = self.directories.write(STOPPED_FILE, id.as_bytes());
-        // A node with a full disk must stop too. It asks the other site again at its next start.
+        // A node with a full disk must stop too. It asks the other cluster again at its next start.
         let was_stopped = self.is_stopped.swap(true, Ordering::Relaxed);
-        if let Some(shut_down) = self.shut_down.get().filter(|_| !was_stopped) {
+        if let Some(shut_down) = self.shut_down.get()
+            && !was_stopped
+        {
             tracing::warn!("the other site takes over; disconnecting all clients");
             shut_down();
         }
@@ -81,18 +83,18 @@ impl PrimaryNode for LocalNode {
     }
 }
 
-/// Serves the standby site until it is dropped.
+/// Serves the standby cluster until it is dropped.
 #[derive(Debug)]
-pub struct PrimarySite {
+pub struct RunningPrimary {
     /// The part that answers the standby.
     pub primary: Arc<Primary>,
     local: Arc<LocalNode>,
     _runtime: Runtime,
 }
 
-impl PrimarySite {
-    /// Asks the other site whether it has replaced this one, and starts to serve it. `shut_down` is
-    /// called if the node must stop serving later. Blocks.
+impl RunningPrimary {
+    /// Asks the other cluster whether it has replaced this one, and starts to serve it. `shut_down`
+    /// is called if the node must stop serving later. Blocks.
     ///
     /// # Errors
     ///
@@ -104,7 +106,9 @@ impl PrimarySite {
     ) -> io::Result<Self> {
         let directories = ShardDirectories::new(config);
         let runtime = new_runtime()?;
+
         let read = |name| String::from_utf8(directories.read(name)?.into()).ok();
+        // The file has the id of the cluster that was stopped, and applies only to that cluster.
         let is_stopped = read(STOPPED_FILE).is_some_and(|id| Some(id) == node.view().borrow().id);
         let local = Arc::new(LocalNode {
             node: node.clone(),
@@ -114,10 +118,12 @@ impl PrimarySite {
             shut_down: OnceLock::new(),
         });
         runtime.spawn(retain_entries(node.clone()));
+
         let primary = Arc::new(Primary::new(local.clone(), network(config)?));
         let checker = primary.clone();
         let other_site = config.cluster.other_site.clone();
         runtime.block_on(checker.stop_if_replaced(&other_site));
+        // A node that starts stopped serves no clients, so it has nothing to shut down.
         if !local.is_stopped.load(Ordering::Relaxed) {
             local.shut_down.get_or_init(|| shut_down);
             runtime.spawn(async move {
@@ -127,13 +133,14 @@ impl PrimarySite {
                 }
             });
         }
+
         let server = primary.clone();
         let handle = runtime.handle().clone();
         let accept = move |stream: PeerStream| {
             let server = server.clone();
             handle.spawn(async move { server.serve(stream.into_frames()).await });
         };
-        node.set_handler(Purpose::Site, Arc::new(accept));
+        node.set_handler(Purpose::OtherCluster, Arc::new(accept));
         Ok(Self { primary, local, _runtime: runtime })
     }
 

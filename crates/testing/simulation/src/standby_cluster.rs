@@ -1,4 +1,4 @@
-//! A standby site of two nodes, and its connections to the simulated cluster that it follows.
+//! A standby cluster of two nodes, and its connections to the simulated cluster that it follows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,12 +26,12 @@ use crate::world::{NODES, Process, Sender, World, node_name};
 /// The names and addresses of the standby nodes.
 pub(crate) const STANDBYS: [&str; 2] = ["s0", "s1"];
 
-/// The time that a frame takes between the sites.
+/// The time that a frame takes between the clusters.
 const DISTANCE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
-pub(crate) struct SiteState {
-    /// `true` while nothing arrives between the sites.
+pub(crate) struct StandbyState {
+    /// `true` while nothing arrives between the clusters.
     pub(crate) is_cut_off: bool,
     pub(crate) disks: BTreeMap<u16, SimFs>,
     pub(crate) journals: BTreeMap<u16, Arc<JournalReplica>>,
@@ -40,43 +40,43 @@ pub(crate) struct SiteState {
 }
 
 #[derive(Clone)]
-pub(crate) struct Site {
+pub(crate) struct StandbyCluster {
     primary: World,
-    state: Arc<Mutex<SiteState>>,
+    state: Arc<Mutex<StandbyState>>,
 }
 
-impl fmt::Debug for Site {
+impl fmt::Debug for StandbyCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Site")
     }
 }
 
-impl Site {
+impl StandbyCluster {
     pub(crate) fn start(primary: &World) -> Self {
-        let site = Self { primary: primary.clone(), state: Arc::default() };
-        (0..STANDBYS.len()).for_each(|node| site.start_node(node, SimFs::new(primary.random())));
-        site
+        let standby = Self { primary: primary.clone(), state: Arc::default() };
+        (0..STANDBYS.len()).for_each(|node| standby.start_node(node, SimFs::new(primary.random())));
+        standby
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, SiteState> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, StandbyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the network as the standby nodes see it.
     pub(crate) fn network(&self) -> Arc<dyn Network> {
-        Arc::new(Endpoint { site: self.clone(), process: None })
+        Arc::new(Endpoint { standby: self.clone(), process: None })
     }
 
-    /// Returns the part of a process of the primary that deals with this site.
+    /// Returns the part of a process of the primary that deals with this cluster.
     pub(crate) fn primary_on(&self, process: &Process) -> Primary {
-        let network = Endpoint { site: self.clone(), process: Some(process.clone()) };
+        let network = Endpoint { standby: self.clone(), process: Some(process.clone()) };
         Primary::new(Arc::new(process.clone()), Arc::new(network))
     }
 
     fn start_node(&self, node: usize, files: SimFs) {
         let standby = Standby::open(StandbyOptions {
             name: STANDBYS[node].to_owned(),
-            site: STANDBYS.map(str::to_owned).into(),
+            standby_nodes: STANDBYS.map(str::to_owned).into(),
             primary: (0..NODES).map(node_name).collect(),
             files: Arc::new(files.clone()),
             node: Arc::new(self.clone()),
@@ -102,14 +102,14 @@ impl Site {
         self.start_node(node, files.crash(CrashModel::Power));
     }
 
-    /// Ends the tasks, and frees the nodes, which refer to the site.
+    /// Ends the tasks, and frees the nodes, which refer to the cluster.
     pub(crate) fn stop(&self) {
         let nodes = std::mem::take(&mut self.state().nodes);
         nodes.values().flat_map(|(.., tasks)| tasks).for_each(Task::abort);
     }
 }
 
-impl StandbyNode for Site {
+impl StandbyNode for StandbyCluster {
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
         let new_disk = SimFs::new(self.primary.random());
         let disk = self.state().disks.entry(shard).or_insert(new_disk).clone();
@@ -206,36 +206,42 @@ impl PrimaryNode for Process {
 /// The network of a process of the primary, or else that of the standby nodes.
 #[derive(Debug)]
 struct Endpoint {
-    site: Site,
+    standby: StandbyCluster,
     process: Option<Process>,
 }
 
 impl Endpoint {
     fn open(&self, address: &str) -> Option<Connection> {
-        let site = &self.site;
-        let world = &self.site.primary;
-        let standby = STANDBYS.iter().position(|name| *name == address);
-        let is_remote = standby.is_some() == self.process.is_some();
-        if is_remote && site.state().is_cut_off {
+        let standby = &self.standby;
+        let world = &self.standby.primary;
+        let standby_node = STANDBYS.iter().position(|name| *name == address);
+        let is_remote = standby_node.is_some() == self.process.is_some();
+        if is_remote && standby.state().is_cut_off {
             return None;
         }
-        // Different delays within a site let its shards reach a step at different times.
+
+        // Different delays within a cluster let its shards reach a step at different times.
         let delay = if is_remote { DISTANCE } else { world.millis(0..60) };
         let (to_server, requests) = unbounded_channel();
         let (to_client, answers) = unbounded_channel();
         let end = |sender, queue| Connection {
             sender: Box::new(Sender(sender, None)),
-            receiver: Box::new(Delayed { queue, delay, site: is_remote.then(|| site.clone()) }),
+            receiver: Box::new(Delayed {
+                queue,
+                delay,
+                standby: is_remote.then(|| standby.clone()),
+            }),
         };
+
         let accepted = end(to_client, requests);
-        if let Some(node) = standby {
-            let mut state = site.state();
+        if let Some(node) = standby_node {
+            let mut state = standby.state();
             let (_, standby, tasks) = state.nodes.get_mut(&node)?;
             let standby = standby.clone();
             tasks.push(spawn(async move { standby.serve(accepted).await }));
         } else {
             let process = world.process((0..NODES).find(|node| node_name(*node) == address)?)?;
-            let primary = site.primary_on(&process);
+            let primary = standby.primary_on(&process);
             process.spawn(async move { primary.serve(accepted).await });
         }
         Some(end(to_server, answers))
@@ -261,8 +267,8 @@ impl Network for Endpoint {
 struct Delayed {
     queue: UnboundedReceiver<(Duration, Bytes)>,
     delay: Duration,
-    /// Present on a connection between the sites.
-    site: Option<Site>,
+    /// Present on a connection between the clusters.
+    standby: Option<StandbyCluster>,
 }
 
 impl FrameReceiver for Delayed {
@@ -270,7 +276,7 @@ impl FrameReceiver for Delayed {
         Box::pin(async {
             let (sent, frame) = self.queue.recv().await.ok_or(io::ErrorKind::UnexpectedEof)?;
             sleep((sent + self.delay).saturating_sub(elapsed())).await;
-            while self.site.as_ref().is_some_and(|site| site.state().is_cut_off) {
+            while self.standby.as_ref().is_some_and(|standby| standby.state().is_cut_off) {
                 sleep(DISTANCE).await;
             }
             Reading::new(0).enter();

@@ -1,4 +1,8 @@
-//! A node of the standby site, and the rounds and the promotion that the first node coordinates.
+//! A node of the standby cluster, and the rounds and the promotion that the first node coordinates.
+//!
+//! A *point* is one entry of each shard, such that the shards are consistent. In each *round*, the
+//! primary marks a point, the standby nodes *stage* the entries up to it in files, the coordinator
+//! stores the point, and the nodes apply the files. A node's *share* is the shards that it holds.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
@@ -25,7 +29,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rounds for which a planned promotion waits until the primary has stopped.
 const STOP_ROUNDS: u32 = 90;
 
-/// The number of rounds between two checks that the site could serve its shards.
+/// The number of rounds between two checks that the cluster could serve its shards.
 const CHECK_ROUNDS: u64 = 60;
 
 const STATE_FILE: &str = "state";
@@ -55,10 +59,10 @@ pub trait StandbyNode: Send + Sync + fmt::Debug {
 pub struct StandbyOptions {
     /// The name of this node.
     pub name: String,
-    /// The addresses of the nodes of this site, among which the shards are divided. There is at least
-    /// one, and the first is the coordinator.
-    pub site: Vec<String>,
-    /// The addresses of the nodes of the primary site.
+    /// The addresses of the nodes of this cluster, among which the shards are divided. There is at
+    /// least one, and the first is the coordinator.
+    pub standby_nodes: Vec<String>,
+    /// The addresses of the nodes of the primary cluster.
     pub primary: Vec<String>,
     /// The directory for the state and the staged entries.
     pub files: Arc<dyn Vfs>,
@@ -82,14 +86,14 @@ struct State {
 #[derive(Default)]
 struct Connections {
     leader: Option<Peer>,
-    site: Vec<Peer>,
+    standby_nodes: Vec<Peer>,
     /// `true` once a promotion has detached all nodes, which removes their state files.
     are_detached: bool,
 }
 
 type Copies = BTreeMap<u16, ShardCopy>;
 
-/// One node of a standby site.
+/// One node of a standby cluster.
 pub struct Standby {
     options: StandbyOptions,
     state: watch::Sender<State>,
@@ -211,7 +215,9 @@ impl Standby {
         Ok(())
     }
 
-    /// Pulls the entries up to `next`. Returns `false` if a shard has got a later snapshot instead.
+    /// Pulls each shard's entries up to its position in `next`, without applying them. `stored`
+    /// has the positions of the previous point. Returns `false` if a shard cannot stop at `next`,
+    /// because it has received a later snapshot instead.
     async fn stage(&self, stored: Positions, next: Positions) -> io::Result<bool> {
         let StandbyOptions { network, primary, .. } = &self.options;
         let mut copies = self.copies.lock().await;
@@ -221,11 +227,12 @@ impl Standby {
         let next = BTreeMap::from_iter(next);
         let mut pulls = Vec::new();
         for (&shard, copy) in copies.iter_mut() {
-            // The copy of a shard that is no longer listed stays open until `apply` deletes it.
+            // Skip a shard that the next point does not have. `apply` deletes its copy later.
             let Some(&next) = next.get(&shard) else { continue };
             let stored = stored.get(&shard);
             pulls.push(async move {
-                // The previous round can have been interrupted, and its file is about to be replaced.
+                // Apply the stored point first, because the previous round can have been
+                // interrupted, and staging replaces its file.
                 if let Some(stored) = stored
                     && let Err(error) = copy.apply(*stored).await
                 {
@@ -253,7 +260,8 @@ impl Standby {
         join_all(applies).await.into_iter().collect()
     }
 
-    /// Deletes nothing: after a change of the site's nodes, this one can have the only copy of other shards.
+    /// Deletes nothing: after a change of the cluster's nodes, this one can have the only copy of
+    /// other shards.
     async fn check(&self, positions: &Positions) -> io::Result<()> {
         let mut copies = self.copies.lock().await;
         self.apply_staged(&mut copies, positions).await?;
@@ -285,11 +293,11 @@ impl Standby {
         copies.into_values().for_each(|copy| copy.replica.close());
     }
 
-    /// Returns `true` if this is the first node of the site. It waits until that node answers.
+    /// Returns `true` if this is the first node of the cluster. It waits until that node answers.
     async fn is_coordinator(&self) -> bool {
-        let StandbyOptions { network, site, name, .. } = &self.options;
+        let StandbyOptions { network, standby_nodes, name, .. } = &self.options;
         loop {
-            match describe_all(network, &site[..1], 0, 0).await {
+            match describe_all(network, &standby_nodes[..1], 0, 0).await {
                 Ok(first) => return first.iter().any(|(node, _)| node.name == *name),
                 Err(error) => self.set_fault(Some(error)),
             }
@@ -312,7 +320,9 @@ impl Standby {
 
             let must_check = count.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
             let fault = match self.round(&mut connections).await {
-                Ok(point) if must_check => self.check_site(&mut connections, &point).await.err(),
+                Ok(point) if must_check => {
+                    self.check_standby_nodes(&mut connections, &point).await.err()
+                }
                 result => result.err(),
             };
             self.set_fault(fault);
@@ -333,59 +343,66 @@ impl Standby {
         }
     }
 
-    /// Returns the positions of the shards that one node of this site holds.
+    /// Returns the positions of the shards that one node of this cluster holds.
     fn share(&self, positions: &Positions, node: usize) -> Positions {
-        let count = self.options.site.len();
+        let count = self.options.standby_nodes.len();
         positions.iter().copied().filter(|(shard, _)| usize::from(*shard) % count == node).collect()
     }
 
-    /// Calls all nodes of this site at the same time. `request` gets the number of each.
-    async fn call_site<T: Wire>(
+    /// Calls all nodes of this cluster at the same time. `request` gets the number of each.
+    async fn call_standby_nodes<T: Wire>(
         &self,
         connections: &mut Connections,
         request: impl Fn(usize) -> Request,
     ) -> io::Result<Vec<T>> {
-        let mut nodes = std::mem::take(&mut connections.site);
-        for address in &self.options.site[nodes.len()..] {
+        let mut nodes = std::mem::take(&mut connections.standby_nodes);
+        for address in &self.options.standby_nodes[nodes.len()..] {
             nodes.push(Peer::connect(&self.options.network, address).await?);
         }
         let calls: Vec<_> =
             (0..).zip(&mut nodes).map(|(at, node)| node.call(request(at))).collect();
         let answers = join_all(calls).await.into_iter().collect::<io::Result<_>>()?;
-        connections.site = nodes;
+        connections.standby_nodes = nodes;
         Ok(answers)
     }
 
     /// Fails unless every node has its shards at a point, and could serve them.
-    async fn check_site(&self, connections: &mut Connections, point: &Point) -> io::Result<()> {
+    async fn check_standby_nodes(
+        &self,
+        connections: &mut Connections,
+        point: &Point,
+    ) -> io::Result<()> {
         let check = |node| Request::Check(self.share(&point.positions, node));
-        self.call_site::<()>(connections, check).await.map(drop)
+        self.call_standby_nodes::<()>(connections, check).await.map(drop)
     }
 
     async fn describe_primary(&self) -> io::Result<Vec<(Description, Peer)>> {
         describe_all(&self.options.network, &self.options.primary, 0, 0).await
     }
 
-    /// Brings all shards to a new point, and returns it.
+    /// Runs one round of copying. The primary marks a point, which is a consistent position of all
+    /// shards. The standby nodes fetch the entries up to it and apply them. Returns the point.
     async fn round(&self, connections: &mut Connections) -> io::Result<Point> {
         if connections.leader.is_none() {
             let mut nodes = self.describe_primary().await?.into_iter();
             connections.leader = nodes.find(|(node, _)| node.is_leader).map(|(_, peer)| peer);
         }
-        // The connection is put back only after a successful marking.
+        // Take the connection out and put it back on success, so that a failure closes it.
         let Some(mut leader) = connections.leader.take() else {
             return refuse("no node in cluster.other_site leads a cluster");
         };
 
-        let (before, before_ms) = self.state().point.unzip();
-        let stored = before.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
+        let (stored_point, stored_point_ms) = self.state().point.unzip();
+        let stored = stored_point.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
         let now_ms = self.options.network.unix_ms();
-        // A site whose rounds fail may lack a shard, so its stored point must not clear the alarm.
+        // Leave the lag unreported while the rounds fail. This cluster may then lack a shard, and
+        // a small lag would wrongly clear the primary's alarm.
         let has_fault = self.fault.borrow().is_some();
-        let lag_ms = if has_fault { None } else { before_ms.map(|point_ms| now_ms - point_ms) };
+        let lag_ms =
+            if has_fault { None } else { stored_point_ms.map(|point_ms| now_ms - point_ms) };
 
         let point: Point = leader.call(Request::Mark { stored: stored.clone(), lag_ms }).await?;
-        if before.is_some_and(|before| before.cluster.id != point.cluster.id) {
+        if stored_point.is_some_and(|stored_point| stored_point.cluster.id != point.cluster.id) {
             return refuse(
                 "the other site is a new cluster; promote the standby, or start a new copy with \
                  `robust-server standby init`",
@@ -393,9 +410,10 @@ impl Standby {
         }
         connections.leader = Some(leader);
 
-        let next = |node| self.share(&point.positions, node);
-        let stage = |node| Request::Stage { stored: self.share(&stored, node), next: next(node) };
-        let have_reached_point = self.call_site::<bool>(connections, stage).await?;
+        let next_share = |node| self.share(&point.positions, node);
+        let stage =
+            |node| Request::Stage { stored: self.share(&stored, node), next: next_share(node) };
+        let have_reached_point = self.call_standby_nodes::<bool>(connections, stage).await?;
         if have_reached_point.contains(&false) {
             return refuse(
                 "the new copy of a shard has not caught up yet; if the shard is copied repeatedly, \
@@ -405,7 +423,7 @@ impl Standby {
 
         // The point is stored first, so that no replica is ever ahead of the stored point.
         self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
-        self.call_site::<()>(connections, |node| Request::Apply(next(node))).await?;
+        self.call_standby_nodes::<()>(connections, |node| Request::Apply(next_share(node))).await?;
         Ok(point)
     }
 
@@ -417,9 +435,9 @@ impl Standby {
             io::Error::other(format!("{reason}; {advice}"))
         };
 
-        // The primary is stopped only if this site could take over, and all its nodes answer.
+        // The primary is stopped only if this cluster could take over, and all its nodes answer.
         let point = self.round(connections).await.map_err(|error| refusal(error.to_string()))?;
-        self.check_site(connections, &point).await?;
+        self.check_standby_nodes(connections, &point).await?;
         let cluster = point.cluster;
         let reachable: Vec<_> =
             self.describe_primary().await?.into_iter().map(|(node, _)| node.name).collect();
@@ -450,11 +468,12 @@ impl Standby {
         join_all(stops).await.into_iter().flatten().collect()
     }
 
-    /// Stores the decision to promote this site, and detaches its nodes. After an interruption, a
-    /// repeated call continues with the stored decision.
+    /// Stores the decision to promote this cluster, and detaches its nodes. After an interruption,
+    /// a repeated call continues with the stored decision.
     async fn promote(&self, is_forced: bool) -> io::Result<Status> {
         let mut connections = self.connections.lock().await;
-        // The request of an interrupted command continues, so its repetition can have waited for it.
+        // Succeed if an earlier request has completed the promotion while this one waited for the
+        // lock. A request keeps running even if the operator's command is interrupted.
         if connections.are_detached {
             return Ok(self.status());
         }
@@ -472,16 +491,18 @@ impl Standby {
             promotion
         } else {
             // The decision is final, so every node must first show that it has its shards.
-            self.check_site(&mut connections, &point).await?;
+            self.check_standby_nodes(&mut connections, &point).await?;
             let list = |node| Request::ListMoves(share(node));
-            let moved = self.call_site::<MovedLogs>(&mut connections, list).await?.concat();
+            let moved =
+                self.call_standby_nodes::<MovedLogs>(&mut connections, list).await?.concat();
             tracing::warn!(is_forced, complete_until_ms, "promoting this site");
             Promotion { cluster: point.cluster.clone(), is_forced, moved }
         };
         self.store(State { promotion: Some(promotion.clone()), ..self.state() })?;
 
-        // The coordinator is the last one, because only it can repeat these steps.
-        for (node, address) in self.options.site.iter().enumerate().rev() {
+        // Detach in reverse order. The coordinator, node 0, must be the last one, because only it
+        // can repeat these steps.
+        for (node, address) in self.options.standby_nodes.iter().enumerate().rev() {
             let mut peer = Peer::connect(&self.options.network, address).await?;
             peer.call::<()>(Request::Detach(promotion.clone(), share(node))).await?;
         }

@@ -1,4 +1,4 @@
-//! Loads the catalog that was uploaded to the object tier.
+//! Loads the recovery image that was uploaded to the object tier.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +27,7 @@ fn other_version(error: impl ToString) -> RepairError {
     RepairError::OtherVersion(error.to_string())
 }
 
-/// Writes the records of a catalog to a data file, and returns its extents.
+/// Writes the records of a recovery image to a data file, and returns its extents.
 pub(super) fn write_tails(
     vfs: &Arc<dyn Vfs>,
     parts: &[Bytes],
@@ -51,7 +51,8 @@ pub(super) fn write_tails(
     Ok(directory.iter().map(|meta| (meta.log, flush::extent_of(tail::FILE, meta))).collect())
 }
 
-/// Loads the rows of a catalog. The records that are in no object or tail are removed and reported.
+/// Loads the rows of a recovery image. The records that are in no object or tail are removed and
+/// reported.
 pub(super) fn load(
     parts: Vec<Bytes>,
     tails: &BTreeMap<LogId, Extent>,
@@ -65,7 +66,8 @@ pub(super) fn load(
             let key = fields.bytes().map_err(other_version)?;
             let value = fields.bytes().map_err(other_version)?;
             match rows::row(&key, value).map_err(other_version)? {
-                // A lost message must not count as a duplicate when it is published again.
+                // Drop the deduplication id of a message that is in no tail or object. The message
+                // is lost, so it must not count as a duplicate when it is published again.
                 (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
                     if !tails.contains_key(&log)
                         && object_extents(&state, log, offset).next().is_none() => {}
@@ -88,41 +90,35 @@ pub(super) fn load(
     Ok(state)
 }
 
-/// Evicts the records of a log that are in objects, and removes the later ones unless it has a tail.
+/// Makes a log refer only to what has survived the loss of the directory: the objects, and `tail`,
+/// which is the image's copy of the records that were not uploaded. Without a tail, those records
+/// are removed and reported as lost.
 fn keep_uploaded(
     state: &mut State<BatchLocation>,
     log: LogId,
     tail: Option<&Extent>,
     findings: &mut Findings,
 ) -> Result<(), RepairError> {
-    let evicted = |extent| Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
     let uploaded = object_extents(state, log, 0).map(|found| found.map(|found| found.extent));
     let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(other_version)?;
     let uploaded_end = uploaded.last().map_or(0, |extent| extent.last + 1);
     let flushed_end = state.extents(log).last().map_or(0, |extent| extent.last + 1);
     let log_end = state.unflushed_offsets(log).end;
 
-    // The records that no object has were in the data files or the WAL of the lost directory.
+    // Find the first offset that existed only in the data files or the WAL of the lost directory.
     let mut local = state.extents(log);
     local.retain(|extent| !extent.is_evicted());
     let not_uploaded_from = match local.iter().find(|extent| extent.last >= uploaded_end) {
         Some(extent) => extent.base.max(uploaded_end),
-        // This can be below the start of the log, where a queue can pin records.
+        // Only the WAL had such records. Do not clamp this to the start of the log, because a queue
+        // can pin records below it.
         None if state.has_missing_batches(log) => flushed_end.max(uploaded_end),
+        // Everything was uploaded.
         None => Offset::MAX,
     };
 
-    // A new leader can have uploaded records in its WAL.
-    for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed_end) {
-        state.add_extent(log, Extent { base: extent.base.max(flushed_end), ..evicted(extent) });
-    }
-    for extent in local {
-        state.remove_extent(log, &extent);
-        if extent.base < uploaded_end {
-            let last = extent.last.min(uploaded_end - 1);
-            state.add_extent(log, Extent { last, ..evicted(extent) });
-        }
-    }
+    add_unflushed_uploads(state, log, uploaded, flushed_end);
+    evict_local(state, log, local, uploaded_end);
 
     if let Some(tail) = tail {
         state.add_extent(log, *tail);
@@ -134,6 +130,40 @@ fn keep_uploaded(
         findings.lose(SOURCE, log, lost);
     }
     Ok(())
+}
+
+/// Adds extents for the records that were uploaded but not flushed here, as a new leader can have
+/// in its WAL.
+fn add_unflushed_uploads(
+    state: &mut State<BatchLocation>,
+    log: LogId,
+    uploaded: Vec<Extent>,
+    flushed_end: Offset,
+) {
+    for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed_end) {
+        state.add_extent(log, Extent { base: extent.base.max(flushed_end), ..evicted(extent) });
+    }
+}
+
+/// Replaces each local extent by an evicted one for its uploaded part.
+fn evict_local(
+    state: &mut State<BatchLocation>,
+    log: LogId,
+    local: Vec<Extent>,
+    uploaded_end: Offset,
+) {
+    for extent in local {
+        state.remove_extent(log, &extent);
+        if extent.base < uploaded_end {
+            let last = extent.last.min(uploaded_end - 1);
+            state.add_extent(log, Extent { last, ..evicted(extent) });
+        }
+    }
+}
+
+/// Returns `extent` without its location in a local file.
+fn evicted(extent: Extent) -> Extent {
+    Extent { file: Extent::EVICTED, section: (0, 0), ..extent }
 }
 
 /// Deletes records that are in no extent.

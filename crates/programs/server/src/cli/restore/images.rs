@@ -1,4 +1,5 @@
-//! `restore --from-tier`: finds the catalogs of one server or cluster, and restores them (ADR 151).
+//! `restore --from-tier`: finds the recovery images of one server or cluster, and restores them
+//! (ADR 151).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use security::{ADMIN, User};
 use storage::Engine;
 use storage_object::RemoteStore;
-use storage_object::backup::StoredCatalog;
+use storage_object::backup::StoredImage;
 
 use super::destination::Destination;
 use super::{RestoreArgs, print_next_step};
@@ -16,86 +17,98 @@ use node::auth;
 
 /// The administrator that is created if the passwords were not recovered.
 const RECOVERY_USER: &str = "recovery-admin";
-/// The prefix with which a catalog lists an omitted credential of a user.
+/// The prefix with which a recovery image lists an omitted credential of a user.
 const OF_USER: &str = "user ";
 
-fn list(store: &Arc<RemoteStore>) -> Result<Vec<StoredCatalog>, String> {
-    let catalogs = StoredCatalog::list(store).map_err(one_line)?;
-    if catalogs.is_empty() {
+fn list(store: &Arc<RemoteStore>) -> Result<Vec<StoredImage>, String> {
+    let images = StoredImage::list(store).map_err(one_line)?;
+    if images.is_empty() {
         return Err(format!("no catalog was found in {}; check tier.url", store.url()));
     }
-    Ok(catalogs)
+    Ok(images)
 }
 
 pub(super) fn print_list(store: &Arc<RemoteStore>) -> Result<(), String> {
-    list(store)?.iter().try_for_each(|catalog| {
-        let text = catalog.describe().map_or_else(one_line, |it| {
+    list(store)?.iter().try_for_each(|image| {
+        let text = image.describe().map_or_else(one_line, |it| {
             let owner = it.cluster.map_or("single node".to_owned(), |id| format!("cluster {id}"));
             format!("{owner}, shard {}, uploaded at {}", it.shard, it.uploaded)
         });
-        print(&format!("{}  {text}\n", catalog.namespace))
+        print(&format!("{}  {text}\n", image.namespace))
     })
 }
 
-/// A readable catalog.
+/// A readable recovery image.
 struct Candidate {
-    catalog: StoredCatalog,
+    image: StoredImage,
     shard: u16,
     cluster: Option<String>,
     /// `true` if the command line has its id.
     is_named: bool,
 }
 
+/// Returns the readable recovery images in the store. `ids` are those on the command line.
+/// Messages call an image a catalog, and its id is its namespace in the store.
 fn candidates(store: &Arc<RemoteStore>, ids: &[String]) -> Result<Vec<Candidate>, String> {
-    let catalogs = list(store)?;
-    let mut found = Vec::new();
-    if let Some(id) = ids.iter().find(|id| catalogs.iter().all(|it| it.namespace != **id)) {
+    let images = list(store)?;
+    let is_stored = |id: &String| images.iter().any(|image| image.namespace == *id);
+    if let Some(id) = ids.iter().find(|id| !is_stored(id)) {
         return Err(format!("no catalog has the id {id}; --list shows the ids"));
     }
-    for catalog in catalogs {
-        let is_named = ids.contains(&catalog.namespace);
-        match catalog.describe() {
-            Ok(it) => {
-                found.push(Candidate { catalog, shard: it.shard, cluster: it.cluster, is_named });
+
+    let mut readable = Vec::new();
+    for image in images {
+        let is_named = ids.contains(&image.namespace);
+        match image.describe() {
+            Ok(description) => {
+                readable.push(Candidate {
+                    image,
+                    shard: description.shard,
+                    cluster: description.cluster,
+                    is_named,
+                });
             }
-            // Without an id, an outdated catalog could be taken for the only one.
+            // Without an id, an outdated recovery image could be taken for the only one.
             Err(error) if is_named || ids.is_empty() => {
                 return Err(format!("{error}; to use another catalog, give its id from --list"));
             }
-            Err(error) => print(&format!("ignoring catalog {}: {error}\n", catalog.namespace))?,
+            Err(error) => print(&format!("ignoring catalog {}: {error}\n", image.namespace))?,
         }
     }
-    Ok(found)
+    Ok(readable)
 }
 
-/// Returns the catalog of a shard that the command line names, or else its only one.
-fn choose(all: &[Candidate], shard: u16) -> Result<Option<&Candidate>, String> {
-    let mut own: Vec<_> = all.iter().filter(|it| it.shard == shard).collect();
-    if own.iter().any(|it| it.is_named) {
-        own.retain(|it| it.is_named);
+/// Returns the recovery image of a shard that the command line names, or else its only one.
+fn choose(candidates: &[Candidate], shard: u16) -> Result<Option<&Candidate>, String> {
+    let mut of_shard: Vec<_> =
+        candidates.iter().filter(|candidate| candidate.shard == shard).collect();
+    if of_shard.iter().any(|candidate| candidate.is_named) {
+        of_shard.retain(|candidate| candidate.is_named);
     }
-    if own.len() > 1 {
+    if of_shard.len() > 1 {
         return Err(format!(
             "the store has several catalogs of shard {shard}; give one of the ids that --list shows"
         ));
     }
-    Ok(own.pop())
+    Ok(of_shard.pop())
 }
 
+/// Restores shard 0 from its recovery image, and then the data shards that it lists.
 pub(super) fn recover(
     config: &Config,
     store: &Arc<RemoteStore>,
     args: &RestoreArgs,
 ) -> Result<(), String> {
-    let mut all = candidates(store, &args.id)?;
-    let meta = choose(&all, 0)?.ok_or("shard 0 has no catalog; restore a backup instead")?;
+    let mut candidates = candidates(store, &args.id)?;
+    let meta = choose(&candidates, 0)?.ok_or("shard 0 has no catalog; restore a backup instead")?;
     let mut destination = Destination::claim(config, Some(&**store)).map_err(one_line)?;
-    let mut omitted = restore(&mut destination, meta)?;
+    let mut omitted_secrets = restore(&mut destination, meta)?;
+
     let cluster = meta.cluster.clone();
-    all.retain(|it| it.is_named || it.cluster == cluster);
+    candidates.retain(|candidate| candidate.is_named || candidate.cluster == cluster);
     for shard in cluster::used_data_shards(&*destination.engines[&0]).map_err(one_line)? {
-        match choose(&all, shard)? {
-            Some(found) => omitted.extend(restore(&mut destination, found)?),
+        match choose(&candidates, shard)? {
+            Some(candidate) => omitted_secrets.extend(restore(&mut destination, candidate)?),
             None if args.allow_missing_shards => {
                 let empty = destination.target(shard)?.open().map_err(one_line)?;
                 destination.engines.insert(shard, Arc::new(empty));
@@ -109,12 +122,15 @@ pub(super) fn recover(
             }
         }
     }
+
     let engines = &destination.engines;
-    for Candidate { shard, .. } in all.iter().filter(|it| !engines.contains_key(&it.shard)) {
+    let unused = candidates.iter().filter(|candidate| !engines.contains_key(&candidate.shard));
+    for Candidate { shard, .. } in unused {
         print(&format!(
             "shard {shard} is not restored: it was removed, or added after the catalog of shard 0\n"
         ))?;
     }
+
     destination.reconcile()?;
     if engines.values().any(|engine| !engine.damage().is_empty()) {
         print(
@@ -123,11 +139,14 @@ pub(super) fn recover(
              does not write them again, and counts them as dropped\n",
         )?;
     }
-    create_administrator(&*engines[&0], &omitted)?;
-    // The holds come last, so that a failed restore does not affect an original that still runs.
+    create_administrator(&*engines[&0], &omitted_secrets)?;
+
+    // A hold keeps the original server from deleting the objects that the restored data needs. Place
+    // the holds last, so that a failed restore does not affect an original that still runs.
     for engine in engines.values() {
         storage_journal::hold_origin(&**store, &**engine).map_err(one_line)?;
     }
+
     let is_cluster = engines.len() > 1;
     destination.finish(args.init).map_err(one_line)?;
     print(&format!(
@@ -138,17 +157,17 @@ pub(super) fn recover(
     print_next_step(args, is_cluster)
 }
 
-/// Restores one shard. Returns the descriptions of the secrets that its catalog lacks.
+/// Restores one shard. Returns the descriptions of the secrets that its recovery image lacks.
 fn restore(
     destination: &mut Destination<'_>,
-    Candidate { catalog, shard, .. }: &Candidate,
+    Candidate { image, shard, .. }: &Candidate,
 ) -> Result<BTreeSet<String>, String> {
     let failed = |error| format!("shard {shard}: {error}");
-    let loaded = catalog.load().map_err(failed)?;
+    let loaded = image.load().map_err(failed)?;
     if !loaded.is_newest {
         print("the newest catalog is damaged; using an earlier one, without later uploads\n")?;
     }
-    let engine = destination.target(*shard)?.restore_catalog(&loaded).map_err(failed)?;
+    let engine = destination.target(*shard)?.restore_image(&loaded).map_err(failed)?;
     destination.engines.insert(*shard, Arc::new(engine));
     print(&format!("restored shard {shard} from the catalog of {}\n", loaded.uploaded))?;
     Ok(loaded.omitted)
@@ -161,6 +180,7 @@ fn create_administrator(meta: &dyn Engine, omitted: &BTreeSet<String>) -> Result
     }
     print("object_store.encryption_key was not set, so the following must be set again:\n")?;
     omitted.iter().try_for_each(|secret| print(&format!("  {secret}\n")))?;
+
     // The first user of a server would lock out the clients that send default credentials.
     if !omitted.iter().any(|secret| secret.starts_with(OF_USER)) {
         return Ok(());

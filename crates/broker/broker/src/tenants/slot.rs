@@ -18,25 +18,25 @@ use storage::Engine;
 
 use super::dispatcher::TenantDispatcher;
 use super::{OptionsFactory, TenantEventSender, TenantId, TenantPorts, Tenants, announce};
-use crate::broker::close::ClosedBroker;
+use crate::broker::close::ClosedTenant;
 use crate::context::sink::ConnectionSink;
 use crate::context::tables::OpenError;
 use crate::event::{BrokerEvent, EventKind, LifecycleEvent};
 
 /// The place of the tenants on a set of workers. At most one set of tenants exists at a time.
-pub struct BrokerHost {
+pub struct KernelSlot {
     events: Arc<dyn TenantEventSender>,
     workers: u16,
     shard: ShardId,
-    state: Mutex<HostState>,
+    state: Mutex<SlotState>,
     /// The dispatchers that their workers have not taken yet.
     dispatchers: Mutex<Vec<Option<TenantDispatcher>>>,
 }
 
 #[derive(Default)]
-struct HostState {
+struct SlotState {
     open: Option<Arc<Tenants>>,
-    closed: Vec<ClosedBroker>,
+    closed: Vec<ClosedTenant>,
     /// The sender of the last tenants, even if they have failed to open. It lives as long as they
     /// can post events.
     events: Weak<OpenSender>,
@@ -51,16 +51,16 @@ impl TenantEventSender for OpenSender {
     }
 }
 
-impl BrokerHost {
-    /// Creates a host without tenants for `workers` I/O workers. The in-process clients have the
-    /// index `workers`. Every index needs a [`HostedDispatcher`] that handles its events.
+impl KernelSlot {
+    /// Creates a slot without tenants for `workers` I/O workers. The in-process clients have the
+    /// index `workers`. Every index needs a [`SlotDispatcher`] that handles its events.
     pub fn new(events: Arc<dyn TenantEventSender>, workers: u16, shard: ShardId) -> Arc<Self> {
         let state = Mutex::default();
         let dispatchers = Mutex::default();
         Arc::new(Self { events, workers, shard, state, dispatchers })
     }
 
-    /// Returns the shard whose kernel the host opens.
+    /// Returns the shard whose kernel the slot opens.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
@@ -114,9 +114,9 @@ impl BrokerHost {
     }
 
     /// Returns the dispatcher for a worker or for the in-process clients. Call it once per index.
-    pub fn dispatcher(self: &Arc<Self>, worker: u16) -> HostedDispatcher {
+    pub fn dispatcher(self: &Arc<Self>, worker: u16) -> SlotDispatcher {
         let current = self.take_dispatcher(worker);
-        HostedDispatcher { host: self.clone(), worker, current, early_events: None }
+        SlotDispatcher { slot: self.clone(), worker, current, early_events: None }
     }
 
     fn take_dispatcher(&self, worker: u16) -> Option<TenantDispatcher> {
@@ -124,23 +124,23 @@ impl BrokerHost {
     }
 }
 
-impl HostState {
+impl SlotState {
     fn release(&mut self) -> bool {
         self.closed.retain_mut(|broker| !broker.release());
         self.closed.is_empty() && self.events.strong_count() == 0
     }
 }
 
-model::opaque_debug!(BrokerHost);
+model::opaque_debug!(KernelSlot);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One worker's dispatcher for the tenants that its host has open.
+/// One worker's dispatcher for the tenants that its slot has open.
 #[derive(Debug)]
-pub struct HostedDispatcher {
-    host: Arc<BrokerHost>,
+pub struct SlotDispatcher {
+    slot: Arc<KernelSlot>,
     worker: u16,
     /// After the tenants have closed, it stays until the worker's last connection has ended.
     current: Option<TenantDispatcher>,
@@ -148,7 +148,7 @@ pub struct HostedDispatcher {
     early_events: Option<Vec<(TenantId, BrokerEvent)>>,
 }
 
-impl HostedDispatcher {
+impl SlotDispatcher {
     /// Returns the dispatcher. It exists whenever the worker has a connection.
     #[inline]
     pub fn get(&self) -> Option<&TenantDispatcher> {
@@ -181,7 +181,7 @@ impl HostedDispatcher {
         } else if matches!(kind, EventKind::Lifecycle(LifecycleEvent::Opened)) {
             // A worker that started after the opening has already had its dispatcher.
             let Some(early_events) = self.early_events.take() else { return };
-            self.current = self.host.take_dispatcher(self.worker);
+            self.current = self.slot.take_dispatcher(self.worker);
             for early_event in early_events {
                 self.on_event(now, early_event, sink);
             }

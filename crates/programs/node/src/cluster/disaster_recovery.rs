@@ -3,7 +3,7 @@
 //! ```text
 //!  shards/standby/   exists on a standby node, and has its point and its staged entries
 //!  shards/replaced   the id of the cluster that the promotion of this node has replaced
-//!  shards/stopped    the id of this node's cluster, once the other site has taken over
+//!  shards/stopped    the id of this node's cluster, once the other cluster has taken over
 //!  rescued-<time>/   the data that the node had before it became a standby node
 //! ```
 
@@ -14,20 +14,20 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster::SiteDialer;
+use cluster::OtherClusterDialer;
 use config::Config;
 use standby::{BoxFuture, Connection, Network};
 use tokio::runtime::{Builder, Runtime};
 
-pub use self::primary::PrimarySite;
-pub use self::standby_node::{StandbySite, initialize, is_standby};
+pub use self::primary::RunningPrimary;
+pub use self::standby_node::{RunningStandby, initialize, is_standby};
 pub use standby::Status;
 
 const REPLACED_FILE: &str = "replaced";
 
-/// The cluster ports of both sites, and the system clock.
+/// The cluster ports of both clusters, and the system clock.
 #[derive(Debug)]
-struct ClusterPorts(SiteDialer);
+struct ClusterPorts(OtherClusterDialer);
 
 impl Network for ClusterPorts {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
@@ -46,38 +46,39 @@ impl Network for ClusterPorts {
 fn network(config: &Config) -> io::Result<Arc<dyn Network>> {
     let invalid = |(key, reason)| io::Error::other(format!("{key}: {reason}"));
     let secrets = config.cluster.secrets().map_err(invalid)?;
-    Ok(Arc::new(ClusterPorts(SiteDialer::new(&config.node.name, &secrets)?)))
+    Ok(Arc::new(ClusterPorts(OtherClusterDialer::new(&config.node.name, &secrets)?)))
 }
 
-/// Starts the threads for the traffic between the sites, which must not delay Raft. With two of them, a
-/// transfer does not prolong the pause for a point.
+/// Starts the threads for the traffic between the clusters, which must not delay Raft. With two of
+/// them, a transfer does not prolong the pause for a point.
 fn new_runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(2).thread_name("standby").enable_all().build()
 }
 
-/// Returns the addresses of the nodes of a standby site. The first is its coordinator.
-fn site_addresses(config: &Config) -> Vec<String> {
+/// Returns the addresses of the nodes of a standby cluster. The first is its coordinator.
+fn standby_addresses(config: &Config) -> Vec<String> {
     let keys = &config.cluster;
     let own = if keys.advertise.is_empty() { &keys.listen } else { &keys.advertise };
     if keys.peers.is_empty() { vec![own.clone()] } else { keys.peers.clone() }
 }
 
-/// Returns the status of the standby site that a configuration belongs to. Blocks.
+/// Returns the status of the standby cluster that a configuration belongs to. Blocks.
 ///
 /// # Errors
 ///
-/// Fails if the site's first node does not answer or is no standby node.
+/// Fails if the cluster's first node does not answer or is no standby node.
 pub fn status(config: &Config) -> io::Result<Status> {
-    new_runtime()?.block_on(standby::status(&network(config)?, &site_addresses(config)[0]))
+    new_runtime()?.block_on(standby::status(&network(config)?, &standby_addresses(config)[0]))
 }
 
-/// Promotes the standby site that a configuration belongs to, and returns its last status. Blocks.
+/// Promotes the standby cluster that a configuration belongs to, and returns its last status.
+/// Blocks.
 ///
 /// # Errors
 ///
 /// Returns a message for the operator.
 pub fn promote(config: &Config, is_forced: bool) -> io::Result<Status> {
     let network = network(config)?;
-    let site = site_addresses(config);
-    new_runtime()?.block_on(standby::promote(&network, &site[0], is_forced))
+    let standby_nodes = standby_addresses(config);
+    new_runtime()?.block_on(standby::promote(&network, &standby_nodes[0], is_forced))
 }

@@ -1,11 +1,11 @@
-//! The two states in which a cluster node serves no client: a standby node, and a node of a site that
-//! the other one has replaced (ADR 149). The process starts anew whenever the state changes.
+//! The two states in which a cluster node serves no client: a standby node, and a node of a cluster
+//! that the other one has replaced (ADR 149). The process starts anew whenever the state changes.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
-use node::cluster::sites::{PrimarySite, StandbySite};
+use node::cluster::disaster_recovery::{RunningPrimary, RunningStandby};
 use node::os::systemd;
 use signal_hook::consts::SIGHUP;
 
@@ -19,38 +19,42 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// the other nodes have a quorum for their last writes.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
-/// Follows the primary site until a signal or a promotion.
+/// Follows the primary cluster until a signal or a promotion.
 pub(super) fn run_standby(
     server: &Server<'_>,
     node: &cluster::Node,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let site = StandbySite::start(&server.loaded.config, server.state.clone(), node)
+    let running = RunningStandby::start(&server.loaded.config, server.state.clone(), node)
         .map_err(system("failed to start the standby"))?;
     tracing::info!("started standby node {}; it serves no clients", node.name());
-    if wait(signals, || site.is_promoted())? {
+    if wait(signals, || running.is_promoted())? {
         tracing::info!("this site has been promoted");
         std::thread::sleep(LINGER);
         return Err(restart(server));
     }
-    site.close();
+    running.close();
     Ok(())
 }
 
-/// Starts to serve the standby site, if there is one.
+/// Starts to serve the standby cluster, if there is one.
 pub(super) fn start_primary(
     config: &Config,
     node: &cluster::Node,
     signals: &Signals,
-) -> Result<Option<PrimarySite>, StartError> {
+) -> Result<Option<RunningPrimary>, StartError> {
     let is_needed = !config.cluster.other_site.is_empty() && config.cluster.has_storage();
+    if !is_needed {
+        return Ok(None);
+    }
+
     // SIGTERM can start the lame duck mode, in which the node would acknowledge further writes.
     let shut_down = signals.interrupter();
-    let site = is_needed.then(|| PrimarySite::start(config, node, shut_down));
-    site.transpose().map_err(system("failed to serve the standby site"))
+    let running = RunningPrimary::start(config, node, shut_down);
+    running.map(Some).map_err(system("failed to serve the standby site"))
 }
 
-/// Runs only Raft until a signal, so that the other site can copy the last writes.
+/// Runs only Raft until a signal, so that the other cluster can copy the last writes.
 pub(super) fn run_stopped(node: &cluster::Node, signals: &mut Signals) -> Result<(), StartError> {
     tracing::warn!(
         "this node serves no clients, because the other site has taken over; to make it a standby \

@@ -20,12 +20,12 @@ use storage_journal::{JournalEngine, JournalReplica};
 use storage_object::backup::LOCK_FILE;
 use tokio::runtime::Runtime;
 
-use super::{REPLACED_FILE, network, new_runtime, site_addresses};
+use super::{REPLACED_FILE, network, new_runtime, standby_addresses};
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
 use crate::registry::{ServerState, conversion, engines, object_storage, protocols};
 
-/// The number of leader epochs that the old site can have used after the last point.
+/// The number of leader epochs that the old cluster can have used after the last point.
 const SKIPPED_LEADER_EPOCHS: u64 = 1 << 16;
 
 fn directory(config: &Config) -> PathBuf {
@@ -56,12 +56,15 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
     let root = &config.data_dir;
     let directories = ShardDirectories::new(config);
     let files = RealFs::open(root)?;
-    let staged = root.join("rescued.new");
+
     let in_use = |error| io::Error::other(format!("{error}; stop the server first"));
     let _lock = files.lock(LOCK_FILE).map_err(in_use)?;
     if is_standby(config) {
         RealFs::open(directory(config))?.lock(LOCK_FILE).map_err(in_use)?;
     }
+
+    // The data is collected under a fixed name, so that an interrupted run can be continued.
+    let staged = root.join("rescued.new");
     let has_journal = files.list("")?.iter().any(|name| storage_journal::is_journal_file(name));
     let mut rescued = None;
     if has_journal || directories.root().exists() || staged.exists() {
@@ -71,8 +74,11 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
         }
         conversion::move_journal(root, &staged)?;
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        fs::rename(staged, rescued.insert(root.join(format!("rescued-{time_ms}"))))?;
+        let destination = root.join(format!("rescued-{time_ms}"));
+        fs::rename(staged, &destination)?;
+        rescued = Some(destination);
     }
+
     directories.create(&directory(config))?;
     Ok(rescued)
 }
@@ -91,8 +97,8 @@ impl Replicas {
         &self,
         work: impl FnOnce(Self) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'static, io::Result<T>> {
-        let own = self.clone();
-        Box::pin(async { tokio::task::spawn_blocking(|| work(own)).await? })
+        let replicas = self.clone();
+        Box::pin(async { tokio::task::spawn_blocking(|| work(replicas)).await? })
     }
 
     fn path(&self, shard: u16) -> io::Result<PathBuf> {
@@ -107,12 +113,14 @@ impl Replicas {
         Ok(opened.get(&shard).and_then(Weak::upgrade).ok_or(io::ErrorKind::NotFound)?.reader())
     }
 
+    /// Turns the replica of a shard into the data with which the new cluster starts.
     fn promote_shard(&self, shard: u16, promotion: &Promotion) -> Result<(), Box<dyn Error>> {
         let Promotion { cluster, is_forced, moved } = promotion;
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
         let options = || engines::journal_options(&self.config.storage);
         storage_journal::detach_without_downtime(files.clone(), options()?)?;
         let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options()?)?);
+
         if let Some(tier) = self.state.tier() {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;
         }
@@ -120,12 +128,20 @@ impl Replicas {
         if *is_forced {
             protocols::fence_transactions(&*engine)?;
         }
+
         if shard == 0 {
             // The terms start again, and running clients would ignore a lower leader epoch.
             let stored = broker::server_value(&*engine, LEADER_EPOCH).unwrap_or_default();
-            let skipped = i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
-            let next = stored[..].try_into().map_or(0, i32::from_be_bytes).saturating_add(skipped);
-            broker::put_server_value(&*engine, LEADER_EPOCH, next.to_be_bytes().to_vec().into())?;
+            let skipped_epochs =
+                i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
+            let last_epoch = stored[..].try_into().map_or(0, i32::from_be_bytes);
+            let next_epoch = last_epoch.saturating_add(skipped_epochs);
+            broker::put_server_value(
+                &*engine,
+                LEADER_EPOCH,
+                next_epoch.to_be_bytes().to_vec().into(),
+            )?;
+            // This file makes the node found a cluster at its next start.
             self.directories.write(INIT_FILE, b"")?;
         }
         engine.close();
@@ -135,22 +151,27 @@ impl Replicas {
 
 impl StandbyNode for Replicas {
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
-        self.blocking(move |own| {
-            let replica = engines::open_replica(&own.config, &own.state, shard, &own.path(shard)?)
-                .map_err(io::Error::other)?;
-            let mut opened = own.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        self.blocking(move |replicas| {
+            let replica = engines::open_replica(
+                &replicas.config,
+                &replicas.state,
+                shard,
+                &replicas.path(shard)?,
+            )
+            .map_err(io::Error::other)?;
+            let mut opened = replicas.opened.lock().unwrap_or_else(PoisonError::into_inner);
             opened.insert(shard, Arc::downgrade(&replica));
             Ok(replica as Arc<dyn Replica>)
         })
     }
 
     fn check(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
-        self.blocking(move |own| {
+        self.blocking(move |replicas| {
             for shard in shards {
-                let engine = own.reader(shard)?;
+                let engine = replicas.reader(shard)?;
                 if shard == 0 {
-                    own.state.secrets.check_replica(&*engine).map_err(io::Error::other)?;
-                } else if own.state.tier().is_none() {
+                    replicas.state.secrets.check_replica(&*engine).map_err(io::Error::other)?;
+                } else if replicas.state.tier().is_none() {
                     object_storage::check_no_objects(&*engine).map_err(io::Error::other)?;
                 }
             }
@@ -159,10 +180,10 @@ impl StandbyNode for Replicas {
     }
 
     fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>> {
-        self.blocking(move |own| {
+        self.blocking(move |replicas| {
             let mut moved = Vec::new();
             for shard in shards {
-                let found = broker::completed_moves(&own.reader(shard)?, ShardId(shard));
+                let found = broker::completed_moves(&replicas.reader(shard)?, ShardId(shard));
                 moved.extend(found.map_err(io::Error::other)?);
             }
             Ok(moved)
@@ -170,23 +191,25 @@ impl StandbyNode for Replicas {
     }
 
     fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
-        self.blocking(move |own| {
-            let mut others = own.directories.list()?.into_iter().filter(|id| !shards.contains(id));
-            others.try_for_each(|shard| own.directories.remove(shard))
+        self.blocking(move |replicas| {
+            let mut others =
+                replicas.directories.list()?.into_iter().filter(|id| !shards.contains(id));
+            others.try_for_each(|shard| replicas.directories.remove(shard))
         })
     }
 
     fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
-        self.blocking(move |own| {
+        self.blocking(move |replicas| {
             for shard in shards {
                 let failed = |error| io::Error::other(format!("shard {shard}: {error}"));
-                own.promote_shard(shard, &promotion).map_err(failed)?;
+                replicas.promote_shard(shard, &promotion).map_err(failed)?;
             }
-            own.directories.write(REPLACED_FILE, promotion.cluster.id.as_bytes())?;
-            let removed = directory(&own.config).with_extension("removed");
-            fs::rename(directory(&own.config), &removed)?;
-            File::open(own.directories.root())?.sync_all()?;
-            own.is_promoted.store(true, Ordering::Relaxed);
+
+            replicas.directories.write(REPLACED_FILE, promotion.cluster.id.as_bytes())?;
+            let removed = directory(&replicas.config).with_extension("removed");
+            fs::rename(directory(&replicas.config), &removed)?;
+            File::open(replicas.directories.root())?.sync_all()?;
+            replicas.is_promoted.store(true, Ordering::Relaxed);
             fs::remove_dir_all(removed)
         })
     }
@@ -194,15 +217,15 @@ impl StandbyNode for Replicas {
 
 /// A running standby node.
 #[derive(Debug)]
-pub struct StandbySite {
+pub struct RunningStandby {
     standby: Arc<Standby>,
     is_promoted: Arc<AtomicBool>,
     runtime: Runtime,
     _lock: Box<dyn Lock>,
 }
 
-impl StandbySite {
-    /// Starts to follow the primary site. `node` provides only the cluster port.
+impl RunningStandby {
+    /// Starts to follow the primary cluster. `node` provides only the cluster port.
     ///
     /// # Errors
     ///
@@ -211,10 +234,12 @@ impl StandbySite {
         check_settings(config)?;
         let files = Arc::new(RealFs::open(directory(config))?);
         let runtime = new_runtime()?;
-        let (lock, is_promoted) = (files.lock(LOCK_FILE)?, Arc::<AtomicBool>::default());
+        let lock = files.lock(LOCK_FILE)?;
+        let is_promoted = Arc::<AtomicBool>::default();
+
         let standby = Arc::new(Standby::open(StandbyOptions {
             name: config.node.name.clone(),
-            site: site_addresses(config),
+            standby_nodes: standby_addresses(config),
             primary: config.cluster.other_site.clone(),
             files,
             node: Arc::new(Replicas {
@@ -226,14 +251,16 @@ impl StandbySite {
             }),
             network: network(config)?,
         })?);
+
         let server = standby.clone();
-        let follower = standby.clone();
         let handle = runtime.handle().clone();
         let accept = move |stream: PeerStream| {
             let server = server.clone();
             handle.spawn(async move { server.serve(stream.into_frames()).await });
         };
-        node.set_handler(Purpose::Site, Arc::new(accept));
+        node.set_handler(Purpose::OtherCluster, Arc::new(accept));
+
+        let follower = standby.clone();
         runtime.spawn(async move { follower.follow().await });
         Ok(Self { standby, is_promoted, runtime, _lock: lock })
     }
