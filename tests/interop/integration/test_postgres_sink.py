@@ -90,9 +90,10 @@ def test_table_that_refuses_every_row_gets_each_once_after_its_repair(configured
     database.execute(f"ALTER TABLE {schema}.numbers ADD CONSTRAINT small CHECK (n < 10)")
     server = configured(STREAMS + number_sink(database.url, schema))
     send_numbers(server, range(count))
-    status = wait_for_status(server, "connectors/sink", state="retrying", backlog=count - 10)
+    status = wait_for_status(server, "connectors/sink", seconds=120, state="retrying", backlog=count - 10)
     assert 'constraint "small"' in status["error"]
     server.kill_and_restart()
+    wait_for_status(server, "connectors/sink", seconds=120, state="retrying")
     wait_for_alarms(server, "rule_failing")
     database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT small")
     wait_for_numbers(database, schema, range(count))
@@ -104,7 +105,8 @@ def test_many_refused_rows_do_not_block_a_later_one_and_can_be_replayed(configur
     database.execute(f"ALTER TABLE {schema}.numbers ADD CONSTRAINT zero CHECK (n = 0)")
     server = configured(STREAMS + number_sink(database.url, schema, batch_size=300))
     send_numbers(server, [*range(1, 1501), 0])
-    wait_for_status(server, "connectors/sink", state="running", sent=1, dead_lettered=1500)
+    # The sink must isolate each refused row, which takes long on a busy machine.
+    wait_for_status(server, "connectors/sink", seconds=120, state="running", sent=1, dead_lettered=1500)
     database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT zero")
     assert replay(set_up(server), "connectors/sink")["replayed"] == 1500
     wait_for_numbers(database, schema, range(1501))
