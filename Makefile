@@ -254,9 +254,9 @@ soak: build clients ## resilience: look for leaks and lost messages on SOAK_NODE
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
 
 simulate: toolchain ## resilience: simulate a cluster under faults for each of the SEEDS (0..1000)
-	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- $(SEEDS)
-	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --standby
-	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --services
+	cargo run -q --profile simulation --locked -p simulation -- $(SEEDS)
+	cargo run -q --profile simulation --locked -p simulation -- 0..100 --standby
+	cargo run -q --profile simulation --locked -p simulation -- 0..100 --services
 
 embeddings: toolchain console clients ## checks: semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings
