@@ -149,6 +149,7 @@ impl TenantBroker {
         let mut random = options.seed.short_value(0);
         let default_row =
             recovery::default_stream(&engine, &mut catalog, &mut random, options.default_stream)?;
+        // The spool stores the messages of durable queues that no other stream stores.
         let spool = SystemStream {
             name: SPOOL,
             partitions: SPOOL_LOGS,
@@ -205,6 +206,7 @@ impl TenantBroker {
             engine,
         });
 
+        // A capture says which messages and client events a pipeline or a connector needs.
         let captures = Captures::restore(&*shared.engine);
         shared.presence.set_rules(&captures);
         shared.router.update(|router| router.captures = captures);
@@ -328,33 +330,37 @@ impl TenantBroker {
         brokers: &[Arc<Self>],
         is_handover: bool,
     ) {
-        let mut session_writes = Vec::new();
+        // Each call that stores a row only submits its write, and returns a function that waits for
+        // it.
+        let mut session_waits = Vec::new();
         let mut shutdown_rows = Vec::new();
         for broker in brokers {
             let tenant_engine = &*broker.shared.engine;
             let unacknowledged = broker.lock().sessions.unacknowledged_row();
-            session_writes.push(store_unacknowledged(tenant_engine, unacknowledged));
+            session_waits.push(store_unacknowledged(tenant_engine, unacknowledged));
 
             let queues_row = broker.lock().queues.clean_shutdown_row(tenant_engine, is_handover);
             if let Some(row) = queues_row {
                 shutdown_rows.push((broker, row));
             } else if recovery::delays_writes(&broker.lock().catalog) {
-                // Store an empty row, or the next start would assume that delayed writes were lost.
+                // The upload buffer of this edge site is flushed at intervals, so a crash can lose
+                // its records. An empty row tells the next start that there was no crash.
                 shutdown_rows.push((broker, bytes::Bytes::new()));
             }
         }
 
         // Wait for the flushes by submitting an empty write, which completes after them.
-        let is_written = !shutdown_rows.is_empty() && write_blocking(engine, Vec::new()).is_ok();
-        let mut queue_writes = Vec::new();
+        let have_flushes_completed =
+            !shutdown_rows.is_empty() && write_blocking(engine, Vec::new()).is_ok();
+        let mut queue_waits = Vec::new();
         for (broker, row) in shutdown_rows {
-            let is_flushed = is_written && broker.lock().queues.is_flushed();
-            queue_writes.push(CleanShutdown::store(&*broker.shared.engine, row, is_flushed));
+            let is_flushed = have_flushes_completed && broker.lock().queues.is_flushed();
+            queue_waits.push(CleanShutdown::store(&*broker.shared.engine, row, is_flushed));
         }
 
         // All writes are submitted. Wait for them only now, so that they can share a commit.
-        session_writes.into_iter().for_each(|wait| wait());
-        queue_writes.into_iter().for_each(|wait| wait());
+        session_waits.into_iter().for_each(|wait| wait());
+        queue_waits.into_iter().for_each(|wait| wait());
     }
 
     /// Returns the tenant name, which is empty for the default tenant.

@@ -1,5 +1,9 @@
 //! Hosts the coordinators of protocols, such as Kafka's group coordinator. Each is a state machine
 //! with its own table and one timer.
+//!
+//! A command that writes nothing can still reveal a change that is not durable yet. Its reply
+//! therefore waits for the newest write in flight, as one of that write's later replies. If a
+//! best-effort write fails, the replies are sent all the same, unless its outcome is unknown.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -116,8 +120,12 @@ impl Coordinators {
         self.0[index].coordinator.changelog_name()
     }
 
-    /// Records the result of a write, and reverts the rows of refused writes in the coordinator.
-    /// Moves the replies that no longer wait for any write to `event.ready_replies`.
+    /// Records the result of a write, and moves the replies that no longer wait for any write to
+    /// `event.ready_replies`.
+    ///
+    /// A coordinator changes its state in memory before the write. If storage refuses the write,
+    /// the rows are therefore reverted to their stored values, and the replies that can show them
+    /// fail.
     pub(crate) fn release_replies(
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,
@@ -129,38 +137,43 @@ impl Coordinators {
             write.result = Some(event.error.clone().map_or(Ok(()), Err));
         }
 
-        let mut refused = Vec::new();
-        let mut error = None;
+        let mut refused_keys = Vec::new();
+        let mut error_for_replies = None;
         // Finish the writes in the order of their submission. A row must not be reverted while an
         // earlier write can still change its stored value.
         while let Some(mut write) = writes.pop_front_if(|write| write.result.is_some()) {
             if let Some(Err(failure)) = write.result.take() {
-                refused.append(&mut write.keys);
+                refused_keys.append(&mut write.keys);
                 if write.is_best_effort {
                     report_refused_write(cx, coordinator.name(), &failure);
                 }
-                if let Some(failure) = reply_error(failure, write.is_best_effort) {
-                    error = Some(failure);
+                if let Some(error) = reply_error(failure, write.is_best_effort) {
+                    error_for_replies = Some(error);
                 }
             }
-            // `error` carries over, so a failure also fails the replies behind later writes.
-            write.fail_replies(error.as_ref());
+            // These replies can also show the rows of the earlier writes, so an error carries over.
+            write.fail_replies(error_for_replies.as_ref());
             event.ready_replies.extend(write.later_replies);
         }
-        if refused.is_empty() {
+        if refused_keys.is_empty() {
             return;
         }
 
         // Also fail the replies that wait for later writes, if they can show the refused rows.
-        writes.iter_mut().for_each(|write| write.fail_replies(error.as_ref()));
+        writes.iter_mut().for_each(|write| write.fail_replies(error_for_replies.as_ref()));
+        self.revert_rows(cx, event.index, &refused_keys);
+        self.update_timer(cx, timers, event.index);
+    }
 
-        // A row that a write in flight changes again keeps its newer value.
+    /// Resets rows in the memory of a coordinator to their stored values. A row that a write in
+    /// flight changes again keeps its newer value.
+    fn revert_rows(&mut self, cx: &impl Context, index: usize, keys: &[Bytes]) {
+        let HostedCoordinator { coordinator, writes, .. } = &mut self.0[index];
         let rewritten: HashSet<_> = writes.iter().flat_map(|write| &write.keys).collect();
-        for key in refused.iter().filter(|key| !rewritten.contains(key)) {
+        for key in keys.iter().filter(|key| !rewritten.contains(key)) {
             let stored = cx.engine().get(coordinator.name(), key);
             coordinator.revert(cx.now(), key, stored.as_deref());
         }
-        self.update_timer(cx, timers, event.index);
     }
 
     /// Estimates the memory of all coordinators in bytes.

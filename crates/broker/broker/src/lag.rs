@@ -115,6 +115,17 @@ struct Counted {
     removals: u64,
 }
 
+impl Counted {
+    /// Returns `true` if a count of `offsets` can continue from this one, which has the same start.
+    /// It must end within the range, and none of its records can have been removed since.
+    fn is_prefix_of(&self, offsets: &Range<u64>, bounds: &Bounds) -> bool {
+        let has_no_gaps = bounds.contiguous_from <= offsets.start;
+        let has_lost_no_record =
+            has_no_gaps || self.records == 0 || self.removals == removals(bounds);
+        self.end <= offsets.end && has_lost_no_record
+    }
+}
+
 /// The counts of earlier counters, by the hash of their search and their first offset.
 #[derive(Debug, Default)]
 pub(crate) struct LagCounts {
@@ -243,38 +254,51 @@ impl LagCounter {
         };
         let Some(bounds) = bounds else { return Lag::default() };
 
-        // A session also gets the pinned records below the start of the log.
+        // Records below the start of the log have expired, but are kept (pinned) for the sessions
+        // that have yet to read them.
         let first = if search.reader == Reader::Plain { bounds.first } else { 0 };
         offsets = offsets.start.max(first)..offsets.end.min(bounds.end);
-        let is_dense = bounds.contiguous_from <= offsets.start;
-        let counts_every_offset = search.filters.is_empty() && is_dense;
+        let has_no_gaps = bounds.contiguous_from <= offsets.start;
+        let counts_every_offset = search.filters.is_empty() && has_no_gaps;
         if offsets.is_empty() || counts_every_offset {
             return Lag::exact(offsets.end.saturating_sub(offsets.start));
         }
 
-        // Resume from the cached count of the same search. Ignore that count if it reaches beyond
-        // this range, or if records that it includes may have been removed since.
+        let counted = self.count_within_budget(search, &bounds, &offsets);
+        let rest_max = self.estimate_upper_bound(search, &bounds, counted.end..offsets.end);
+        Lag::exact(counted.records) + Lag::at_most(rest_max)
+    }
+
+    /// Counts the first part of a range until the budget is spent. It continues from the cached
+    /// count of the same search, and caches the result.
+    fn count_within_budget(
+        &mut self,
+        search: Search<'_>,
+        bounds: &Bounds,
+        offsets: &Range<u64>,
+    ) -> Counted {
+        let mut counted = Counted { end: offsets.start, records: 0, removals: removals(bounds) };
         let key = self.counts.hasher.hash_one((search, offsets.start));
-        let is_valid = |known: &Counted| {
-            known.end <= offsets.end
-                && (is_dense || known.records == 0 || known.removals == removals(&bounds))
-        };
-        let known = self.counts.lock().get(&key).copied().filter(is_valid);
-        let mut end = known.map_or(offsets.start, |known| known.end);
-        let mut records = known.map_or(0, |known| known.records);
-
-        while end < offsets.end
-            && let Some((next, found)) = self.step(search, &bounds, end..offsets.end)
+        let cached = self.counts.lock().get(&key).copied();
+        if let Some(cached) = cached
+            && cached.is_prefix_of(offsets, bounds)
         {
-            end = next.max(end + 1);
-            records += found;
-        }
-        if end > offsets.start {
-            self.counts.store(key, Counted { end, records, removals: removals(&bounds) });
+            counted.end = cached.end;
+            counted.records = cached.records;
         }
 
-        Lag::exact(records)
-            + Lag::at_most(self.estimate_upper_bound(search, &bounds, end..offsets.end))
+        while counted.end < offsets.end
+            && let Some((step_end, step_records)) =
+                self.step(search, bounds, counted.end..offsets.end)
+        {
+            counted.end = step_end.max(counted.end + 1);
+            counted.records += step_records;
+        }
+
+        if counted.end > offsets.start {
+            self.counts.store(key, counted);
+        }
+        counted
     }
 
     /// Counts the first part of a range. Returns the end of that part and its records, or `None` if the
@@ -299,11 +323,11 @@ impl LagCounter {
             let selection = Selection::new(search.log, search.filters);
             let found =
                 self.query_storage(|storage| selection.offsets(storage, part.clone(), 1))?;
-            let next = found.first().copied().unwrap_or(part.end);
+            let next_match = found.first().copied().unwrap_or(part.end);
             // Charge the budget for the skipped offsets. They contain 0 matching records.
-            self.charge(search, next - offsets.start, 0);
-            if next > offsets.start {
-                return Some((next, 0));
+            self.charge(search, next_match - offsets.start, 0);
+            if next_match > offsets.start {
+                return Some((next_match, 0));
             }
         }
 

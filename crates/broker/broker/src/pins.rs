@@ -131,7 +131,9 @@ impl PinLimiter {
         self.start_scan(cx, timers, commits, sessions);
     }
 
-    /// Measures the logs of the next streams, and returns those that can need a drop or a scan.
+    /// Measures the pinned bytes of about `LOGS_PER_TICK` logs, continuing where the last call
+    /// stopped. Returns the limits of the logs that can need records dropped, or a scan for
+    /// unneeded records.
     fn measure_next_streams(
         &mut self,
         cx: &impl Context,
@@ -150,7 +152,8 @@ impl PinLimiter {
             last_checked = Some(stream.name.clone());
 
             for (partition, log) in stream.logs.iter().map(|log| LogId(*log)).enumerate() {
-                // For a partition on another shard, the local log is only that of its relay.
+                // If a partition is on another shard, the local log has only the records that are
+                // relayed between the two shards.
                 let is_relay_log = stream.shards.get(partition).is_some_and(|shard| *shard != home);
                 let limit = if is_relay_log {
                     self.measure_log(cx, log, &relay_log_retention(&stream.retention))
@@ -288,20 +291,21 @@ impl PinLimiter {
         limits: &BTreeMap<LogId, PinLimit>,
     ) {
         let later_refs = queues.get(id).map_or(0, Queue::len).saturating_sub(refs.len()) as u64;
-        let mut floors = Self::stream_limit_floors(refs, later_refs, limits);
+        // For each log, find the offset below which the queue loses its messages.
+        let mut drop_below = Self::stream_limit_floors(refs, later_refs, limits);
 
         // If no limit of a stream is exceeded, try the limit for offline sessions, which also
         // applies to the queue of an offline shared subscription.
         let mut reason = STREAM_LIMIT_EXCEEDED;
-        if floors.is_empty()
+        if drop_below.is_empty()
             && let Some(queue) = queues.get(id)
         {
-            floors = self.session_limits.group_floors(queue, refs, limits);
+            drop_below = self.session_limits.group_floors(queue, refs, limits);
             reason = DISK_NEARLY_FULL;
         }
 
         let is_lost =
-            |log: LogId, offset: u64| floors.get(&log).is_some_and(|floor| offset < *floor);
+            |log: LogId, offset: u64| drop_below.get(&log).is_some_and(|floor| offset < *floor);
         let queue_offsets: Vec<u64> = refs
             .iter()
             .filter(|reference| is_lost(reference.log, reference.offset))
@@ -312,9 +316,9 @@ impl PinLimiter {
         }
 
         // Drop the messages from the queue in memory, and then their stored references.
-        let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
+        let lost_count = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
         let label = format!("queue {}", queue_label(name).escape_ascii());
-        self.count_dropped(cx, label, lost as u64, reason);
+        self.count_dropped(cx, label, lost_count as u64, reason);
         cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
     }
 
@@ -447,6 +451,25 @@ struct DropCounter {
 struct StartOffsetHistory(VecDeque<(i64, u64)>);
 
 impl StartOffsetHistory {
+    /// Samples the log's start offset `first`, and returns the offset below which all records have
+    /// been pinned for at least `age_ms`. A record becomes pinned when the start offset passes it.
+    fn long_pinned_below(
+        &mut self,
+        cx: &impl Context,
+        log: LogId,
+        retention: &Retention,
+        first: u64,
+        age_ms: u64,
+    ) -> u64 {
+        let by_history = self.record(cx.engine().clock_ms(), first, age_ms);
+        let Some(retention_ms) = max_age(retention) else { return by_history };
+
+        // A restart loses the history, so also use the append times. A record that is older than
+        // the retention age plus `age_ms` has been pinned for that long too.
+        let by_append_time = cx.loader().older_than(log, retention_ms.saturating_add(age_ms));
+        by_history.max(by_append_time.min(first))
+    }
+
     /// Samples the start offset. Returns the offset below which all records have been expired for
     /// at least `age_ms`.
     fn record(&mut self, now_ms: i64, first: u64, age_ms: u64) -> u64 {
@@ -493,33 +516,29 @@ impl PinLimit {
         scan_age_ms: u64,
         history: &mut StartOffsetHistory,
     ) -> Option<Self> {
-        let engine = cx.engine();
-        let bounds = engine.bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
+        let bounds = cx.engine().bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
         let Bounds { first, pinned_bytes, .. } = bounds;
 
-        let now_ms = engine.clock_ms();
-        let age_ms = retention.max_pinned_age_ms.unwrap_or(scan_age_ms);
-        // `aged` is the log's start offset as of `age_ms` ago. The records below it have therefore
-        // been pinned for at least that long.
-        let mut aged = history.record(now_ms, first, age_ms);
-        // A restart loses the history, so also use the append times. A record that is older than
-        // the retention age plus `age_ms` has been pinned for that long too.
-        if let Some(max_age) = max_age(retention) {
-            let old_below = cx.loader().older_than(log, max_age.saturating_add(age_ms));
-            aged = aged.max(old_below.min(first));
+        // With an age limit, the records that were pinned for too long are dropped. Without one,
+        // they are only scanned, which unpins those that no session needs.
+        let mut drop_below = 0;
+        let mut scan_below = 0;
+        if let Some(max_age_ms) = retention.max_pinned_age_ms {
+            drop_below = history.long_pinned_below(cx, log, retention, first, max_age_ms);
+        } else {
+            scan_below = history.long_pinned_below(cx, log, retention, first, scan_age_ms);
         }
 
-        // Without an age limit, the aged records are scanned instead of dropped.
-        let has_age_limit = retention.max_pinned_age_ms.is_some();
+        // A scan also starts whenever `scan_bytes` have newly expired.
         let tenth_of_log = retention.max_bytes.map_or(u64::MAX, |bytes| bytes / 10);
         let scan_bytes = retention.max_pinned_bytes.unwrap_or(tenth_of_log.min(SCAN_BYTES_MAX));
         let max_bytes = retention.max_pinned_bytes.unwrap_or(u64::MAX);
         let record_bytes = bounds.bytes.checked_div(bounds.records).unwrap_or(RECORD_BYTES);
         Some(Self {
             first,
-            drop_below: if has_age_limit { aged } else { 0 },
+            drop_below,
             max_bytes,
-            scan_below: if has_age_limit { 0 } else { aged },
+            scan_below,
             scan_bytes,
             pinned_bytes,
             record_bytes,

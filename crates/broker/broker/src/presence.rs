@@ -409,16 +409,20 @@ impl Presence {
         }
     }
 
-    /// Reports the clients that have not come back, and repeats a failed write. Returns `true` if
-    /// all connections must report their clients again.
+    /// Reports as disconnected the clients of the previous broker that have not come back within
+    /// the grace period, and repeats a failed write. The period is extended while `is_restoring`
+    /// says that connections are still attaching again after a failover.
+    ///
+    /// Returns `true` if some clients could not be registered earlier, so that all connections must
+    /// report their clients again.
     pub(crate) fn sweep(&self, cx: &impl EventContext<PresenceEvent>, is_restoring: bool) -> bool {
         let mut state = self.lock();
         let is_grace_over =
             state.restored_until.is_none_or(|until| until <= cx.now().instant && !is_restoring);
         if is_grace_over {
             // End some of the earlier broker's clients that still have no connection.
-            let rest = state.restored.len().saturating_sub(LOST_PER_SWEEP);
-            for id in state.restored.split_off(rest) {
+            let postponed = state.restored.len().saturating_sub(LOST_PER_SWEEP);
+            for id in state.restored.split_off(postponed) {
                 if state.entries.get(&id).is_some_and(|entry| entry.conn.is_none()) {
                     state.end(cx, id, DisconnectReason::ServerFailure);
                 }

@@ -344,6 +344,8 @@ impl Queues {
     pub(crate) fn memory(&self) -> usize {
         let payloads =
             self.transient_bytes + self.cache.bytes() + self.assigned_memory + self.reorder_bytes;
+        // The savings from packed entries are those of the last measurement, so they can exceed the
+        // size of the entries that are left.
         let entries = (self.entries * size_of::<QueueEntry>()).saturating_sub(self.saved_bytes);
         payloads + entries + self.dead_letters.memory()
     }
@@ -534,9 +536,9 @@ impl Queues {
                 }
             }
             Some(queue_offset) => {
-                // Drop the message's unwritten delivery state, which is
-                // obsolete now. Checking the oldest one is enough: most deliveries are settled in
-                // order, and `take_changes` leaves out the other obsolete states.
+                // The message's delivery count can still be waiting for the next flush, which need
+                // not write it any more. Most deliveries are settled in order, so check only the
+                // oldest waiting state. `take_changes` leaves out any that this misses.
                 if let Some(states) = self.unwritten_states.get_mut(&queue)
                     && states.front().is_some_and(|state| state.queue_offset == queue_offset)
                 {

@@ -238,8 +238,8 @@ impl Scheduler {
                 self.memory = index.memory();
                 self.index = Some(index);
 
-                // The round ends when each due message and the write of `ops` have finished.
-                // Without any `ops`, that last part finishes at once.
+                // The round has one task for each due message, and one for the write of `ops`. It
+                // ends when `finish_one` has been called for all of them.
                 self.unfinished = due.len() + 1;
                 if ops.is_empty() {
                     self.finish_one(cx)
@@ -249,8 +249,8 @@ impl Scheduler {
                 return due;
             }
             SchedulerEvent::Loaded(_, Err(error)) => {
-                // Drop the index, which the failed read has invalidated. If no due time is known,
-                // assume that a message is due now.
+                // The failed read has invalidated the index, so it is not put back, and the next
+                // round rebuilds it. If no due time is known, assume that a message is due now.
                 self.first_due_ms.get_or_insert_with(|| cx.engine().clock_ms());
                 if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
                     tracing::warn!(suppressed, %error, "failed to read delayed messages; retrying");

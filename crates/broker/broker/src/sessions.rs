@@ -199,6 +199,7 @@ impl Session {
     pub(crate) fn drop_pinned(&mut self, log: LogId, to: u64, processed: u64) -> Vec<Range<u64>> {
         let Some(cursor) = self.cursors.get_mut(&log) else { return Vec::new() };
         let (lost, in_flight) = cursor.drop_below(to, processed);
+        debug_assert!(in_flight <= self.outstanding, "every delivery in flight is counted");
         self.outstanding = self.outstanding.saturating_sub(in_flight);
         lost
     }
@@ -306,6 +307,10 @@ impl Sessions {
         self.map.update(has_cursor, |_, session| {
             if let Some(cursor) = session.cursors.remove(&log) {
                 let in_flight = u32::try_from(cursor.inflight.len()).unwrap_or(u32::MAX);
+                debug_assert!(
+                    in_flight <= session.outstanding,
+                    "every delivery in flight is counted"
+                );
                 session.outstanding = session.outstanding.saturating_sub(in_flight);
             }
         });

@@ -213,7 +213,7 @@ impl SharedState {
             }
 
             let event = then(result);
-            // A measurement counts as a reply, because it answers its client when it ends.
+            // `Measure` starts a task that answers a client when it ends, so it must wait too.
             let leads_to_reply = matches!(
                 event,
                 EventKind::Reply { .. } | EventKind::Stream(StreamEvent::Measure(_))
@@ -223,7 +223,7 @@ impl SharedState {
                 shard_channels.commit(scope, change, Box::new(on_applied));
             } else {
                 // No reply depends on this event, so post it without waiting for the data shards.
-                shard_channels.commit(scope, change, Box::new(drop));
+                shard_channels.commit(scope, change, Box::new(|_| {}));
                 events.post(worker, BrokerEvent(event));
             }
         };

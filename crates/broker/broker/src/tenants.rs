@@ -48,6 +48,9 @@ const DELETING: u32 = 1 << 31;
 /// The id of a tenant's storage namespace. The default tenant has id 0.
 pub type TenantId = u32;
 
+/// The id of the default tenant.
+const DEFAULT_TENANT_ID: TenantId = 0;
+
 /// Sends the events of all tenants to workers, each tagged with its tenant id.
 pub trait TenantEventSender: Send + Sync {
     /// Posts an event to a worker and wakes it. Must not block.
@@ -103,6 +106,7 @@ impl From<SubmitError> for TenantError {
 
 /// The brokers of all tenants.
 pub struct Tenants {
+    /// The broker of the default tenant.
     first: Arc<TenantBroker>,
     engine: Arc<dyn Engine>,
     events: Arc<dyn TenantEventSender>,
@@ -150,16 +154,16 @@ impl Tenants {
         let first_options = options();
         let channel_events = events.clone();
         let post = move |worker, event| {
-            channel_events.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
+            channel_events.post(worker, DEFAULT_TENANT_ID, BrokerEvent(EventKind::Shard(event)))
         };
         let node = first_options.node.clone();
         let shard_channels = ShardChannels::new(shard, node.clone(), Box::new(post));
 
         // The default tenant opens first, because the others share its users and connections.
-        let sender = Arc::new(TenantSender(events.clone(), 0));
+        let sender = Arc::new(TenantSender(events.clone(), DEFAULT_TENANT_ID));
         let peers = Arc::new(Peers::new(workers));
         let home = shard_channels.default_home();
-        let shards = Shards::new(shard_channels, 0, home);
+        let shards = Shards::new(shard_channels, DEFAULT_TENANT_ID, home);
         let first =
             TenantBroker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
         first.set_workers(workers);
@@ -191,6 +195,8 @@ impl Tenants {
         }
         tenants.clear_removed()?;
         if HAS_SHARDS && shard != ShardId::META {
+            // A data shard has a copy of shard 0's list of tenants. Open and delete its own to
+            // match.
             tenants.follow_meta()?;
         }
 
@@ -318,7 +324,7 @@ impl Tenants {
             return Err(TenantError::TooMany);
         }
         self.first.write_meta(vec![
-            tenant_row(NEXT, Some((number + 1, ShardId::META))),
+            next_number_row(number + 1),
             tenant_row(name.as_bytes(), Some((number, home))),
         ])?;
         Ok(self.open_tenant(name.into(), number, home)?)
@@ -336,8 +342,9 @@ impl Tenants {
         // Streams from the configuration belong to the default tenant only.
         let options =
             TenantOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
-        // `max` replaces only shard 0, the stored home of a tenant that was created on a single
-        // node. In a cluster, that node's data is on the default tenant's home shard.
+        // A tenant that was created on a single node has shard 0 as its stored home. In a cluster,
+        // its data is on the default tenant's home instead. No data shard has a lower id than that,
+        // so `max` changes no other home.
         let home = home.max(self.first.home());
         let shards = Shards::new(self.shard_channels().clone(), number, home);
         let peers = self.first.shared.peers.clone();
@@ -472,6 +479,8 @@ impl Tenants {
     fn clear(&self, name: &str, number: TenantId) -> Result<(), OpenError> {
         let engine = TenantEngine::new(self.engine.clone(), number);
         let log_id_end = next_log(&engine)?;
+        // Drop the reserved logs separately, because `engine.clear` covers only the ids below
+        // `log_id_end`.
         for log in RESERVED_LOGS.into_iter().filter(|log| engine.bounds(*log).is_some()) {
             write_blocking(&engine, vec![Op::DropLog(log)])?;
         }
@@ -492,6 +501,7 @@ impl Tenants {
         }
 
         let ops = vec![tenant_row(name.as_bytes(), None)];
+        // On shard 0, `write_meta` also sends the removal to the data shards.
         if self.shard() == ShardId::META {
             self.first.write_meta(ops)
         } else {
@@ -641,6 +651,12 @@ fn tenant_row(name: &[u8], number: Option<(u32, ShardId)>) -> Op {
         }
         None => Op::Remove { table, key },
     }
+}
+
+/// Returns the operation that stores the next unused tenant number.
+fn next_number_row(number: TenantId) -> Op {
+    let value = Bytes::copy_from_slice(&number.to_be_bytes());
+    Op::Put { table: table::TENANTS, key: Bytes::copy_from_slice(NEXT), value }
 }
 
 /// Returns the key of the row with the newest epoch of an initiator.

@@ -230,10 +230,10 @@ impl Connection {
             Ok(ReadOutcome { wire: 0, .. }) => Err(CloseReason::PeerClosed),
             Ok(outcome) => {
                 let bytes = self.unframe(&mut buffer[..outcome.bytes])?;
-                // Clear `readable` for a drained socket, because edge-triggered polling reports new
-                // data. If the peer has closed, leave it set: no further event will come, so the
-                // next read must detect the close.
+                // A short read shows that the socket is empty, unless `max_bytes` has cut it short.
                 let is_drained = outcome.drained && (outcome.wire as u64) < max_bytes;
+                // Polling is edge-triggered, so new data sets `readable` again. After the peer has
+                // closed, no further event comes, so leave it set for the read that finds the end.
                 if is_drained && !self.hangup && !self.is_closed() {
                     self.readable = false;
                 }

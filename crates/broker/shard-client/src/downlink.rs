@@ -13,9 +13,9 @@ use hashbrown::HashMap;
 use crate::error::ShardConnectionError;
 use crate::frame::{CREDIT_STEP, FromLeader, HandoverStep, Receiver};
 use crate::framing::{FrameTooLarge, Target, write_frame, write_with};
-use crate::host::Output;
 use crate::messages::SentMessages;
 use crate::transport::{FrameTransport, ShardConnectionId};
+use crate::worker::Output;
 
 /// The number of election timeouts of silence after which the leader ends a shard connection. The
 /// broker node gives up earlier, so that its clients are disconnected before their wills are published.
@@ -137,13 +137,18 @@ impl Downlink {
     /// Queues the output for a connection.
     /// A large frame goes to `bulk`, a second stream that is sent in chunks between the other
     /// frames, so that it does not delay other connections.
+    ///
+    /// Other output counts toward the connection's burst in `unsent`: the bytes queued since it
+    /// last had none waiting, by which it is throttled. Transient deliveries do not count, because
+    /// the caller limits them by slowing down their publishers or dropping them.
     pub(crate) fn send(
         &mut self,
         target: Target,
         unsent: &mut UnsentOutput,
         output: Output,
     ) -> Result<(), FrameTooLarge> {
-        // If the connection has frames in `bulk`, this output must go there too, to keep the order.
+        // `bulk_end` is the position in `bulk` after the connection's last frame. Until that has
+        // moved to the main buffer, later output must go through `bulk` too, to keep the order.
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
         if output.is_at_most_once() {
@@ -169,17 +174,22 @@ impl Downlink {
         let start = self.transport.buffer.len();
         let bytes = write_frame(&mut self.transport.buffer, target, &frame)?;
         if follows_bulk || bytes > CHUNK_BYTES {
-            // Move the frame to the second stream. It was encoded into the main buffer, because its
-            // size was not known before.
-            let frame = self.transport.buffer[start..].to_vec();
-            self.transport.buffer.truncate(start);
-            self.bulk.queued += frame.len() as u64;
-            self.bulk.frames.push_back(frame);
-            unsent.bulk_end = self.bulk.queued;
+            self.move_to_bulk(start, unsent);
         } else {
             self.count_burst(unsent, bytes);
         }
         Ok(())
+    }
+
+    /// Moves the last frame of the main buffer, which begins at `start`, to `bulk`. Every frame is
+    /// encoded into the main buffer first, because its size is not known before.
+    #[inline]
+    fn move_to_bulk(&mut self, start: usize, unsent: &mut UnsentOutput) {
+        let frame = self.transport.buffer[start..].to_vec();
+        self.transport.buffer.truncate(start);
+        self.bulk.queued += frame.len() as u64;
+        self.bulk.frames.push_back(frame);
+        unsent.bulk_end = self.bulk.queued;
     }
 
     /// Adds queued output to a connection's burst, which starts again once all of it has been sent.

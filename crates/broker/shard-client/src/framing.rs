@@ -22,7 +22,7 @@ pub const FRAME_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 const HEADER_BYTES: usize = 12;
 
 /// The capacity that is reserved for a frame before its bytes have arrived.
-const RESERVED_BYTES_MAX: usize = 1 << 20;
+const INITIAL_BODY_CAPACITY: usize = 1 << 20;
 
 /// The subject of a frame: a connection, by its id on the broker node, or one of the constants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
@@ -123,8 +123,9 @@ impl FrameReader {
         } else {
             let received_len = self.body.len() + part.len();
             if received_len > self.body.capacity() {
-                // The buffer grows with the bytes that arrive, not with the announced length.
-                let capacity = (2 * received_len).max(RESERVED_BYTES_MAX).min(length);
+                // Beyond its initial capacity, the buffer grows with the bytes that arrive, not
+                // with the announced length.
+                let capacity = (2 * received_len).max(INITIAL_BODY_CAPACITY).min(length);
                 self.body.reserve_exact(capacity - self.body.len());
             }
             self.body.extend_from_slice(part);
@@ -187,7 +188,7 @@ mod tests {
             let stream = [&(length as u32).to_le_bytes()[..], &[0; 9]].concat();
             reader.next(&mut &stream[..]).map(drop).map(|()| reader.memory())
         };
-        assert_eq!(read(FRAME_BYTES_MAX), Ok(RESERVED_BYTES_MAX));
+        assert_eq!(read(FRAME_BYTES_MAX), Ok(INITIAL_BODY_CAPACITY));
         assert!(read(FRAME_BYTES_MAX + 1).is_err());
     }
 }

@@ -10,7 +10,7 @@
 use broker_api::{ConnId, ConsumerOutput, Notice, Reply};
 use hashbrown::HashMap;
 
-use crate::host::Output;
+use crate::worker::Output;
 
 /// The output of one worker's connections that waits for a confirmation.
 #[derive(Debug, Default)]

@@ -24,12 +24,12 @@ use crate::downlink::Downlink;
 use crate::error::ShardConnectionError;
 use crate::frame::ToLeader;
 use crate::framing::Target;
-use crate::host::{Output, WorkerSink};
 use crate::leader::Leader;
 use crate::messages::publisher_on_leader;
 use crate::resume::{Departure, FailoverStats, Resumption, is_unacknowledged};
 use crate::transport::{ClosedShardConnection, KEEP_ALIVE, ShardConnectionId};
 use crate::uplink::Uplink;
+use crate::worker::{Output, WorkerSink};
 
 /// The number of turns that one [`Gateway::step`] runs.
 const TURNS_PER_STEP: usize = 256;
@@ -55,7 +55,7 @@ pub struct GatewayStats {
 /// One worker's way to the brokers. It replaces the worker's [`SlotDispatcher`] in a cluster.
 #[derive(Debug)]
 pub struct Gateway {
-    worker: u16,
+    worker_index: u16,
     leader: Leader,
     uplink: Option<Uplink>,
     /// The connections of this worker that have yet to be told that their brokers are gone.
@@ -92,10 +92,10 @@ fn count_unsent(stats: &mut FailoverStats, now: Now) {
 
 impl Gateway {
     /// Creates a gateway that has neither an epoch nor a shard connection.
-    pub fn new(worker: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(worker_index: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
         Self {
-            worker,
-            leader: Leader::new(worker, dispatcher),
+            worker_index,
+            leader: Leader::new(worker_index, dispatcher),
             uplink: None,
             lost: VecDeque::new(),
             departed: BTreeSet::new(),
@@ -161,9 +161,9 @@ impl Gateway {
     }
 
     /// Sends the output that has waited for a round, or ends the epoch if the round has failed.
-    pub fn on_confirmed(&mut self, round: u64, is_leader: bool, host: &mut dyn WorkerSink) {
+    pub fn on_confirmed(&mut self, round: u64, is_leader: bool, worker: &mut dyn WorkerSink) {
         if is_leader {
-            self.leader.release(round, &mut self.resumption.intercept(host));
+            self.leader.release(round, &mut self.resumption.intercept(worker));
             self.finish_handover_after(round);
         } else if self.leader.gate().is_in_flight(round) {
             self.set_epoch(None);
@@ -201,7 +201,7 @@ impl Gateway {
             leader,
             now.instant,
             self.election_timeout,
-            self.worker,
+            self.worker_index,
             self.budget.clone(),
         );
 
@@ -247,16 +247,16 @@ impl Gateway {
         now: Now,
         shard_conn: ShardConnectionId,
         bytes: &[u8],
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         // Pass the output through `resumption`, which records what a failover must restore.
-        let host = &mut self.resumption.intercept(host);
+        let worker = &mut self.resumption.intercept(worker);
         // The bytes come from the leader (the uplink), or from a node for which this one leads.
         let received = match &mut self.uplink {
             Some(uplink) if uplink.transport.id == shard_conn => {
-                uplink.receive(now.instant, bytes, host)
+                uplink.receive(now.instant, bytes, worker)
             }
-            Some(_) | None => self.leader.receive(now, shard_conn, bytes, host),
+            Some(_) | None => self.leader.receive(now, shard_conn, bytes, worker),
         };
 
         // If the leader has announced a handover, hold further requests for its successor.
@@ -335,13 +335,14 @@ impl Gateway {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let is_resumable = self.interrupt_if_lost(now, conn, host);
+        let is_resumable = self.interrupt_if_lost(now, conn, worker);
         if !is_resumable {
-            self.send(now, conn, id, request, host);
-        } else if let Some((id, request)) = self.resumption.on_request(conn, (id, request), host) {
-            self.send(now, conn, id, request, host);
+            self.send(now, conn, id, request, worker);
+        } else if let Some((id, request)) = self.resumption.on_request(conn, (id, request), worker)
+        {
+            self.send(now, conn, id, request, worker);
         }
     }
 
@@ -354,12 +355,12 @@ impl Gateway {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let host = &mut self.resumption.intercept(host);
+        let worker = &mut self.resumption.intercept(worker);
         if let Some(uplink) = &mut self.uplink {
             let is_live = is_unacknowledged(&request);
-            let is_sent = uplink.request(conn, id, request, host);
+            let is_sent = uplink.request(conn, id, request, worker);
             if is_live && !is_sent {
                 count_unsent(&mut self.stats.failover, now);
             }
@@ -371,32 +372,38 @@ impl Gateway {
             count_unsent(&mut self.stats.failover, now);
         }
         if is_served {
-            self.leader.call(host, |tenants, sink| tenants.request(now, conn, id, request, sink));
+            self.leader.call(worker, |tenants, sink| tenants.request(now, conn, id, request, sink));
         }
     }
 
     /// Pauses or resumes the deliveries to a connection that can wait.
-    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn WorkerSink) {
+    pub fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        worker: &mut dyn WorkerSink,
+    ) {
         let must_tell_brokers = self.resumption.set_paused(conn, paused);
         if !must_tell_brokers {
             return;
         }
-        let host = &mut self.resumption.intercept(host);
+        let worker = &mut self.resumption.intercept(worker);
         match &mut self.uplink {
             Some(uplink) => uplink.set_paused(conn, paused),
-            None => self.leader.set_paused(now, conn, paused, host),
+            None => self.leader.set_paused(now, conn, paused, worker),
         }
     }
 
     /// Removes a connection after its last request, also after its brokers have closed.
-    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
-        self.interrupt_if_lost(now, conn, host);
-        match self.resumption.close(now, conn, host) {
+    pub fn disconnect(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
+        self.interrupt_if_lost(now, conn, worker);
+        match self.resumption.close(now, conn, worker) {
             Departure::After(requests) => {
                 for request in requests {
-                    self.send(now, conn, None, request, host);
+                    self.send(now, conn, None, request, worker);
                 }
-                self.unregister(now, conn, host);
+                self.unregister(now, conn, worker);
             }
             Departure::WithBrokers => {
                 self.departed.insert(conn);
@@ -405,9 +412,9 @@ impl Gateway {
     }
 
     /// Removes a connection from the brokers or the shard connection that know it.
-    fn unregister(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
+    fn unregister(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
         if self.leader.serves(conn) {
-            self.leader.disconnect(now, conn, &mut self.resumption.intercept(host));
+            self.leader.disconnect(now, conn, &mut self.resumption.intercept(worker));
         } else if let Some(uplink) = &mut self.uplink {
             uplink.disconnect(conn);
         }
@@ -418,14 +425,14 @@ impl Gateway {
         &mut self,
         now: Now,
         event: (TenantId, BrokerEvent),
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        self.leader.on_event(now, event, &mut self.resumption.intercept(host));
+        self.leader.on_event(now, event, &mut self.resumption.intercept(worker));
     }
 
     /// Sends output that the local brokers have made on another worker.
-    pub fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
-        self.leader.forward(conn, output, &mut self.resumption.intercept(host));
+    pub fn forward(&mut self, conn: ConnId, output: Output, worker: &mut dyn WorkerSink) {
+        self.leader.forward(conn, output, &mut self.resumption.intercept(worker));
     }
 
     /// Slows down a publisher that is on another node. Other ids are ignored.
@@ -472,8 +479,8 @@ impl Gateway {
     }
 
     /// Submits the delayed writes.
-    pub fn end_batch(&mut self, host: &mut dyn WorkerSink) {
-        self.leader.call(&mut self.resumption.intercept(host), TenantDispatcher::end_batch);
+    pub fn end_batch(&mut self, worker: &mut dyn WorkerSink) {
+        self.leader.call(&mut self.resumption.intercept(worker), TenantDispatcher::end_batch);
     }
 
     /// Returns the time at which [`Gateway::on_timeout`] must be called.
@@ -482,9 +489,9 @@ impl Gateway {
     }
 
     /// Runs the timers of the local brokers that are due.
-    pub fn on_timeout(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        let host = &mut self.resumption.intercept(host);
-        self.leader.call(host, |tenants, sink| tenants.on_timeout(now, sink));
+    pub fn on_timeout(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        let worker = &mut self.resumption.intercept(worker);
+        self.leader.call(worker, |tenants, sink| tenants.on_timeout(now, sink));
     }
 
     /// Returns `true` if remote connections wait for a turn, even if the brokers are congested.
@@ -493,25 +500,25 @@ impl Gateway {
     }
 
     /// Gives the next remote connection a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) -> bool {
+    pub fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) -> bool {
         let can_run = self.leader.has_ready() && !self.leader.is_congested();
         if can_run {
-            self.leader.run_turn(now, &mut self.resumption.intercept(host));
+            self.leader.run_turn(now, &mut self.resumption.intercept(worker));
         }
         can_run
     }
 
     /// Ends an iteration: applies flow control, completes the output of the shard connections, and
     /// checks their timeouts. Pass the bytes that have arrived to [`Gateway::receive`] first.
-    pub fn poll(&mut self, now: Now, host: &mut dyn WorkerSink) {
+    pub fn poll(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         self.polled_at = Some(now.instant);
         if self.leader.is_closed() {
             // The local brokers have closed, so stop acting as the leader.
             self.set_epoch(None);
         }
 
-        self.leader.update_flow(now, &mut self.resumption.intercept(host));
-        self.continue_failover(now, host);
+        self.leader.update_flow(now, &mut self.resumption.intercept(worker));
+        self.continue_failover(now, worker);
         self.continue_handover();
 
         let mut failed = Vec::new();
@@ -531,7 +538,12 @@ impl Gateway {
             self.close_shard_conn(shard_conn, error);
         }
 
-        // Charge the memory in steps of `CHARGE_BYTES`, so that the account rarely changes.
+        self.update_memory_charge();
+    }
+
+    /// Charges the memory in steps of `CHARGE_BYTES`, so that the account rarely changes.
+    #[inline]
+    fn update_memory_charge(&mut self) {
         let bytes = self.leader.memory() + self.uplink.as_ref().map_or(0, Uplink::memory);
         let bytes = (bytes + self.resumption.memory()).next_multiple_of(CHARGE_BYTES);
         if self.charged_bytes != bytes {
@@ -552,18 +564,18 @@ impl Gateway {
     }
 
     /// Runs the timers, some turns and [`Gateway::poll`], for a caller that needs no time limits.
-    pub fn step(&mut self, now: Now, host: &mut dyn WorkerSink) {
+    pub fn step(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         if self.broker_deadline().is_some_and(|deadline| deadline <= now.instant) {
-            self.on_timeout(now, host);
+            self.on_timeout(now, worker);
         }
         self.begin_batch();
         for _ in 0..TURNS_PER_STEP {
-            if !self.run_turn(now, host) {
+            if !self.run_turn(now, worker) {
                 break;
             }
         }
-        self.end_batch(host);
-        self.poll(now, host);
+        self.end_batch(worker);
+        self.poll(now, worker);
     }
 
     /// Returns `true` if another iteration must follow without waiting.

@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::downlink::Downlink;
 use crate::frame::FromLeader;
 use crate::gate::QuorumGate;
-use crate::host::{Output, WorkerSink};
 use crate::transport::ShardConnectionId;
+use crate::worker::{Output, WorkerSink};
 
 /// The output in the gate above which the worker reads no more requests.
 const CONGESTED_BYTES: usize = 64 << 20;
@@ -31,8 +31,8 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    pub(crate) fn new(worker: u16, dispatcher: SlotDispatcher) -> Self {
-        let connections = Connections { worker, ..Connections::default() };
+    pub(crate) fn new(worker_index: u16, dispatcher: SlotDispatcher) -> Self {
+        let connections = Connections { worker_index, ..Connections::default() };
         Self { dispatcher, connections, remote_count: 0 }
     }
 
@@ -60,7 +60,7 @@ impl Leader {
         connections.closed.clear();
         connections.dropped_messages += connections.gate.live_messages() as u64;
         connections.gate.discard();
-        let all = connections.slots.iter_from(connections.worker, 0).flatten();
+        let all = connections.slots.iter_from(connections.worker_index, 0).flatten();
         all.filter(|(_, served)| served.remote.is_none()).map(|(conn, _)| conn).collect()
     }
 
@@ -108,11 +108,11 @@ impl Leader {
     #[inline]
     pub(crate) fn call(
         &mut self,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
         call: impl FnOnce(&mut TenantDispatcher, &mut dyn ConnectionSink),
     ) {
         if let Some(tenants) = self.dispatcher.get_mut() {
-            call(tenants, &mut LeaderSink(&mut self.connections, host));
+            call(tenants, &mut LeaderSink(&mut self.connections, worker));
         }
     }
 
@@ -160,32 +160,32 @@ impl Leader {
         is_accepted
     }
 
-    pub(crate) fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
+    pub(crate) fn disconnect(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
         self.connections.slots.remove(conn);
-        self.dispatcher.on_disconnect(now, conn, &mut LeaderSink(&mut self.connections, host));
+        self.dispatcher.on_disconnect(now, conn, &mut LeaderSink(&mut self.connections, worker));
     }
 
     pub(crate) fn on_event(
         &mut self,
         now: Now,
         event: (TenantId, BrokerEvent),
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        self.dispatcher.on_event(now, event, &mut LeaderSink(&mut self.connections, host));
+        self.dispatcher.on_event(now, event, &mut LeaderSink(&mut self.connections, worker));
     }
 
     /// Sends output that another worker has made.
-    pub(crate) fn forward(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
-        self.connections.send(conn, output, host);
+    pub(crate) fn forward(&mut self, conn: ConnId, output: Output, worker: &mut dyn WorkerSink) {
+        self.connections.send(conn, output, worker);
     }
 
     /// Sends the output of a round that a quorum has confirmed.
-    pub(crate) fn release(&mut self, round: u64, host: &mut dyn WorkerSink) {
+    pub(crate) fn release(&mut self, round: u64, worker: &mut dyn WorkerSink) {
         if self.connections.gate.is_in_flight(round) {
             self.close_unlinked(round);
         }
         for (conn, output) in self.connections.gate.release(round) {
-            self.connections.send_admitted(conn, output, host);
+            self.connections.send_admitted(conn, output, worker);
         }
     }
 
@@ -207,21 +207,21 @@ impl Leader {
         now: Now,
         conn: ConnId,
         paused: bool,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         if let Some(served) = self.connections.slots.get_mut(conn) {
             served.is_client_paused = paused;
-            self.update_pause(now, conn, host);
+            self.update_pause(now, conn, worker);
         }
     }
 
-    fn update_pause(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
+    fn update_pause(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
         // The connection can have ended since its change was recorded.
         let Some(served) = self.connections.slots.get_mut(conn) else { return };
         let paused = served.is_client_paused || served.is_throttled;
         if served.is_paused != paused {
             served.is_paused = paused;
-            self.call(host, |tenants, sink| tenants.set_paused(now, conn, paused, sink));
+            self.call(worker, |tenants, sink| tenants.set_paused(now, conn, paused, sink));
         }
     }
 
@@ -245,11 +245,11 @@ impl Leader {
 
     /// Applies the changes of flow control that were recorded since the last poll. They arise while
     /// the brokers send output, when the brokers cannot be called back.
-    pub(crate) fn update_flow(&mut self, now: Now, host: &mut dyn WorkerSink) {
+    pub(crate) fn update_flow(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         let connections = &mut self.connections;
         // Notify the connections whose broker has closed.
         for conn in std::mem::take(&mut connections.closed) {
-            connections.send_admitted(conn, Output::Notice(Notice::BrokerClosed), host);
+            connections.send_admitted(conn, Output::Notice(Notice::BrokerClosed), worker);
         }
 
         // Resume the throttled connections whose output has caught up. The others stay in the list.
@@ -259,13 +259,14 @@ impl Leader {
             } else if let Some(served) = connections.slots.get_mut(conn) {
                 served.is_throttled = false;
                 connections.changed.push(conn);
-                connections.schedule(conn, host);
+                connections.schedule(conn, worker);
             }
         }
 
+        // These connections may have a new tenant, or need their deliveries paused or resumed.
         for conn in std::mem::take(&mut connections.changed) {
             self.update_tenant(conn);
-            self.update_pause(now, conn, host);
+            self.update_pause(now, conn, worker);
         }
     }
 

@@ -28,7 +28,7 @@
 //! | `messages` | The table through which a message crosses a shard connection once |
 //! | `transport` | The byte queues, keep-alives and timeouts of one shard connection |
 //! | `frame`, `framing` | The frames and their layout |
-//! | `host` | The interface to the worker |
+//! | `worker` | The interface to the worker |
 
 mod client;
 mod destination;
@@ -38,7 +38,6 @@ mod frame;
 mod framing;
 mod gate;
 mod gateway;
-mod host;
 mod leader;
 mod messages;
 mod peers;
@@ -51,6 +50,7 @@ mod split;
 mod tests;
 mod transport;
 mod uplink;
+mod worker;
 
 pub use client::{Client, ConnectionDetails};
 pub use error::ShardConnectionError;
@@ -58,7 +58,7 @@ pub use frame::HandoverStep;
 pub use framing::FRAME_BYTES_MAX;
 pub use gate::QuorumGate;
 pub use gateway::{Gateway, GatewayStats, HandoverAction};
-pub use host::{Activity, Output, WorkerSink};
 pub use resume::FailoverStats;
 pub use router::{ShardRouter, ShardRouterStats, copy_subscription};
 pub use transport::{ClosedShardConnection, ShardConnectionId};
+pub use worker::{Activity, Output, WorkerSink};

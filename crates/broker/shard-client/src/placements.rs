@@ -183,15 +183,16 @@ impl Placements {
             return;
         }
 
-        // `former` lists the shards that partitions have left, each with the version of its latest
-        // move. Add those of this change, with the version that the placement gets below.
+        // `former` lists the shards that partitions have left, each with the version in which that
+        // last happened. The router sends a barrier there before it uses the new shard.
+        let new_version = self.version + 1;
         let mut former = Vec::new();
         if let Some(known) = of_tenant.by_id.get(&stream.id) {
             former.clone_from(&known.former);
             for (old, new) in known.stream.shards.iter().zip(stream.shards.iter()) {
                 if old != new {
                     former.retain(|(shard, _)| shard != old);
-                    former.push((*old, self.version + 1));
+                    former.push((*old, new_version));
                 }
             }
         }
@@ -205,8 +206,8 @@ impl Placements {
         // Copy the name and the filters, so that they do not keep their whole frame in memory.
         stream.name = Bytes::copy_from_slice(&stream.name);
         stream.filters.iter_mut().for_each(|filter| *filter = filter.detached());
-        self.version += 1;
-        let placed = KnownPlacement { stream, version: self.version, former, is_stale: false };
+        self.version = new_version;
+        let placed = KnownPlacement { stream, version: new_version, former, is_stale: false };
         self.bytes += placed.memory();
         of_tenant.insert(placed);
     }

@@ -28,7 +28,7 @@ use self::requests::{is_unconfirmed, is_urgent};
 use crate::client::Client;
 use crate::destination::is_report;
 use crate::frame::HandoverStep;
-use crate::host::{Output, WorkerSink};
+use crate::worker::{Output, WorkerSink};
 
 /// The time for which a connection waits for a leader. The leader keeps its session for longer.
 const WAIT_MAX: Duration = Duration::from_secs(15);
@@ -132,6 +132,22 @@ pub(crate) struct Resumption {
     log: LogThrottle,
     /// The time of the last poll, for the log.
     unix_ms: i64,
+}
+
+/// What has become of a session's request.
+enum Disposition {
+    /// It must be sent now.
+    Send(NumberedRequest),
+    /// It waits for the next leader.
+    Held,
+    /// It is held and the client waits for it, so its connection is restored before the others.
+    HeldUrgently,
+    /// This node has replied to it.
+    Answered,
+    /// It was discarded, which need not be counted.
+    Discarded,
+    /// It was discarded, and counts as a dropped message.
+    MessageLost,
 }
 
 impl Resumption {
@@ -261,59 +277,58 @@ impl Resumption {
     }
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
-    pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
-        let handed_over_generation = self.handed_over;
-        let mut requeues_lost_message = false;
-        let mut last_messages_in_flight = 0;
-        // The closure returns the end of the wait, or `None` if the connection has failed earlier.
-        let result = self.update(conn, |connection| {
-            // The loss is planned if the connection's brokers have completed a handover.
-            let is_planned =
-                handed_over_generation.is_some() && connection.generation == handed_over_generation;
-            // No brokers know the connection from now on.
-            connection.generation = None;
-            connection.is_suspended = false;
-            if connection.phase == Phase::Failed {
-                return Ok(None);
-            }
-
-            let is_closed = connection.is_closed;
-            requeues_lost_message = !is_closed && connection.holds_transient_requeue();
-            last_messages_in_flight = connection.last_messages_in_flight();
-            connection
-                .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
-            Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
-        });
+    pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
         // Only resumable connections have an entry.
-        let Some(result) = result else { return };
+        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        // A generation identifies the brokers that know the connection. Their loss is planned if
+        // they have completed a handover.
+        let lost_generation = connection.generation.take();
+        let is_planned = lost_generation.is_some() && lost_generation == self.handed_over;
+        connection.is_suspended = false;
+        if connection.phase == Phase::Failed {
+            self.finish_failed(conn, worker);
+            return;
+        }
 
-        match result {
-            Ok(Some(deadline)) => {
-                self.count_dropped(
-                    conn,
-                    last_messages_in_flight,
-                    "the leader was lost before it replied",
-                );
-                self.waiting.insert((deadline, conn));
-                if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
-                    self.urgent.insert(conn);
-                }
-                self.update_suspension(conn, host);
-                if requeues_lost_message {
-                    // A held request requeues a message that was lost with the leader. Close the
-                    // connection, because its client would wait for that message forever.
-                    self.close_after_requeue(conn, host);
-                }
+        // Inspect the requests first, because the interruption removes or rewrites them.
+        let is_closed = connection.is_closed;
+        let requeues_lost_message = !is_closed && connection.holds_transient_requeue();
+        let last_messages_in_flight = connection.last_messages_in_flight();
+
+        let interrupted = self.update(conn, |connection| -> Result<Instant, Failure> {
+            connection
+                .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, worker))?;
+            Ok(*connection.deadline.get_or_insert(now.instant + WAIT_MAX))
+        });
+        let deadline = match interrupted {
+            Some(Ok(deadline)) => deadline,
+            Some(Err(failure)) => {
+                self.fail(conn, failure, worker);
+                return;
             }
-            Ok(None) => self.finish_failed(conn, host),
-            Err(failure) => self.fail(conn, failure, host),
+            None => {
+                debug_assert!(false, "the connection was found above");
+                return;
+            }
+        };
+
+        self.count_dropped(conn, last_messages_in_flight, "the leader was lost before it replied");
+        self.waiting.insert((deadline, conn));
+        if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
+            self.urgent.insert(conn);
+        }
+        self.update_suspension(conn, worker);
+        if requeues_lost_message {
+            // A held request requeues a message that was lost with the leader. Close the
+            // connection, because its client would wait for that message forever.
+            self.close_after_requeue(conn, worker);
         }
     }
 
     /// Closes a connection whose client would wait in vain for a message that it has requeued. Its
     /// other requests still reach the leader.
-    fn close_after_requeue(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
-        host.notice(conn, Notice::BrokerClosed);
+    fn close_after_requeue(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
+        worker.notice(conn, Notice::BrokerClosed);
         if let Some(connection) = self.connections.get(&conn)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
         {
@@ -347,7 +362,7 @@ impl Resumption {
         &mut self,
         conn: ConnId,
         (reason, notice): Failure,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         // Only resumable connections have an entry.
         let Some(connection) = self.connections.get(&conn) else { return };
@@ -361,7 +376,7 @@ impl Resumption {
 
         if has_session {
             self.stats.closed += 1;
-            host.notice(conn, notice);
+            worker.notice(conn, notice);
         }
         if (has_session || dropped > 0)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
@@ -373,11 +388,11 @@ impl Resumption {
                 "a connection does not survive the loss of the leader: {reason}"
             );
         }
-        self.finish_failed(conn, host);
+        self.finish_failed(conn, worker);
     }
 
     /// Frees a failed connection if it has no session, which would do that.
-    fn finish_failed(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
+    fn finish_failed(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
         let Some(connection) = self.connections.get(&conn) else {
             debug_assert!(false, "the caller has just updated this connection");
             return;
@@ -391,7 +406,7 @@ impl Resumption {
             self.ready.push_back(conn);
         } else {
             self.remove(conn);
-            host.release(conn);
+            worker.release(conn);
         }
     }
 
@@ -402,71 +417,83 @@ impl Resumption {
         &mut self,
         conn: ConnId,
         (id, mut request): NumberedRequest,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Option<NumberedRequest> {
         let is_handover = self.handover.is_some();
-        // The closure cannot use `self`, so it leaves the follow-up work in these flags.
-        let mut is_dropped = false;
-        let mut requeues_lost_message = false;
-        let mut becomes_urgent = false;
-        let to_send = self.update(conn, |connection| {
-            requeues_lost_message =
+        let (disposition, requeues_lost_message) = self.update(conn, |connection| {
+            let requeues_lost_message =
                 connection.requeues_lost_message(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
-                // Leave out deliveries that were lost with an earlier leader: this one does not
-                // know them.
+                // Leave out deliveries that were lost with an earlier leader, because the current
+                // leader does not know them.
                 settle.tags.retain(|tag| *tag != DeliveryTag::LOST);
                 connection.tags.on_settle(settle);
             }
+            connection.has_reported |= is_report(&request);
 
-            // In normal operation, record the request and send it at once.
-            if connection.phase == Phase::Active && !is_handover {
-                connection.has_reported |= is_report(&request);
-                return Some(connection.send(id, request));
-            }
-
-            // Send a report if the connection is restored, and discard it otherwise. It need not be
-            // held, because `has_reported` makes the restoration ask the session to repeat it.
-            if is_report(&request) {
-                connection.has_reported = true;
-                let is_restored =
-                    matches!(connection.phase, Phase::Active | Phase::Delayed | Phase::Releasing);
-                return is_restored.then_some((id, request));
-            }
-
-            // Any other request cannot be sent now: drop it, answer it here, or hold it.
-            if connection.phase == Phase::Failed {
-                is_dropped = is_unconfirmed(&request, &connection.client.routing);
-            } else if let Some(id) = id
-                && connection.is_idle_barrier(&request)
-            {
-                // A ping that waits for no held request needs no leader.
-                host.reply(conn, id, Reply::Done);
+            let disposition = if connection.phase == Phase::Active && !is_handover {
+                Disposition::Send(connection.send(id, request))
             } else {
-                becomes_urgent = connection.phase == Phase::Waiting && is_urgent(id, &request);
-                connection.hold(id, request);
-            }
-            None
+                Self::on_request_during_failover(connection, conn, (id, request), worker)
+            };
+            (disposition, requeues_lost_message)
         })?;
 
         if requeues_lost_message {
-            self.close_after_requeue(conn, host);
+            // The client would wait forever for the redelivery of a message that no longer exists.
+            self.close_after_requeue(conn, worker);
         }
-        if to_send.is_none() {
-            // The client waits for the held request, so restore this connection before the others.
-            if becomes_urgent {
+        match disposition {
+            Disposition::Send(request) => return Some(request),
+            Disposition::HeldUrgently => {
                 self.urgent.insert(conn);
             }
-            if is_dropped {
-                self.count_dropped(conn, 1, "their connection is being closed");
+            Disposition::MessageLost => {
+                self.count_dropped(conn, 1, "their connection is being closed")
             }
-            self.update_suspension(conn, host);
+            Disposition::Held | Disposition::Answered | Disposition::Discarded => {}
         }
-        to_send
+        self.update_suspension(conn, worker);
+        None
+    }
+
+    /// Handles a request that arrives during a handover, or while its connection is not active.
+    fn on_request_during_failover(
+        connection: &mut ResumableConnection,
+        conn: ConnId,
+        (id, request): NumberedRequest,
+        worker: &mut dyn WorkerSink,
+    ) -> Disposition {
+        // A report, which tells the brokers who the client is, need not be held: `has_reported`
+        // makes the restoration ask the session to repeat it.
+        if is_report(&request) {
+            let is_restored =
+                matches!(connection.phase, Phase::Active | Phase::Delayed | Phase::Releasing);
+            return if is_restored {
+                Disposition::Send((id, request))
+            } else {
+                Disposition::Discarded
+            };
+        }
+        if connection.phase == Phase::Failed {
+            let is_lost = is_unconfirmed(&request, &connection.client.routing);
+            return if is_lost { Disposition::MessageLost } else { Disposition::Discarded };
+        }
+        // A ping that waits for no held request needs no leader.
+        if let Some(id) = id
+            && connection.is_idle_barrier(&request)
+        {
+            worker.reply(conn, id, Reply::Done);
+            return Disposition::Answered;
+        }
+
+        let becomes_urgent = connection.phase == Phase::Waiting && is_urgent(id, &request);
+        connection.hold(id, request);
+        if becomes_urgent { Disposition::HeldUrgently } else { Disposition::Held }
     }
 
     /// Stops or resumes the reading of a connection, according to its held requests.
-    fn update_suspension(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
+    fn update_suspension(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
         let Some(connection) = self.connections.get_mut(&conn) else {
             debug_assert!(false, "the caller has just updated this connection");
             return;
@@ -475,7 +502,7 @@ impl Resumption {
         // Above the total limit, a single held request stops a connection.
         let limit = if self.queued_bytes < ALL_QUEUED_BYTES_MAX { QUEUED_BYTES_MAX } else { 1 };
         connection.is_full = connection.queued_bytes >= limit;
-        host.suspend_requests(conn, connection.is_full || connection.is_suspended);
+        worker.suspend_requests(conn, connection.is_full || connection.is_suspended);
     }
 
     /// Records whether a client reads slowly. Returns `true` if the brokers must be told now.
@@ -490,62 +517,85 @@ impl Resumption {
     /// continues to wait under another id.
     /// The result tells the caller when to disconnect it from the current brokers, and which
     /// requests to send before that.
-    pub(crate) fn close(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Departure {
+    pub(crate) fn close(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        worker: &mut dyn WorkerSink,
+    ) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
 
-        let is_active = connection.phase == Phase::Active;
-        if is_active {
-            // An active connection holds requests only during a handover. Keep them for the next
-            // leader if possible, because the current one may no longer store their effects.
-            // Otherwise send them to the current one before the disconnect.
-            let is_planned = true;
-            let holds_requests = connection.queued_bytes > 0;
-            let needs_next_leader = holds_requests && connection.close();
-            let can_wait =
-                needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
-            if !can_wait {
-                return Departure::After(connection.take_held().collect());
-            }
-            connection.deadline = Some(now.instant + WAIT_MAX);
+        if connection.phase == Phase::Active {
+            return self.close_active(now, connection, worker);
         }
 
         // A connection without a deadline does not wait for a leader, so it disconnects at once.
         let Some(deadline) = connection.deadline else { return Departure::After(Vec::new()) };
-        // `close` keeps only the requests that outlive the session. A second call is harmless.
+        // `close` keeps only the requests that outlive the session.
         let needs_next_leader = connection.close();
         if !needs_next_leader {
             return Departure::After(Vec::new());
         }
 
-        // The progress of the restoration decides which held requests the current brokers get:
-        // none, only the settlements, or all.
-        let settlements = match connection.phase {
+        match connection.phase {
+            // No brokers have the session yet, so all held requests must wait.
             Phase::Waiting
             | Phase::LoggingIn { .. }
             | Phase::SelectingTenant { .. }
-            | Phase::Attaching { is_sent: false } => Vec::new(),
-            // Send the settlements now, while the restored consumers exist. Keep the last messages,
-            // because after a disconnect nobody would get the replies that report their loss.
-            Phase::Attaching { is_sent: true }
-            | Phase::LimitingPrefetch(_)
-            | Phase::Subscribing(_)
-            | Phase::Delayed
-            | Phase::Releasing
-                if connection.holds_last_messages() =>
-            {
-                connection.take_settlements()
+            | Phase::Attaching { is_sent: false } => {
+                self.wait_under_new_id(connection, deadline, worker);
+                Departure::After(Vec::new())
             }
+            // The current brokers have been sent the session, so they can take its requests.
             Phase::Attaching { is_sent: true }
             | Phase::LimitingPrefetch(_)
             | Phase::Subscribing(_)
             | Phase::Delayed
-            | Phase::Releasing
-            | Phase::Active
-            | Phase::Failed => return Departure::After(connection.take_held().collect()),
-        };
+            | Phase::Releasing => {
+                if !connection.holds_last_messages() {
+                    return Departure::After(connection.take_held().collect());
+                }
+                // Send the settlements now, while the restored consumers exist. Keep the last
+                // messages, because after a disconnect nobody would get the replies that report
+                // their loss.
+                let settlements = connection.take_settlements();
+                self.wait_under_new_id(connection, deadline, worker);
+                Departure::After(settlements)
+            }
+            Phase::Active | Phase::Failed => Departure::After(connection.take_held().collect()),
+        }
+    }
 
-        self.wait_under_new_id(connection, deadline, host);
-        if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
+    /// Does the work of [`Self::close`] for a connection that still has its leader.
+    ///
+    /// Such a connection holds requests only during a handover. They are kept for the next leader
+    /// if possible, because the current one may no longer store their effects. Otherwise the
+    /// current one gets them before the disconnect.
+    fn close_active(
+        &mut self,
+        now: Now,
+        mut connection: Box<ResumableConnection>,
+        worker: &mut dyn WorkerSink,
+    ) -> Departure {
+        let is_planned = true;
+        let holds_requests = connection.queued_bytes > 0;
+        // `close` discards the held requests that end with the session.
+        let needs_next_leader = holds_requests && connection.close();
+        let can_wait = needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
+        if !can_wait {
+            return Departure::After(connection.take_held().collect());
+        }
+
+        // The interruption has added the requests in flight to the held ones, so filter them again.
+        let still_needs_next_leader = connection.close();
+        if !still_needs_next_leader {
+            return Departure::After(Vec::new());
+        }
+
+        let deadline = now.instant + WAIT_MAX;
+        connection.deadline = Some(deadline);
+        self.wait_under_new_id(connection, deadline, worker);
+        Departure::WithBrokers
     }
 
     /// Lets the held requests of a closed connection wait for a leader until `deadline`. The
@@ -554,13 +604,13 @@ impl Resumption {
         &mut self,
         mut connection: Box<ResumableConnection>,
         deadline: Instant,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         connection.phase = Phase::Waiting;
         connection.generation = None;
         connection.forget_sent();
 
-        let new_conn = host.reserve();
+        let new_conn = worker.reserve();
         self.insert(new_conn, connection);
         self.waiting.insert((deadline, new_conn));
         self.urgent.insert(new_conn);
@@ -580,7 +630,7 @@ impl Resumption {
 
     /// Releases the held requests of restored connections whose [`RELEASE_DELAY`] is over. If no
     /// brokers are available, also closes the connections that have waited too long for a leader.
-    pub(crate) fn on_timeout(&mut self, now: Now, is_available: bool, host: &mut dyn WorkerSink) {
+    pub(crate) fn on_timeout(&mut self, now: Now, is_available: bool, worker: &mut dyn WorkerSink) {
         self.unix_ms = now.unix_ms;
         while let Some((_, conn)) = self.delayed.pop_front_if(|(at, _)| *at <= now.instant) {
             if let Some(connection) = self.connections.get_mut(&conn)
@@ -600,7 +650,7 @@ impl Resumption {
             if expires_at > now.instant {
                 break;
             }
-            self.fail(conn, ("no leader was available in time", Notice::BrokerClosed), host);
+            self.fail(conn, ("no leader was available in time", Notice::BrokerClosed), worker);
         }
     }
 
@@ -622,7 +672,7 @@ impl Resumption {
     pub(crate) fn next_step(
         &mut self,
         now: Now,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Option<(ConnId, ResumeStep)> {
         // Corrections go first. They acknowledge redeliveries that were hidden from the client.
         if let Some((conn, request)) = self.corrections.pop_front() {
@@ -630,9 +680,11 @@ impl Resumption {
         }
         let Some(&conn) = self.ready.front() else { return self.start_next_restoration() };
 
-        // The connection stays at the front until it has no further request for now.
+        // An entry of `ready` can be outdated. Check that first, because `next_request` advances
+        // the phase.
         let was_restored_or_removed =
             self.connections.get(&conn).is_none_or(|connection| connection.phase == Phase::Active);
+        // The connection stays at the front until it has no further request for now.
         let next = self.update(conn, ResumableConnection::next_request);
         if let Some(Ok(Some(request))) = next {
             return Some((conn, ResumeStep::Request(request)));
@@ -640,13 +692,13 @@ impl Resumption {
 
         self.ready.pop_front();
         if let Some(Err(failure)) = next {
-            self.fail(conn, failure, host);
+            self.fail(conn, failure, worker);
             return None;
         }
         if was_restored_or_removed {
             return None;
         }
-        self.after_last_request(now, conn, host)
+        self.after_last_request(now, conn, worker)
     }
 
     /// Starts to restore an urgent connection, or else the one that has waited longest.
@@ -672,7 +724,7 @@ impl Resumption {
         &mut self,
         now: Now,
         conn: ConnId,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Option<(ConnId, ResumeStep)> {
         let connection = self.connections.get(&conn)?;
         let phase = connection.phase;
@@ -687,22 +739,44 @@ impl Resumption {
             // Ask the session to repeat its report only now, after its subscriptions are restored,
             // so that restoring them causes no client events.
             if connection.has_reported {
-                pass_on(conn, connection.is_closed, Output::Notice(Notice::ReportClient), host);
+                pass_on(conn, connection.is_closed, Output::Notice(Notice::ReportClient), worker);
             }
             self.delayed.push_back((now.instant + RELEASE_DELAY, conn));
         } else if phase == Phase::Active {
             // The restoration is complete. If the deliveries were paused, tell the new brokers.
             self.stats.resumed += 1;
-            self.update_suspension(conn, host);
+            self.update_suspension(conn, worker);
             return is_paused.then_some((conn, ResumeStep::Pause));
         }
         None
     }
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
-    fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn WorkerSink) {
-        // Count and log an undelivered message of a closed connection, because no client is left to
-        // learn of the loss.
+    fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, worker: &mut dyn WorkerSink) {
+        self.count_if_undelivered(conn, id, &reply);
+
+        let result = self.update(conn, |connection| {
+            let old_phase = connection.phase;
+            let is_closed = connection.is_closed;
+            let awaited_last_message = connection.awaits_last_message();
+            connection
+                .on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, worker))?;
+            let has_progressed = connection.phase != old_phase
+                || (awaited_last_message && !connection.awaits_last_message());
+            Ok(has_progressed)
+        });
+        match result {
+            // The restoration has progressed, so the connection may have a next step.
+            Some(Ok(true)) => self.ready.push_back(conn),
+            Some(Err(failure)) => self.fail(conn, failure, worker),
+            Some(Ok(false)) | None => {}
+        }
+    }
+
+    /// Counts and logs a last message that its reply shows to be undelivered. Its connection is
+    /// closed, so no client is left to learn of the loss.
+    #[inline]
+    fn count_if_undelivered(&mut self, conn: ConnId, id: RequestId, reply: &Reply) {
         let is_undelivered = matches!(
             reply,
             Reply::Error(_) | Reply::Published(broker_api::Published { matched: 0, .. })
@@ -722,22 +796,6 @@ impl Resumption {
                 );
             }
         }
-
-        let result = self.update(conn, |connection| {
-            let phase = connection.phase;
-            let is_closed = connection.is_closed;
-            let was_waiting = connection.awaits_last_message();
-            connection.on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, host))?;
-            let has_progressed =
-                connection.phase != phase || (was_waiting && !connection.awaits_last_message());
-            Ok(has_progressed)
-        });
-        match result {
-            // The restoration has progressed, so the connection may have a next step.
-            Some(Ok(true)) => self.ready.push_back(conn),
-            Some(Err(failure)) => self.fail(conn, failure, host),
-            Some(Ok(false)) | None => {}
-        }
     }
 
     /// Returns the approximate memory in bytes.
@@ -752,8 +810,8 @@ impl Resumption {
 
 /// Sends output to the session of a connection, if it still has one.
 #[inline]
-fn pass_on(conn: ConnId, is_closed: bool, output: Output, host: &mut dyn WorkerSink) {
+fn pass_on(conn: ConnId, is_closed: bool, output: Output, worker: &mut dyn WorkerSink) {
     if !is_closed {
-        output.send(conn, host);
+        output.send(conn, worker);
     }
 }

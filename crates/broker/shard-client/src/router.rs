@@ -46,10 +46,10 @@ use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::HandoverStep;
 use crate::gateway::{Gateway, GatewayStats};
-use crate::host::{Output, WorkerSink};
 use crate::placements::Placements;
 use crate::push_subjects::SubscriptionIndex;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
+use crate::worker::{Output, WorkerSink};
 
 /// The memory of all waiting requests above which the worker reads no more clients.
 const CONGESTED_BYTES: usize = 256 << 20;
@@ -78,7 +78,7 @@ pub struct ShardRouterStats {
 /// One worker's way to all shards.
 #[derive(Debug)]
 pub struct ShardRouter {
-    worker: u16,
+    worker_index: u16,
     paths: ShardPaths,
     connections: Connections,
     /// The connection that stands for each local client, by the client's shard and id.
@@ -120,10 +120,13 @@ pub struct ShardRouter {
 
 impl ShardRouter {
     /// Creates a router that knows only shard 0 so far.
-    pub fn new(worker: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(worker_index: u16, dispatcher: SlotDispatcher, budget: Arc<MemoryBudget>) -> Self {
         Self {
-            worker,
-            paths: ShardPaths::new(worker, Gateway::new(worker, dispatcher, budget.clone())),
+            worker_index,
+            paths: ShardPaths::new(
+                worker_index,
+                Gateway::new(worker_index, dispatcher, budget.clone()),
+            ),
             connections: Connections::default(),
             proxies: HashMap::new(),
             placements: Placements::default(),
@@ -151,7 +154,7 @@ impl ShardRouter {
 
     /// Adds a data shard, before its host opens. A known shard is ignored.
     pub fn add_shard(&mut self, shard: ShardId, dispatcher: SlotDispatcher) {
-        let gateway = Gateway::new(self.worker, dispatcher, self.budget.clone());
+        let gateway = Gateway::new(self.worker_index, dispatcher, self.budget.clone());
         self.paths.add(shard, gateway.for_shard(shard, self.paths.meta()));
     }
 
@@ -247,10 +250,10 @@ impl ShardRouter {
         shard: ShardId,
         round: u64,
         is_leader: bool,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let cx = &mut Context { now, host };
-        self.call(cx, shard, |gateway, host| gateway.on_confirmed(round, is_leader, host));
+        let cx = &mut Context { now, worker };
+        self.call(cx, shard, |gateway, worker| gateway.on_confirmed(round, is_leader, worker));
     }
 
     /// See [`Gateway::needs_shard_conn`].
@@ -320,15 +323,15 @@ impl ShardRouter {
         now: Now,
         shard_conn: ShardConnectionId,
         bytes: &[u8],
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let cx = &mut Context { now, host };
+        let cx = &mut Context { now, worker };
         if shard_conn.is_direct() {
             self.receive_from_peer(cx, shard_conn, bytes);
             return self.handle_events(cx);
         }
-        self.call(cx, shard_conn.shard(), |gateway, host| {
-            gateway.receive(now, shard_conn, bytes, host)
+        self.call(cx, shard_conn.shard(), |gateway, worker| {
+            gateway.receive(now, shard_conn, bytes, worker)
         });
     }
 
@@ -401,23 +404,29 @@ impl ShardRouter {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let cx = &mut Context { now, host };
+        let cx = &mut Context { now, worker };
         self.submit(cx, conn, OutgoingRequest::new(id, request));
         self.handle_events(cx);
     }
 
     /// Pauses or resumes the deliveries to a connection that can wait, on all its shards.
-    pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn WorkerSink) {
+    pub fn set_paused(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        paused: bool,
+        worker: &mut dyn WorkerSink,
+    ) {
         // The connection can have been refused or removed.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.is_paused = paused;
 
-        let cx = &mut Context { now, host };
+        let cx = &mut Context { now, worker };
         for attachment in &connection.attachments {
-            self.paths.call(cx, attachment.shard, |gateway, host| {
-                gateway.set_paused(now, conn, paused, host);
+            self.paths.call(cx, attachment.shard, |gateway, worker| {
+                gateway.set_paused(now, conn, paused, worker);
             });
         }
         if paused {
@@ -428,8 +437,8 @@ impl ShardRouter {
     }
 
     /// Removes a connection after its last request, also after [`broker_api::Notice::BrokerClosed`].
-    pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) {
-        let cx = &mut Context { now, host };
+    pub fn disconnect(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
+        let cx = &mut Context { now, worker };
         if !self.keep_closed(cx, conn) {
             self.remove(cx, conn);
         }
@@ -443,10 +452,10 @@ impl ShardRouter {
         now: Now,
         owner: (ShardId, ConnId),
         login: Login,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        self.close_proxy(now, owner, host);
-        let conn = host.reserve();
+        self.close_proxy(now, owner, worker);
+        let conn = worker.reserve();
         let mut connection = Connection::proxy(login);
         // The publishes of a local client pass the home first, wherever that is.
         connection.routing.publishes_directly = owner.0 == connection.home();
@@ -463,19 +472,19 @@ impl ShardRouter {
         owner: (ShardId, ConnId),
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         if let Some(conn) = self.proxies.get(&owner).copied() {
-            self.request(now, conn, id, request, host);
+            self.request(now, conn, id, request, worker);
         }
     }
 
     /// Ends the proxy of a local client, if it has one.
-    pub fn close_proxy(&mut self, now: Now, owner: (ShardId, ConnId), host: &mut dyn WorkerSink) {
+    pub fn close_proxy(&mut self, now: Now, owner: (ShardId, ConnId), worker: &mut dyn WorkerSink) {
         if let Some(conn) = self.proxies.remove(&owner) {
-            self.disconnect(now, conn, host);
+            self.disconnect(now, conn, worker);
             self.paths.owners.remove(&conn);
-            host.release(conn);
+            worker.release(conn);
         }
     }
 
@@ -485,10 +494,10 @@ impl ShardRouter {
         now: Now,
         shard: ShardId,
         event: (TenantId, BrokerEvent),
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        self.call(&mut Context { now, host }, shard, |gateway, host| {
-            gateway.on_event(now, event, host)
+        self.call(&mut Context { now, worker }, shard, |gateway, worker| {
+            gateway.on_event(now, event, worker)
         });
     }
 
@@ -500,10 +509,10 @@ impl ShardRouter {
         shard: ShardId,
         conn: ConnId,
         output: Output,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        self.call(&mut Context { now, host }, shard, |gateway, host| {
-            gateway.forward(conn, output, host)
+        self.call(&mut Context { now, worker }, shard, |gateway, worker| {
+            gateway.forward(conn, output, worker)
         });
     }
 
@@ -564,8 +573,8 @@ impl ShardRouter {
     }
 
     /// See [`Gateway::end_batch`].
-    pub fn end_batch(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        self.call_all(&mut Context { now, host }, |gateway, host| gateway.end_batch(host));
+    pub fn end_batch(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        self.call_all(&mut Context { now, worker }, |gateway, worker| gateway.end_batch(worker));
     }
 
     /// Returns the time at which [`ShardRouter::on_timeout`] must be called.
@@ -574,10 +583,10 @@ impl ShardRouter {
     }
 
     /// Runs the timers of the local brokers that are due.
-    pub fn on_timeout(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        self.call_all(&mut Context { now, host }, |gateway, host| {
+    pub fn on_timeout(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        self.call_all(&mut Context { now, worker }, |gateway, worker| {
             if gateway.broker_deadline().is_some_and(|deadline| deadline <= now.instant) {
-                gateway.on_timeout(now, host);
+                gateway.on_timeout(now, worker);
             }
         });
     }
@@ -588,13 +597,13 @@ impl ShardRouter {
     }
 
     /// Gives a remote connection of the next shard a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) -> bool {
-        let cx = &mut Context { now, host };
+    pub fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) -> bool {
+        let cx = &mut Context { now, worker };
         let mut has_run = false;
         for _ in 0..self.paths.len() {
             self.turn = (self.turn + 1) % self.paths.len();
             has_run =
-                self.paths.call_at(cx, self.turn, |gateway, host| gateway.run_turn(now, host));
+                self.paths.call_at(cx, self.turn, |gateway, worker| gateway.run_turn(now, worker));
             if has_run {
                 break;
             }
@@ -605,8 +614,8 @@ impl ShardRouter {
 
     /// Ends an iteration: sends the requests that have waited, keeps the shard channels open, and
     /// polls the gateways. Pass the bytes that have arrived to [`ShardRouter::receive`] first.
-    pub fn poll(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        let cx = &mut Context { now, host };
+    pub fn poll(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        let cx = &mut Context { now, worker };
         self.poll_closing(cx);
         self.poll_direct(cx);
         self.poll_at = None;
@@ -616,7 +625,7 @@ impl ShardRouter {
         self.run_timers(cx);
         self.handle_events(cx);
         self.charge();
-        self.call_all(cx, |gateway, host| gateway.poll(now, host));
+        self.call_all(cx, |gateway, worker| gateway.poll(now, worker));
     }
 
     /// Asks for another poll at this time, or earlier.
@@ -648,16 +657,16 @@ impl ShardRouter {
 
     /// Runs the timers, some turns and [`ShardRouter::poll`], for a caller that needs no time
     /// limits.
-    pub fn step(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        self.on_timeout(now, host);
+    pub fn step(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        self.on_timeout(now, worker);
         self.begin_batch();
         for _ in 0..TURNS_PER_STEP {
-            if !self.run_turn(now, host) {
+            if !self.run_turn(now, worker) {
                 break;
             }
         }
-        self.end_batch(now, host);
-        self.poll(now, host);
+        self.end_batch(now, worker);
+        self.poll(now, worker);
     }
 
     /// Returns `true` if another iteration must follow without waiting.

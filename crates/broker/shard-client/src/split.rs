@@ -180,7 +180,7 @@ pub(crate) fn merge_tail(
 ) -> Option<Reply> {
     let mut messages = Vec::new();
     let mut next_offsets = Vec::new();
-    let mut is_complete = true;
+    let mut have_all_answered = true;
     for (shard, reply) in replies {
         if let Reply::TailBatch(batch) = reply {
             let is_on_shard = |position: &PartitionOffset| {
@@ -190,7 +190,7 @@ pub(crate) fn merge_tail(
             messages.extend(batch.messages);
         } else if is_moved_or_unavailable(&reply) || matches!(reply, Reply::Done) {
             // `Done` is the reply of a part that was told to stop waiting.
-            is_complete = false;
+            have_all_answered = false;
         } else {
             return Some(reply);
         }
@@ -204,7 +204,7 @@ pub(crate) fn merge_tail(
             return None;
         }
         add_unanswered_offsets(&mut next_offsets, positions, tail.known_partitions, shards.len());
-    } else if is_complete {
+    } else if have_all_answered {
         next_offsets.sort_unstable_by_key(|position| position.partition);
     } else {
         return None;

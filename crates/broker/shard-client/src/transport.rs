@@ -250,6 +250,7 @@ impl FrameTransport {
             error,
             was_open: self.is_open,
             connections,
+            // The other node supplies `confirmed`, and a faulty one can confirm too many.
             dropped_messages: self.live.queued.saturating_sub(self.live.confirmed),
         }
     }

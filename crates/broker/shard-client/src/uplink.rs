@@ -22,10 +22,10 @@ use crate::frame::{
     VERSION, request_cost,
 };
 use crate::framing::{FrameReader, Target, decode, write_frame};
-use crate::host::WorkerSink;
 use crate::messages::{ReceivedMessages, mark_publisher_as_remote};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
+use crate::worker::WorkerSink;
 
 /// The number of election timeouts of silence after which a broker node ends its shard connection.
 /// A stalled leader keeps its epoch for as long (ADR 118).
@@ -35,7 +35,7 @@ const SILENT_TIMEOUTS: u32 = 8;
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(crate) transport: FrameTransport,
-    worker: u16,
+    worker_index: u16,
     connections: HashMap<ConnId, UplinkConnection>,
     /// The cost of the requests for which the shard connection has not got its credit back.
     spent_credit: usize,
@@ -65,7 +65,7 @@ impl Uplink {
         leader: &str,
         now: Instant,
         election_timeout: Duration,
-        worker: u16,
+        worker_index: u16,
         budget: Arc<MemoryBudget>,
     ) -> Self {
         let mut transport =
@@ -73,7 +73,7 @@ impl Uplink {
         transport.send(Target::SHARD_CONNECTION, &ToLeader::Hello { version: VERSION });
         Self {
             transport,
-            worker,
+            worker_index,
             connections: HashMap::new(),
             spent_credit: 0,
             messages: ReceivedMessages::default(),
@@ -98,18 +98,20 @@ impl Uplink {
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> bool {
-        let Some(linked) =
+        let Some(connection) =
             self.connections.get_mut(&conn).filter(|connection| !connection.has_failed)
         else {
             return false;
         };
 
+        // A live message is one whose sender waits for no acknowledgement. Nobody repeats it, so
+        // the transport counts it to report its loss if the shard connection ends.
         let is_live = is_unacknowledged(&request);
         let frame = ToLeader::Request(id, request);
         let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
-            self.fail(conn, &"a request exceeds the size limit of a frame", host);
+            self.fail(conn, &"a request exceeds the size limit of a frame", worker);
             return false;
         };
         if is_live {
@@ -118,11 +120,11 @@ impl Uplink {
 
         // `spent_credit` is the cost of the requests for which the leader has not returned credit
         // yet.
-        let had_credit = linked.spent_credit < CONNECTION_WINDOW;
-        linked.spent_credit += request_cost(bytes);
+        let had_credit = connection.spent_credit < CONNECTION_WINDOW;
+        connection.spent_credit += request_cost(bytes);
         self.spent_credit += request_cost(bytes);
-        if had_credit && linked.spent_credit >= CONNECTION_WINDOW {
-            host.suspend_requests(conn, true);
+        if had_credit && connection.spent_credit >= CONNECTION_WINDOW {
+            worker.suspend_requests(conn, true);
         }
         true
     }
@@ -140,7 +142,7 @@ impl Uplink {
     }
 
     /// Closes one connection, because a frame of it cannot cross the shard connection.
-    fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display, host: &mut dyn WorkerSink) {
+    fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display, worker: &mut dyn WorkerSink) {
         if let Some(linked) = self.connections.get_mut(&conn)
             && !linked.has_failed
         {
@@ -148,7 +150,7 @@ impl Uplink {
             tracing::warn!(
                 "closing a client connection that uses the shard connection to the leader: {cause}"
             );
-            host.notice(conn, Notice::BrokerClosed);
+            worker.notice(conn, Notice::BrokerClosed);
         }
     }
 
@@ -157,11 +159,11 @@ impl Uplink {
         &mut self,
         now: Instant,
         mut input: &[u8],
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         while let Some((target, body)) = self.transport.read(now, &mut input)? {
             match target {
-                Target::SHARD_CONNECTION => self.on_shard_conn_frame(decode(body)?, host)?,
+                Target::SHARD_CONNECTION => self.on_shard_conn_frame(decode(body)?, worker)?,
                 Target::MESSAGE => {
                     let bytes = body.len();
                     // Store the message for the deliveries that refer to it by number. Store `None`
@@ -177,10 +179,10 @@ impl Uplink {
                     // The bodies of these frames form a second stream of frames.
                     let mut chunk = &*body;
                     while let Some((target, body)) = self.bulk.next(&mut chunk)? {
-                        self.on_connection_frame(target.conn(self.worker), body, host)?;
+                        self.on_connection_frame(target.conn(self.worker_index), body, worker)?;
                     }
                 }
-                target => self.on_connection_frame(target.conn(self.worker), body, host)?,
+                target => self.on_connection_frame(target.conn(self.worker_index), body, worker)?,
             }
         }
         Ok(())
@@ -190,7 +192,7 @@ impl Uplink {
     fn on_shard_conn_frame(
         &mut self,
         frame: FromLeader,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         match frame {
             FromLeader::Welcome { epoch: _ } => self.transport.is_open = true,
@@ -202,15 +204,17 @@ impl Uplink {
                     is_in_use || has_quota
                 });
             }
+            // The amount comes from another node, and a faulty one can return more than was spent.
             FromLeader::Credit(cost) => self.spent_credit = self.spent_credit.saturating_sub(cost),
             FromLeader::Deliveries(receivers) => {
-                receivers.into_iter().for_each(|receiver| self.deliver(receiver, host));
+                receivers.into_iter().for_each(|receiver| self.deliver(receiver, worker));
             }
             FromLeader::Handover(step) => self.handover = Some(step),
             FromLeader::Forget(count) => self.messages.forget(count)?,
             FromLeader::Describe(query, targets) => {
-                let describe =
-                    |target: Target| Some((target, host.describe(target.conn(self.worker))?));
+                let describe = |target: Target| {
+                    Some((target, worker.describe(target.conn(self.worker_index))?))
+                };
                 let details = targets.into_iter().filter_map(describe).collect();
                 self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Described(query, details));
             }
@@ -229,11 +233,11 @@ impl Uplink {
         Ok(())
     }
 
-    fn deliver(&mut self, receiver: Receiver, host: &mut dyn WorkerSink) {
-        let conn = receiver.target().conn(self.worker);
+    fn deliver(&mut self, receiver: Receiver, worker: &mut dyn WorkerSink) {
+        let conn = receiver.target().conn(self.worker_index);
         match self.messages.get(receiver.message_number()) {
-            Some(message) => host.deliver(conn, receiver.into_delivery(message.clone())),
-            None => self.fail(conn, &"a message for it cannot be decoded", host),
+            Some(message) => worker.deliver(conn, receiver.into_delivery(message.clone())),
+            None => self.fail(conn, &"a message for it cannot be decoded", worker),
         }
     }
 
@@ -243,45 +247,46 @@ impl Uplink {
         &mut self,
         conn: ConnId,
         body: Cow<'_, [u8]>,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         // Ignore the frame if its connection has closed while it was in flight.
-        let Some(linked) = self.connections.get_mut(&conn) else { return Ok(()) };
+        let Some(connection) = self.connections.get_mut(&conn) else { return Ok(()) };
         let frame = match decode(body) {
             Ok(frame) => frame,
             Err(error) => {
-                self.fail(conn, &error, host);
+                self.fail(conn, &error, worker);
                 return Ok(());
             }
         };
 
         match frame {
-            FromLeader::Reply(id, reply) => host.reply(conn, id, reply),
-            FromLeader::Notice(notice) => host.notice(conn, notice),
+            FromLeader::Reply(id, reply) => worker.reply(conn, id, reply),
+            FromLeader::Notice(notice) => worker.notice(conn, notice),
             FromLeader::Delivery(mut delivery) => {
                 if let Some(message) = Arc::get_mut(&mut delivery.message) {
                     mark_publisher_as_remote(message);
                 }
-                host.deliver(conn, delivery);
+                worker.deliver(conn, delivery);
             }
             FromLeader::Credit(cost) => {
                 // Resume the client's requests if this credit brings it back within its window.
-                let had_credit = linked.spent_credit < CONNECTION_WINDOW;
-                linked.spent_credit = linked.spent_credit.saturating_sub(cost);
-                if !had_credit && linked.spent_credit < CONNECTION_WINDOW {
-                    host.suspend_requests(conn, false);
+                let had_credit = connection.spent_credit < CONNECTION_WINDOW;
+                // Saturate, because a faulty leader can return more than was spent.
+                connection.spent_credit = connection.spent_credit.saturating_sub(cost);
+                if !had_credit && connection.spent_credit < CONNECTION_WINDOW {
+                    worker.suspend_requests(conn, false);
                 }
             }
-            FromLeader::Refused => host.on_refused(conn),
-            FromLeader::RateLimit(limits) => host.set_rate_limit(conn, &limits),
+            FromLeader::Refused => worker.on_refused(conn),
+            FromLeader::RateLimit(limits) => worker.set_rate_limit(conn, &limits),
             FromLeader::Tenant(tenant, quota) => {
-                linked.tenant = tenant;
+                connection.tenant = tenant;
                 let create = || Arc::new(MemoryAccount::new(self.budget.clone()));
                 let account = self.accounts.entry(tenant).or_insert_with(create);
                 account.set_quota(quota.unwrap_or(u64::MAX));
             }
-            FromLeader::Pace => host.pace(conn),
-            FromLeader::Overflow => host.on_overflow(conn),
+            FromLeader::Pace => worker.pace(conn),
+            FromLeader::Overflow => worker.on_overflow(conn),
 
             FromLeader::Welcome { .. }
             | FromLeader::KeepAlive

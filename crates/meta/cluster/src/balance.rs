@@ -1,4 +1,9 @@
 //! The decisions of the Meta leader about data shards. They depend only on the table and the view.
+//!
+//! The Meta leader is the leader of shard 0. The table has a plan for each data shard, which names
+//! the nodes that should have its replicas. The view is the reported state of the cluster. A node
+//! is eligible if it is healthy and can be given a replica, and a spare if it also has room for one
+//! and is not in the plan yet.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -240,34 +245,44 @@ impl<'a> Planner<'a> {
             return;
         }
 
-        // Keep failed nodes while a founded shard has no leader, because any might be a voter.
-        let is_founded = plan.founder.is_some();
-        let are_members_known = shard.leader.is_some() || !is_founded;
-        let is_leaving = |node: &str| self.table.leaving.iter().any(|name| name == node);
-        let stays = |node: &&String| {
-            !is_leaving(node)
-                && (self.eligible.contains(&node.as_str())
-                    || shard.has_voter(node)
-                    || !are_members_known)
-        };
-        let mut nodes: Vec<String> = plan.nodes.iter().filter(stays).cloned().collect();
-
-        while nodes.len() < self.replication_factor {
-            // Prefer a voter that is no longer in the plan, because it has the data already.
-            let mut voters = shard.members.iter().filter(|member| member.is_voter);
-            let unplanned_voter =
-                voters.find(|voter| !is_leaving(&voter.node) && !nodes.contains(&voter.node));
-            let replacement = match unplanned_voter {
-                Some(voter) => Some(&*voter.node),
-                None => self.best_spare(&nodes, &nodes, |node| self.fits(node, shard)),
-            };
-            let Some(node) = replacement else { break };
-            nodes.push(node.to_owned());
+        let mut nodes = plan.nodes.clone();
+        nodes.retain(|node| self.stays_in_plan(node, plan, shard));
+        while nodes.len() < self.replication_factor
+            && let Some(node) = self.next_planned_node(&nodes, shard)
+        {
+            nodes.push(node);
         }
 
+        // If no node can take the shard, it keeps its old plan.
         if !nodes.is_empty() {
             plan.nodes = nodes;
         }
+    }
+
+    fn is_leaving(&self, node: &str) -> bool {
+        self.table.leaving.iter().any(|name| name == node)
+    }
+
+    /// Returns `true` if a node is not leaving the cluster, and is eligible or may be a voter.
+    fn stays_in_plan(&self, node: &str, plan: &ShardPlan, shard: &ShardView) -> bool {
+        if self.is_leaving(node) {
+            return false;
+        }
+        // Once the Raft group is founded, only its leader knows the voters for sure.
+        let are_voters_unknown = plan.founder.is_some() && shard.leader.is_none();
+        self.eligible.contains(&node) || shard.has_voter(node) || are_voters_unknown
+    }
+
+    /// Chooses a node to add to the `planned` ones of a shard.
+    fn next_planned_node(&self, planned: &[String], shard: &ShardView) -> Option<String> {
+        // Prefer a voter that is no longer in the plan, because it has the data already.
+        for member in &shard.members {
+            if member.is_voter && !self.is_leaving(&member.node) && !planned.contains(&member.node)
+            {
+                return Some(member.node.clone());
+            }
+        }
+        self.best_spare(planned, planned, |node| self.fits(node, shard)).map(str::to_owned)
     }
 
     /// Gives lost replicas, and those of lost nodes, to spare nodes. A shard without a leader cannot
@@ -465,15 +480,18 @@ impl<'a> Planner<'a> {
             || replica_gap >= 2
             || (replica_gap == 1 && move_narrows_gap(size_gap, shard_size));
 
-        // Move for an even load only if the spread over the zones stays the same. A better spread,
-        // or a source that must give up its replicas, justifies a move by itself.
+        // Compare how many of the other replicas share a zone with the target and with the source.
+        let zone_peers = self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
+        let is_improvement = match zone_peers {
+            // The shard is spread better over the zones, which matters more than the load.
+            Ordering::Less => true,
+            Ordering::Equal => is_uneven,
+            Ordering::Greater => false,
+        };
+        // A node that is draining, or has no engine role, gives up its replicas in any case.
         let must_go =
             source_node.is_online && (source_node.is_draining || !source_node.roles.engine);
-        // `Less` means that fewer of the other replicas share a zone with the target than with the
-        // source, so that the spread improves.
-        let zone_peers = self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
-        let is_useful = must_go || zone_peers.is_lt() || (zone_peers.is_eq() && is_uneven);
-        if !is_useful {
+        if !is_improvement && !must_go {
             return None;
         }
 
@@ -482,6 +500,7 @@ impl<'a> Planner<'a> {
             zone_peers,
             source_has_space: !is_full,
             excess_replicas: Reverse(replica_gap),
+            // One node loses the size of the shard and the other gains it.
             remaining_gap: size_gap.abs_diff(2 * shard_size),
             moves_leader: shard.leader.as_ref() == Some(source),
             shard_bytes: shard.load.bytes,

@@ -33,19 +33,19 @@ async fn update<T>(
     let cluster_id = *state.dialer.cluster_id.get().ok_or(OperationError::NoLeader)?;
 
     let failed = |error| OperationError::Failed(format!("the list of shards: {error}"));
-    let mut before = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
-    let mut table = before.clone();
+    let mut old_table = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
+    let mut table = old_table.clone();
     // If this cluster was founded from a detached directory, the stored table still has the id of
     // the old cluster. Start the recovery of its shards under the new id.
     if table.cluster_id != cluster_id {
         table.recover(cluster_id);
     }
-    state.adopt_table(&before);
+    state.adopt_table(&old_table);
 
-    // The nodes can know a later version than the stored one if shard 0 has dropped entries, and
-    // would then ignore all changes. Raise the version of `before` to theirs. It then differs from
-    // `table`, which is therefore stored below with an even higher version.
-    before.version = before.version.max(state.table.borrow().version);
+    // If shard 0 has lost entries, the nodes can know a later version than the stored one, and
+    // would ignore every table below it. Continue from their version. That counts as a difference
+    // below, so the table is stored again with a higher one.
+    old_table.version = old_table.version.max(state.table.borrow().version);
 
     let view = state.publish_own_view();
     let mut planner = Planner::new(table, &view);
@@ -53,8 +53,8 @@ async fn update<T>(
     let output = change(&mut planner, &view).map_err(OperationError::Refused)?;
 
     let mut table = planner.table;
-    if table != before {
-        table.store(&*engine, &before).await.map_err(failed)?;
+    if table != old_table {
+        table.store(&*engine, &old_table).await.map_err(failed)?;
         for plan in table.shards.iter().filter(|plan| plan.version == table.version) {
             let nodes = plan.nodes.join(", ");
             tracing::info!(shard = plan.id, phase = ?plan.phase, "planned a shard on {nodes}");
@@ -90,57 +90,83 @@ impl Observation {
     }
 }
 
+/// What the balancer remembers from one round to the next.
+struct Balancer {
+    last_observation: Observation,
+    unchanged_since: Instant,
+    /// The recent transfers, by shard and new leader. None is repeated within `TRANSFER_INTERVAL`.
+    recent_transfers: BTreeMap<(u16, String), Instant>,
+}
+
+impl Balancer {
+    /// Updates the plans of the shards, and then moves at most one leader.
+    async fn run_round(&mut self, state: &NodeState) -> Result<(), OperationError> {
+        self.recent_transfers.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
+        let plan =
+            |planner: &mut Planner<'_>, view: &ClusterView| Ok(self.plan(state, planner, view));
+        let Some((shard, node)) = update(state, plan).await? else { return Ok(()) };
+
+        tracing::info!(shard, node, "moving the leader of a shard to balance the nodes");
+        let result = transfer(state, shard, Some(node.clone())).await;
+        self.unchanged_since = Instant::now();
+        self.recent_transfers.insert((shard, node), self.unchanged_since);
+        result
+    }
+
+    /// Edits the shard table, and returns a shard with its new leader if one should move.
+    fn plan(
+        &mut self,
+        state: &NodeState,
+        planner: &mut Planner<'_>,
+        view: &ClusterView,
+    ) -> Option<(u16, String)> {
+        self.observe(Observation::of(planner, view));
+        let is_quiet = self.unchanged_since.elapsed() >= QUIET_PERIOD;
+
+        planner.table.numbers.record(&view.nodes);
+        planner.repair();
+        // Delay new shards while a node is joining, so that it can get replicas of them.
+        if is_quiet || !is_node_joining(view) {
+            planner.grow(state.data_shards);
+        }
+        if !is_quiet {
+            return None;
+        }
+
+        if let Some(id) = self.last_observation.released_shard {
+            planner.remove_shard(id);
+        }
+        planner.move_replica();
+        let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
+        transfers.find(|transfer| !self.recent_transfers.contains_key(transfer))
+    }
+
+    /// Restarts the quiet period if the cluster has changed.
+    fn observe(&mut self, current: Observation) {
+        if self.last_observation != current {
+            self.last_observation = current;
+            self.unchanged_since = Instant::now();
+        }
+    }
+}
+
 /// Balances the shards whenever this node leads shard 0. Each round repairs the plans. Replicas and
 /// leaders are moved for balance only once the cluster has been unchanged for `QUIET_PERIOD`.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let mut seen = Observation::default();
-    let mut unchanged_since = Instant::now();
-    // The recent transfers, by shard and new leader. None is repeated within `TRANSFER_INTERVAL`.
-    let mut recent_transfers = BTreeMap::<(u16, String), Instant>::new();
+    let mut balancer = Balancer {
+        last_observation: Observation::default(),
+        unchanged_since: Instant::now(),
+        recent_transfers: BTreeMap::new(),
+    };
     let mut last_error = None;
     loop {
         state.pause(state.timing.retry() * 2).await;
         if state.leadership.borrow().is_none() {
-            unchanged_since = Instant::now();
+            balancer.unchanged_since = Instant::now();
             continue;
         }
-        recent_transfers.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
 
-        // This changes the table, and returns a shard with its new leader if one should move.
-        let decide = |planner: &mut Planner<'_>, view: &ClusterView| {
-            let current = Observation::of(planner, view);
-            if seen != current {
-                seen = current;
-                unchanged_since = Instant::now();
-            }
-            let is_quiet = unchanged_since.elapsed() >= QUIET_PERIOD;
-
-            planner.table.numbers.record(&view.nodes);
-            planner.repair();
-            // Delay new shards while a node is joining, so that it can get replicas of them.
-            if is_quiet || !is_node_joining(view) {
-                planner.grow(state.data_shards);
-            }
-
-            if !is_quiet {
-                return Ok(None);
-            }
-            if let Some(id) = seen.released_shard {
-                planner.remove_shard(id);
-            }
-            planner.move_replica();
-            let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
-            Ok(transfers.find(|transfer| !recent_transfers.contains_key(transfer)))
-        };
-
-        let mut result = update(&state, decide).await;
-        if let Ok(Some((shard, node))) = result.clone() {
-            tracing::info!(shard, node, "moving the leader of a shard to balance the nodes");
-            result = transfer(&state, shard, Some(node.clone())).await.map(|()| None);
-            unchanged_since = Instant::now();
-            recent_transfers.insert((shard, node), unchanged_since);
-        }
-
+        let result = balancer.run_round(&state).await;
         // An error that persists is logged only once.
         let error = result.err().filter(|error| *error != OperationError::NoLeader);
         if error != last_error
@@ -216,6 +242,7 @@ pub(crate) async fn evacuate(state: &NodeState, node: &str) -> OperationResult {
     let mark_leaving = |planner: &mut Planner<'_>, _: &ClusterView| {
         let has_successor = planner.eligible().iter().any(|other| *other != node);
         let table = &mut planner.table;
+        // A forming shard has no data yet, so it loses nothing with its only replica.
         let unreplicated =
             table.plans().find(|plan| plan.phase != Phase::Forming && plan.nodes == [node]);
         if !has_successor && let Some(plan) = unreplicated {

@@ -87,7 +87,8 @@ impl Drop for Following<'_> {
 async fn probe(state: Arc<NodeState>, address: String) {
     let mut view = state.view.subscribe();
     let mut stream = None;
-    // This holds a guard while the node at this address is the leader.
+    // This is `Some` while the node at this address is the leader. Dropping the guard discards the
+    // view that this leader has sent, so that the other tasks search again.
     let mut following = None::<Following<'_>>;
     let mut last_error = String::new();
     loop {

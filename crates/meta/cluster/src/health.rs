@@ -95,27 +95,32 @@ pub fn check_replicas(view: &ClusterView, name: &str) -> Result<(), String> {
             .to_owned());
     }
 
-    // The node's own `id`, `replica` and `is_in_sync` describe its replica of shard 0.
-    let has_storage = node.id.is_some();
-    let is_copying_shard_0 = has_storage && (node.replica == ReplicaRole::None || !node.is_in_sync);
-
-    // Also check the node's own report of each data shard, because the leader notices only after a
-    // lease that a replica has lost its data. Such a replica is missing or knows no members.
-    let has_lost_data =
-        |id| id != 0 && node.replica_of(id).is_none_or(|replica| replica.members.is_empty());
-    let is_behind = |(id, voters): &(u16, Vec<&ShardMember>)| {
-        voters.iter().any(|voter| voter.node == name && (!voter.is_in_sync || has_lost_data(*id)))
-    };
-    let lagging_shard = if is_copying_shard_0 {
-        Some(0)
-    } else {
-        voters_by_shard(view).find(is_behind).map(|(id, _)| id)
-    };
-
-    match lagging_shard {
+    match first_lagging_shard(view, node) {
         Some(shard) => Err(format!("this node's replica of shard {shard} is not in sync")),
         None => Ok(()),
     }
+}
+
+/// Returns the first shard whose replica on a node is missing or behind. A data shard counts only
+/// if the node is one of its voters.
+fn first_lagging_shard(view: &ClusterView, node: &NodeView) -> Option<u16> {
+    // The node's own `id`, `replica` and `is_in_sync` describe its replica of shard 0.
+    let has_storage = node.id.is_some();
+    if has_storage && (node.replica == ReplicaRole::None || !node.is_in_sync) {
+        return Some(0);
+    }
+
+    for (shard, voters) in voters_by_shard(view) {
+        // Also check the node's own report of a data shard, because the leader notices only after
+        // a lease that a replica has lost its data. Such a replica is missing or knows no members.
+        let has_lost_data =
+            shard != 0 && node.replica_of(shard).is_none_or(|replica| replica.members.is_empty());
+        let mut own_voters = voters.iter().filter(|voter| voter.node == node.name);
+        if own_voters.any(|voter| has_lost_data || !voter.is_in_sync) {
+            return Some(shard);
+        }
+    }
+    None
 }
 
 /// Returns the zones whose loss would leave a shard without a majority of its voters.

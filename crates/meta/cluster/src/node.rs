@@ -359,6 +359,7 @@ async fn start_tasks(
         endpoints: options.endpoints,
         ..NodeView::default()
     };
+    let offline_after = timing.lease() * 2;
     let state = Arc::new(NodeState {
         own,
         timing,
@@ -369,7 +370,7 @@ async fn start_tasks(
         replica,
         view: watch::Sender::default(),
         is_draining: watch::Sender::new(false),
-        registry: Mutex::new(Registry::new(timing.lease() * 2, Instant::now())),
+        registry: Mutex::new(Registry::new(offline_after, Instant::now())),
         seeds: Mutex::new(peers.into_iter().collect()),
         hints: Mutex::default(),
         refusal: Mutex::default(),

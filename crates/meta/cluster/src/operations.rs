@@ -43,6 +43,7 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
 
     let mut deadline = None;
     loop {
+        // A node has an epoch only while it leads shard 0.
         let is_leader = || state.epoch().is_some();
         let result = if let Operation::TransferShard { shard, node } = &operation {
             balancer::transfer(state, *shard, node.clone()).await
@@ -80,17 +81,17 @@ async fn ask(state: &NodeState, address: &str) -> std::io::Result<ReportAnswer> 
 /// its data does not found a second one. A node without data waits until a majority has answered,
 /// counting itself. A node with data asks each peer once, and ignores those that do not answer.
 async fn check_peers(state: &NodeState) -> OperationResult {
-    let mut silent = lock(&state.seeds).clone();
-    silent.remove(&state.own.address);
+    let mut unanswered_peers = lock(&state.seeds).clone();
+    unanswered_peers.remove(&state.own.address);
     let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
     // This node counts as the first answer.
     let mut answers = 1;
     let deadline = Instant::now() + leader_timeout(state);
 
     loop {
-        for address in silent.clone() {
+        for address in unanswered_peers.clone() {
             let Ok(answer) = ask(state, &address).await else { continue };
-            silent.remove(&address);
+            unanswered_peers.remove(&address);
             let name = answer.report.node.name;
             // Do not count this node twice if the peers include it under another address.
             if name == state.own.name {
@@ -105,7 +106,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
             answers += 1;
         }
 
-        let has_majority = answers > silent.len();
+        let has_majority = answers > unanswered_peers.len();
         if has_data || has_majority {
             return Ok(());
         }
@@ -113,7 +114,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
             return refused(format!(
                 "these peers do not answer and may already form a cluster: {}; start them, or \
                  remove them from cluster.peers",
-                Vec::from_iter(silent).join(", ")
+                Vec::from_iter(unanswered_peers).join(", ")
             ));
         }
         tokio::time::sleep(state.timing.retry()).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use consensus::{MemberStatus, ShardStatus};
 
 use crate::message::Report;
-use crate::shard_view::{ReplicaReport, ShardView};
+use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
 use crate::table::{Phase, ShardPlan};
 use crate::view::{ClusterView, NodeView, ReplicaRole, Roles};
 
@@ -113,9 +113,9 @@ impl Registry {
     pub(crate) fn nodes(&mut self, shard: Option<&ShardStatus>, now: Instant) -> Vec<NodeView> {
         // A replica that knows no members yet is treated like no replica.
         let shard = shard.filter(|shard| !shard.members.is_empty());
-        // List the nodes that have reported, and delete the expired reports in the same pass.
+
         let mut nodes = BTreeMap::new();
-        self.reports.retain(|name, (reported_at, report)| {
+        for (name, (reported_at, report)) in &self.reports {
             let silence = now - *reported_at;
             let mut node = report.node.clone();
             node.silent_ms = millis(silence);
@@ -131,35 +131,41 @@ impl Registry {
 
             // The report of a member never expires.
             let is_member = node.replica != ReplicaRole::None;
-            let keeps_report = is_member || silence < FORGET_AFTER;
-            if keeps_report {
+            if is_member || silence < FORGET_AFTER {
                 nodes.insert(name.clone(), node);
             }
-            keeps_report
-        });
+        }
+        // The reports that were not listed have expired.
+        self.reports.retain(|name, _| nodes.contains_key(name));
 
         // The members without a report are listed too, as offline nodes.
         let Some(shard) = shard else { return nodes.into_values().collect() };
         for member in &shard.members {
-            nodes.entry(member.member.name.clone()).or_insert_with(|| {
-                let mut node = NodeView {
-                    name: member.member.name.clone(),
-                    id: Some(member.id),
-                    address: member.member.address.clone(),
-                    zone: member.member.zone.clone(),
-                    roles: Roles {
-                        broker: false,
-                        meta: member.is_voter,
-                        engine: member.member.is_engine,
-                    },
-                    silent_ms: millis((now - self.created).max(self.offline_after)),
-                    ..NodeView::default()
-                };
-                add_replication(&mut node, member, shard);
-                node
-            });
+            nodes
+                .entry(member.member.name.clone())
+                .or_insert_with(|| self.unreported_node(member, shard, now));
         }
         nodes.into_values().collect()
+    }
+
+    /// Describes a member of the Raft group from which this node has no report.
+    fn unreported_node(
+        &self,
+        member: &MemberStatus,
+        shard: &ShardStatus,
+        now: Instant,
+    ) -> NodeView {
+        let mut node = NodeView {
+            name: member.member.name.clone(),
+            id: Some(member.id),
+            address: member.member.address.clone(),
+            zone: member.member.zone.clone(),
+            roles: Roles { broker: false, meta: member.is_voter, engine: member.member.is_engine },
+            silent_ms: millis((now - self.created).max(self.offline_after)),
+            ..NodeView::default()
+        };
+        add_replication(&mut node, member, shard);
+        node
     }
 }
 
@@ -207,55 +213,79 @@ impl LossTimer {
     /// `self.delay`, so that spare nodes replace them. `self.stuck` carries their timers from one
     /// call to the next. Call [`Self::mark`] first, because it records whether this node leads.
     pub(crate) fn mark_replicas(&mut self, view: &mut ClusterView, now: Instant) {
+        // Only the timers that are inserted again below keep running.
         let stuck_before = std::mem::take(&mut self.stuck);
-        // Only the leader of shard 0 declares replicas lost. Other nodes just clear `is_lost`.
+        let data_members = view.shards.iter_mut().flat_map(|shard| &mut shard.members);
+        for member in data_members.chain(&mut view.members) {
+            member.is_lost = false;
+        }
+
+        // Only the leader of shard 0 declares replicas lost.
         let is_leader = self.epoch.is_some();
-        let lost_after = if is_leader { self.delay } else { None };
-        let data = view
-            .shards
-            .iter_mut()
-            .map(|shard| (shard.id, &shard.leader, shard.commit_index, &mut shard.members));
-        let meta = (0, &view.leader, view.commit_index, &mut view.members);
+        if !is_leader {
+            return;
+        }
 
-        for (shard, leader, commit_index, members) in data.chain([meta]) {
-            let learners = members.iter().filter(|member| !member.is_voter);
-            let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
-            for member in members {
-                member.is_lost = false;
-                let Some(lost_after) = lost_after else { continue };
-                // Run the timer only for a lagging voter of a shard with a leader, because no
-                // replica can make progress without one.
-                if !member.is_voter || member.is_in_sync || leader.is_none() {
-                    continue;
-                }
-                let Some(node) = view.nodes.iter().find(|node| node.name == member.node) else {
-                    continue;
-                };
+        // Skip the shards without a leader, because none of their replicas can make progress.
+        let nodes = &view.nodes;
+        for shard in view.shards.iter_mut().filter(|shard| shard.leader.is_some()) {
+            let ShardView { id, commit_index, members, .. } = shard;
+            self.mark_voters(*id, *commit_index, members, nodes, &stuck_before, now);
+        }
+        if view.leader.is_some() {
+            self.mark_voters(0, view.commit_index, &mut view.members, nodes, &stuck_before, now);
+        }
+    }
 
-                if is_being_replaced(node, shard, &learners) {
-                    continue;
-                }
+    /// Starts or continues a timer for each voter of one shard that is not in sync, and sets
+    /// `is_lost` for those whose timers have expired. `stuck_before` has the running timers.
+    fn mark_voters(
+        &mut self,
+        shard: u16,
+        commit_index: u64,
+        members: &mut [ShardMember],
+        nodes: &[NodeView],
+        stuck_before: &BTreeMap<(u16, String), StuckVoter>,
+        now: Instant,
+    ) {
+        // Without a delay, replicas are never replaced.
+        let Some(lost_after) = self.delay else { return };
+        let learners = members.iter().filter(|member| !member.is_voter);
+        let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
 
-                // The timer restarts whenever the number of the voter's entries changes.
-                let key = (shard, node.name.clone());
-                let entries = member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag));
-                let unchanged = stuck_before.get(&key).filter(|voter| voter.entries == entries);
-                let since = unchanged.map_or(now, |voter| voter.since);
-                member.is_lost = now - since >= lost_after;
+        for voter in members.iter_mut().filter(|member| member.is_voter && !member.is_in_sync) {
+            let Some(node) = nodes.iter().find(|node| node.name == voter.node) else { continue };
+            if is_being_replaced(node, shard, &learners) {
+                continue;
+            }
 
-                let was_lost = unchanged.is_some_and(|voter| voter.is_lost);
-                if member.is_lost && !was_lost && node.is_online {
-                    tracing::warn!(
-                        shard,
-                        node = node.name,
-                        "a replica has been stuck for longer than cluster.replace_after; a spare \
-                         node takes over, if there is one"
-                    );
-                }
-                self.stuck.insert(key, StuckVoter { entries, since, is_lost: member.is_lost });
+            // The timer restarts whenever the number of the voter's entries changes.
+            let key = (shard, node.name.clone());
+            let entries = committed_entries_of(voter, commit_index);
+            let timer = match stuck_before.get(&key) {
+                Some(running) if running.entries == entries => *running,
+                Some(_) | None => StuckVoter { entries, since: now, is_lost: false },
+            };
+            let was_lost = timer.is_lost;
+            voter.is_lost = now - timer.since >= lost_after;
+            self.stuck.insert(key, StuckVoter { is_lost: voter.is_lost, ..timer });
+
+            if voter.is_lost && !was_lost && node.is_online {
+                tracing::warn!(
+                    shard,
+                    node = node.name,
+                    "a replica has been stuck for longer than cluster.replace_after; a spare \
+                     node takes over, if there is one"
+                );
             }
         }
     }
+}
+
+/// Returns the number of committed entries that a member has, or 0 if it has not answered its
+/// leader. Log indexes start at 0.
+fn committed_entries_of(member: &ShardMember, commit_index: u64) -> u64 {
+    member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag))
 }
 
 /// Returns whether the node of a voter is healthy and also a learner. It has then lost its disk,

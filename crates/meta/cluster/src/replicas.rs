@@ -4,6 +4,10 @@
 //! A replica is opened because its directory exists, so it needs neither the table nor shard 0 to
 //! take part in elections. It is deleted only after its shard has committed members without it, and
 //! only if the leader has all its entries.
+//!
+//! The table, which the leader of shard 0 maintains, has a plan for each data shard: the nodes that
+//! should have its replicas. The view is the reported state of the cluster. To found a shard is to
+//! create its Raft group. A shard is settled once its committed members match its plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,13 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Runs a task for each stored or planned replica, and keeps the node's copy of the table current.
 /// `ids` are the shards that have a directory at the start.
 pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, mut ids: Vec<u16>) {
-    // Wait for the id of the cluster, because the id of each Raft group is derived from it.
-    let cluster_id = loop {
-        match state.dialer.cluster_id.get() {
-            Some(id) => break u128::from_be_bytes(*id),
-            None => sleep(state.timing.retry()).await,
-        }
-    };
+    // The id of each Raft group is derived from that of the cluster.
+    let cluster_id = wait_for_cluster_id(&state).await;
 
     let mut tables = state.table.subscribe();
     let mut tasks = BTreeMap::<u16, JoinHandle<()>>::new();
@@ -68,6 +67,16 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
         // Repeat after a delay even if the table is unchanged. A replica that was planned again
         // during its deletion needs a new task once the old one has ended.
         let _ = timeout(RETRY_DELAY, tables.changed()).await;
+    }
+}
+
+/// Waits until this node has founded or joined a cluster, and returns its id.
+async fn wait_for_cluster_id(state: &NodeState) -> u128 {
+    loop {
+        match state.dialer.cluster_id.get() {
+            Some(id) => return u128::from_be_bytes(*id),
+            None => sleep(state.timing.retry()).await,
+        }
     }
 }
 
@@ -220,18 +229,24 @@ impl ReplicaTask {
     /// Does this replica's part of the plan of its shard. Returns when the replica can be deleted.
     async fn follow_plan(&self, shard: &Shard) {
         let state = &*self.state;
+        // Only a leader uses these, to carry its progress from one round to the next.
         let mut completed = None;
         let mut best_connected_at = Instant::now();
         loop {
             state.pause(state.timing.retry()).await;
             let table = state.table.borrow().clone();
             let view = state.current_view();
-            // This node has an epoch only while it leads the shard.
-            let epoch = state.shard_epoch(self.id);
-            if epoch.is_none() {
+
+            let leader_epoch = state.shard_epoch(self.id);
+            if leader_epoch.is_some() {
+                let has_handed_over =
+                    self.hand_over_if_needed(shard, &view, &mut best_connected_at).await;
+                if has_handed_over {
+                    continue;
+                }
+            } else {
+                // The wait before a handover to a better connected voter runs only while leading.
                 best_connected_at = Instant::now();
-            } else if self.hand_over_if_needed(shard, &view, &mut best_connected_at).await {
-                continue;
             }
 
             // Do nothing while shard 0 has no leader, because the table and the reports can be
@@ -242,54 +257,53 @@ impl ReplicaTask {
             let Some(plan) = table.plan(self.id) else { continue };
 
             let status = shard.status();
-            let may_found = matches!(plan.phase, Phase::Forming | Phase::Recovering);
-            let has_empty_log = status.last.is_none();
-            if may_found && plan.founder == Some(shard.id()) && has_empty_log {
-                // The plan has chosen this replica to create the Raft group.
+            if must_found(shard, &status, plan) {
                 self.found(shard).await;
             } else if shard.cluster_id().is_none() {
                 // The directory has data that belongs to no cluster.
                 self.report_detached(plan);
             } else if is_obsolete(plan, &view, &state.own.name) {
-                match can_delete(shard, plan, &view).await {
-                    Some(true) => break,
-                    // The replica has entries that its shard lacks, so never delete it. It has
-                    // stopped, and reports that until an operator removes it.
-                    Some(false) => std::future::pending().await,
-                    // The leader cannot tell yet, so the next round asks again.
-                    None => {}
+                match check_deletion(shard, plan, &view).await {
+                    Deletion::Safe => break,
+                    // The replica has stopped, and reports that until an operator removes it.
+                    Deletion::LosesEntries => std::future::pending().await,
+                    Deletion::AskAgain => {}
                 }
-            } else if let Some(epoch) = epoch {
-                // As the leader, move the members toward the plan.
+            } else if let Some(epoch) = leader_epoch {
                 let is_as_planned =
                     self.move_members_toward_plan(shard, &status, plan, &view).await;
-                let current =
-                    CompletedPlan { epoch, version: plan.version, last_index: status.last };
-                completed = if is_as_planned {
-                    Some(Self::first_completion(completed, current))
+                if is_as_planned {
+                    Self::record_completion(&mut completed, epoch, plan, &status);
                 } else {
-                    None
-                };
+                    completed = None;
+                }
                 self.report_settled(completed, &status);
             }
         }
 
-        // Add the replica's count to the node's, so that the total does not decrease with the
-        // deletion.
-        let dropped = shard.status().possibly_dropped_entries;
-        state.dialer.counters.possibly_dropped_entries.fetch_add(dropped, Ordering::Relaxed);
+        self.preserve_counters(shard);
     }
 
-    /// Returns the point at which the members first matched this version of the plan in this epoch.
-    /// The shard is settled once that log index is committed.
-    fn first_completion(earlier: Option<CompletedPlan>, current: CompletedPlan) -> CompletedPlan {
-        match earlier {
-            Some(earlier)
-                if earlier.epoch == current.epoch && earlier.version == current.version =>
-            {
-                earlier
-            }
-            Some(_) | None => current,
+    /// Adds a replica's count of possibly dropped entries to the node's, so that the metric does
+    /// not decrease when the replica is deleted.
+    fn preserve_counters(&self, shard: &Shard) {
+        let dropped = shard.status().possibly_dropped_entries;
+        self.state.dialer.counters.possibly_dropped_entries.fetch_add(dropped, Ordering::Relaxed);
+    }
+
+    /// Records the log index at which the members first matched this version of the plan in this
+    /// epoch. The shard is settled once that index is committed.
+    fn record_completion(
+        completed: &mut Option<CompletedPlan>,
+        epoch: u64,
+        plan: &ShardPlan,
+        status: &ShardStatus,
+    ) {
+        let is_recorded = completed
+            .is_some_and(|earlier| earlier.epoch == epoch && earlier.version == plan.version);
+        if !is_recorded {
+            *completed =
+                Some(CompletedPlan { epoch, version: plan.version, last_index: status.last });
         }
     }
 
@@ -340,21 +354,22 @@ impl ReplicaTask {
             *best_connected_at = Instant::now();
         }
 
-        if let Some(better) = better
-            && best_connected_at.elapsed() >= state.timing.lease() * 2
-        {
+        let has_waited_enough = best_connected_at.elapsed() >= state.timing.lease() * 2;
+        let is_poorly_connected = better.is_some() && has_waited_enough;
+        if !is_poorly_connected && !*state.is_draining.borrow() {
+            return false;
+        }
+
+        if is_poorly_connected && let Some(better) = better {
             tracing::warn!(
                 shard = id,
                 to = better.member.name,
                 "transferring the leadership: connections between this node and others fail; \
                  `robust-ctl cluster status -o wide` lists them"
             );
-        } else if *state.is_draining.borrow() {
-            // The operator has requested this handover, so it needs no warning.
-        } else {
-            return false;
         }
 
+        // Without a named node, `transfer` prefers the best connected voter that can lead.
         let result = transfer(state, id, None).await;
         *best_connected_at = Instant::now();
         result.is_ok()
@@ -380,8 +395,8 @@ impl ReplicaTask {
         plan: &ShardPlan,
         view: &ClusterView,
     ) -> bool {
-        // If the plan excludes this leader, let a new voter replace it only if the next leader
-        // would be a planned node. Any other successor could hand the leadership back.
+        // A leader that is not in the plan must hand over before it loses its vote. An unplanned
+        // successor could hand the leadership back, so wait until the best one is a planned node.
         let can_hand_over = !plan.includes(&self.state.own.name)
             && successor(shard, view, self.id, None)
                 .is_some_and(|to| plan.includes(&to.member.name));
@@ -406,6 +421,7 @@ impl ReplicaTask {
             };
             match changed {
                 Ok(()) => self.state.report_soon(),
+                // A refused step has changed nothing, so the next candidate still applies.
                 Err(ShardError::Refused(_)) => continue,
                 Err(error) => {
                     tracing::warn!(shard = self.id, %error, "failed to change the members")
@@ -437,12 +453,41 @@ fn is_obsolete(plan: &ShardPlan, view: &ClusterView, own: &str) -> bool {
     !plan.includes(own) && (plan.phase == Phase::Abandoned || has_moved)
 }
 
-/// Returns whether an obsolete replica has no entry that its shard lacks, or `None` if the leader
-/// cannot tell now.
-async fn can_delete(shard: &Shard, plan: &ShardPlan, view: &ClusterView) -> Option<bool> {
+/// Returns `true` if the plan has chosen this replica to create the Raft group, and it has yet to.
+fn must_found(shard: &Shard, status: &ShardStatus, plan: &ShardPlan) -> bool {
+    let needs_group = matches!(plan.phase, Phase::Forming | Phase::Recovering);
+    let has_empty_log = status.last.is_none();
+    needs_group && plan.founder == Some(shard.id()) && has_empty_log
+}
+
+/// Whether an obsolete replica can be deleted.
+enum Deletion {
+    /// The shard is abandoned, or its leader has all entries of the replica.
+    Safe,
+    /// The replica has entries that its shard lacks, so it must be kept.
+    LosesEntries,
+    /// The leader cannot tell now.
+    AskAgain,
+}
+
+async fn check_deletion(shard: &Shard, plan: &ShardPlan, view: &ClusterView) -> Deletion {
     if plan.phase == Phase::Abandoned {
-        return Some(true);
+        return Deletion::Safe;
     }
+    match leader_has_all_entries(shard, plan, view).await {
+        Some(true) => Deletion::Safe,
+        Some(false) => Deletion::LosesEntries,
+        None => Deletion::AskAgain,
+    }
+}
+
+/// Asks the shard's leader whether it has all entries of this replica. Returns `None` if there is
+/// no leader, or it cannot tell now.
+async fn leader_has_all_entries(
+    shard: &Shard,
+    plan: &ShardPlan,
+    view: &ClusterView,
+) -> Option<bool> {
     let leader = view.node(view.leader_of(plan.id)?)?;
     shard.is_contained_in(leader.replica_of(plan.id)?.id?, &member_of(leader)).await.ok()
 }
@@ -517,26 +562,27 @@ fn drop_replaced_voters(
     plan: &ShardPlan,
     kept: Option<NodeId>,
 ) {
-    let next_voters = || status.members.iter().filter(|member| voters.contains(&member.id));
-    let mut replaced: Vec<_> = next_voters()
+    let proposed_voters = || status.members.iter().filter(|member| voters.contains(&member.id));
+    let mut to_demote: Vec<_> = proposed_voters()
         .filter(|voter| !plan.includes(&voter.member.name) && kept != Some(voter.id))
         .collect();
 
-    let will_vote =
-        |name: &String| next_voters().any(|voter| voter.is_in_sync && voter.member.name == *name);
-    if !plan.nodes.iter().all(will_vote) {
+    let will_be_in_sync_voter = |name: &String| {
+        proposed_voters().any(|voter| voter.is_in_sync && voter.member.name == *name)
+    };
+    if !plan.nodes.iter().all(will_be_in_sync_voter) {
         // Some planned node will not be an in-sync voter yet, so demote at most one voter: one in
         // the zone of the new voter, and only if there would be more voters than planned.
         if voters.len() <= plan.nodes.len() {
             return;
         }
         // The new voter is the one that does not vote yet.
-        let Some(added) = next_voters().find(|member| !member.is_voter) else { return };
-        replaced.retain(|voter| is_same_zone(&added.member.zone, &voter.member.zone));
-        replaced.truncate(1);
+        let Some(added) = proposed_voters().find(|member| !member.is_voter) else { return };
+        to_demote.retain(|voter| is_same_zone(&added.member.zone, &voter.member.zone));
+        to_demote.truncate(1);
     }
 
-    for voter in replaced {
+    for voter in to_demote {
         voters.remove(&voter.id);
     }
 }

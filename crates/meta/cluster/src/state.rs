@@ -351,6 +351,12 @@ impl NodeState {
         if view.epoch > before.epoch {
             self.dialer.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
+        Self::log_changes(&before, &view);
+        view
+    }
+
+    /// Logs the changes of leaders and the newly lost nodes between two views.
+    fn log_changes(before: &ClusterView, view: &ClusterView) {
         match (&before.leader, &view.leader) {
             (Some(leader), None) => tracing::warn!(leader, "lost the leader of the cluster"),
             (before, Some(leader)) if before.as_ref() != Some(leader) => {
@@ -376,7 +382,6 @@ impl NodeState {
                 tracing::info!(shard = shard.id, leader, "a data shard has a new leader");
             }
         }
-        view
     }
 
     /// Connects to a node of the current view.

@@ -261,7 +261,8 @@ impl<C: Runtime> RaftBackend<C> {
             return Err(ShardError::Refused("only a voter that is in sync can lead".to_owned()));
         }
 
-        // A running epoch starts the transfer itself, after its user has finished its work.
+        // While this node accepts writes (an epoch), the transfer is only requested here. The task
+        // of the epoch starts it once the user of the engine has finished its work.
         let has_epoch = self.local.request_handover(id);
         if !has_epoch {
             self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;

@@ -48,10 +48,10 @@ pub(crate) async fn measure<C: Runtime>(
     let own_clocks = local.replica.clocks();
     let started = C::now();
 
-    let mut answers = FuturesUnordered::new();
+    let mut pending_answers = FuturesUnordered::new();
     for (id, member) in membership.nodes() {
         if *id != local.id && voter_sets.iter().any(|set| set.contains(id)) {
-            answers.push(ask::<C>(
+            pending_answers.push(ask::<C>(
                 Target::new(local, transport, *id, member),
                 own_clocks.last_group_ms,
             ));
@@ -59,19 +59,22 @@ pub(crate) async fn measure<C: Runtime>(
     }
 
     // The answers arrive at different times, so convert each to its value at `started`.
-    let mut measured = BTreeMap::from([(local.id, own_clocks.elapsed_ms)]);
+    let mut elapsed_by_voter = BTreeMap::from([(local.id, own_clocks.elapsed_ms)]);
     while is_leading() {
-        if let Some(reached_ms) = reached_by_quorum(voter_sets, &measured) {
+        if let Some(quorum_ms) = reached_by_quorum(voter_sets, &elapsed_by_voter) {
             // Stop early if no known value is much above the result. The missing voters are a
             // minority, so they cannot raise the result above the largest known value.
-            let is_settled = measured.values().all(|ms| *ms <= reached_ms + TOLERANCE_MS);
-            if is_settled || answers.is_empty() || started.elapsed() >= local.timing.lease() {
-                return Some((reached_ms + millis(started.elapsed())).max(0));
+            let is_settled = elapsed_by_voter.values().all(|ms| *ms <= quorum_ms + TOLERANCE_MS);
+            if is_settled || pending_answers.is_empty() || started.elapsed() >= local.timing.lease()
+            {
+                return Some((quorum_ms + millis(started.elapsed())).max(0));
             }
         }
 
-        if let Ok(Some((id, elapsed_ms))) = C::timeout(local.timing.retry(), answers.next()).await {
-            measured.insert(id, elapsed_ms - millis(started.elapsed()));
+        if let Ok(Some((id, elapsed_ms))) =
+            C::timeout(local.timing.retry(), pending_answers.next()).await
+        {
+            elapsed_by_voter.insert(id, elapsed_ms - millis(started.elapsed()));
         }
     }
     None

@@ -7,7 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 
 use crate::backend::{Backend, FormerVoters, RaftBackend};
-use crate::local::lock;
+use crate::local::{Local, lock};
 use crate::raft_types::Runtime;
 use crate::status::{MemberStatus, ShardStatus};
 
@@ -55,48 +55,61 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
     }
 }
 
-/// Does the leader's part of a round: it updates the first needed index and the disk state of the
-/// quorum, and hands over to a better leader or completes an interrupted change of the voters.
-/// `is_stalled` means that the disk of this node does not respond.
+/// Does the leader's part of a round. It updates what the storage must know about the members. Then
+/// it hands over to a better leader, or else completes an interrupted change of the voters.
 async fn run_leader_round<C: Runtime>(
     backend: &RaftBackend<C>,
     status: &ShardStatus,
-    is_stalled: bool,
+    is_disk_stalled: bool,
 ) {
     let local = &backend.local;
     record_needed_index(backend, status);
 
     // Tell the storage whether full disks leave too few responding voters for a quorum.
-    let voters = || status.members.iter().filter(|member| member.is_voter);
-    let is_silent =
-        |voter: &MemberStatus| voter.silence.is_none_or(|silence| silence > local.timing.stall());
-    let voters_with_space = voters().filter(|voter| !voter.is_full && !is_silent(voter)).count();
-    let quorum_has_space = voters_with_space * 2 > voters().count();
-    let is_any_full = voters().any(|voter| voter.is_full);
+    let quorum_has_space = quorum_has_space(local, status);
+    let is_any_full = voters(status).any(|voter| voter.is_full);
     local.replica.set_quorum_full(is_any_full && !quorum_has_space);
 
     // Skip the rest while another change of the members, such as an operator's, is in progress.
     let Ok(_changing) = backend.changing.try_lock() else { return };
-    let Some(own) = status.member(local.id) else { return };
-    let can_lead = |voter: &&MemberStatus| voter.id != own.id && voter.is_in_sync && !voter.is_full;
-    let successor =
-        voters().filter(can_lead).max_by_key(|voter| (voter.member.is_engine, voter.matched));
+    let Some(leader) = status.member(local.id) else { return };
+    let successor = best_successor(status, leader);
 
-    let reason = if is_stalled {
+    let handover_reason = if is_disk_stalled {
         Some("the disk of this node does not respond")
-    } else if own.is_full && quorum_has_space {
+    } else if leader.is_full && quorum_has_space {
         Some("the disk of this node is full")
-    } else if !own.member.is_engine && successor.is_some_and(|voter| voter.member.is_engine) {
+    } else if !leader.member.is_engine && successor.is_some_and(|voter| voter.member.is_engine) {
         Some("this node does not have the engine role")
     } else {
         None
     };
-    if let (Some(successor), Some(reason)) = (successor, reason) {
+    if let (Some(successor), Some(reason)) = (successor, handover_reason) {
         tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
-        hand_over(backend, successor, is_stalled).await;
+        hand_over(backend, successor, is_disk_stalled).await;
     } else {
         complete_voter_change(backend).await;
     }
+}
+
+fn voters(status: &ShardStatus) -> impl Iterator<Item = &MemberStatus> {
+    status.members.iter().filter(|member| member.is_voter)
+}
+
+/// Returns `true` if a majority of the voters responds and has free disk space.
+fn quorum_has_space(local: &Local, status: &ShardStatus) -> bool {
+    let responds =
+        |voter: &MemberStatus| voter.silence.is_some_and(|silence| silence <= local.timing.stall());
+    let with_space = voters(status).filter(|voter| !voter.is_full && responds(voter)).count();
+    with_space * 2 > voters(status).count()
+}
+
+/// Selects another voter that is in sync and has free disk space. It prefers a node with the engine
+/// role, and then the one that has replicated the most.
+fn best_successor<'a>(status: &'a ShardStatus, leader: &MemberStatus) -> Option<&'a MemberStatus> {
+    voters(status)
+        .filter(|voter| voter.id != leader.id && voter.is_in_sync && !voter.is_full)
+        .max_by_key(|voter| (voter.member.is_engine, voter.matched))
 }
 
 /// Records the first log index that a member lacks or that `Shard::retain_from` has reserved.

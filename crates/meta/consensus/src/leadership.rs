@@ -169,28 +169,28 @@ pub(crate) async fn run<C: Runtime>(
             continue;
         }
 
-        match raft.client_write(Proposal::Epoch).await {
-            Ok(response) => {
-                let entry = response.log_id;
-                let is_leading = || {
-                    leader_with_quorum(&metrics.borrow_watched(), local) == Some(entry.leader_id)
-                };
-                let measuring = Box::pin(downtime::measure(raft, local, transport, is_leading));
-                // There is no result if the leadership or the quorum was lost meanwhile.
-                let Some(elapsed_ms) = measuring.await else { continue };
-
-                let reason = run_epoch(raft, local, current, entry, elapsed_ms).await;
-                tracing::warn!(epoch = entry.index, "stopped leading: {reason}");
-                epoch_has_just_ended = true;
-            }
+        let epoch_entry = match raft.client_write(Proposal::Epoch).await {
+            Ok(response) => response.log_id,
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
                 // The inner error means that the Raft task has ended.
                 if let Ok(Err(_)) = C::timeout(local.timing.retry(), roles.changed()).await {
                     return;
                 }
+                continue;
             }
-        }
+        };
+
+        // Ask the voters how much time has passed since the shard's last write. There is no result
+        // if the leadership or the quorum is lost meanwhile.
+        let is_leading =
+            || leader_with_quorum(&metrics.borrow_watched(), local) == Some(epoch_entry.leader_id);
+        let measuring = Box::pin(downtime::measure(raft, local, transport, is_leading));
+        let Some(downtime_ms) = measuring.await else { continue };
+
+        let reason = run_epoch(raft, local, current, epoch_entry, downtime_ms).await;
+        tracing::warn!(epoch = epoch_entry.index, "stopped leading: {reason}");
+        epoch_has_just_ended = true;
     }
 }
 
@@ -244,6 +244,7 @@ async fn run_epoch<C: Runtime>(
     let engine = local.replica.lead(epoch, elapsed_ms, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
 
+    // A request for a handover sends the id of the next leader through this channel.
     let (successor_sender, successor) = mpsc::channel(1);
     *lock(&local.successors) = Some(successor_sender);
     tracing::info!(term = leader.term.number, epoch, "this node is the leader");
@@ -252,7 +253,8 @@ async fn run_epoch<C: Runtime>(
     let lease = local.timing.lease();
     let has_quorum =
         Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));
-    let (confirmations, waiting) = mpsc::unbounded_channel();
+    // Through this channel, users of the leadership ask a quorum to confirm that it still holds.
+    let (confirmations, confirmation_requests) = mpsc::unbounded_channel();
     let handover = handover_notice.clone();
     current.send_replace(Some(Leadership { epoch, engine, confirmations, has_quorum, handover }));
 
@@ -261,7 +263,7 @@ async fn run_epoch<C: Runtime>(
         reason = watch_quorum(raft, local, current, leader) => reason,
         () = hand_over(raft, successor, &handover_notice) => "it has handed the leadership over",
         () = propose(raft, local, groups, leader) => "a write was not accepted",
-        () = confirm(raft, waiting, leader) => "no quorum has confirmed the leadership",
+        () = confirm(raft, confirmation_requests, leader) => "no quorum has confirmed the leadership",
     }
 }
 
@@ -345,6 +347,41 @@ enum Outcome {
     Failed,
 }
 
+/// Keeps the groups of writes in the order of their sequence numbers, although some are refused.
+#[derive(Default)]
+struct ProposalOrder {
+    /// The groups that must be proposed again, by sequence number.
+    refused: BTreeMap<u64, PlannedGroup>,
+    /// The sequence number after the last proposed group.
+    proposed_end: u64,
+    /// The sequence number after the last applied group.
+    applied_end: u64,
+}
+
+impl ProposalOrder {
+    /// Records the outcome of a proposal. Returns `false` if the epoch must end.
+    #[inline]
+    fn record(&mut self, group: PlannedGroup, outcome: Outcome) -> bool {
+        match outcome {
+            Outcome::Applied => self.applied_end = self.applied_end.max(group.sequence + 1),
+            Outcome::Refused => drop(self.refused.insert(group.sequence, group)),
+            Outcome::Failed => return false,
+        }
+
+        // If a later group has entered the log ahead of a refused one, every replica skips it, and
+        // the order cannot be restored.
+        self.refused.keys().next().is_none_or(|first_refused| *first_refused >= self.applied_end)
+    }
+
+    /// Returns `true` if there are refused groups, and no later group is in flight and could get
+    /// ahead of them. They then form an unbroken run up to the last proposed group.
+    #[inline]
+    fn can_repeat_refused(&self) -> bool {
+        let Some(&first_refused) = self.refused.keys().next() else { return false };
+        first_refused + self.refused.len() as u64 == self.proposed_end
+    }
+}
+
 /// Proposes groups of writes in order, and returns when the epoch must end because one has failed.
 /// openraft refuses proposals during a stall. New groups then wait, and the refused ones are
 /// proposed again once the quorum is back.
@@ -355,39 +392,24 @@ async fn propose<C: Runtime>(
     leader: LeaderId,
 ) {
     let mut in_flight = FuturesUnordered::new();
-    let mut refused = BTreeMap::<u64, PlannedGroup>::new();
-    // The sequence numbers after the last proposed group, and after the last applied one.
-    let mut proposed_end = 0;
-    let mut applied_end = 0;
+    let mut order = ProposalOrder::default();
     loop {
-        let first_refused = refused.keys().next().copied();
-        // Give up if a group after a refused one is already in the log, because the order cannot be
-        // restored. Every replica skips that later group.
-        if first_refused.is_some_and(|first| first < applied_end) {
-            return;
-        }
-        // To keep the order, propose the refused groups again only when no later group is still in
-        // flight, that is, when they form an unbroken run up to the last proposed one.
-        let can_repeat =
-            first_refused.is_some_and(|first| first + refused.len() as u64 == proposed_end);
-
         let next: Vec<PlannedGroup> = tokio::select! {
             biased;
             Some(result) = in_flight.next() => {
                 let (group, outcome): (PlannedGroup, Outcome) = result;
-                match outcome {
-                    Outcome::Applied => applied_end = u64::max(applied_end, group.sequence + 1),
-                    Outcome::Refused => drop(refused.insert(group.sequence, group)),
-                    Outcome::Failed => return,
+                let can_continue = order.record(group, outcome);
+                if !can_continue {
+                    return;
                 }
                 continue;
             }
-            () = await_quorum(raft, local), if can_repeat => {
-                std::mem::take(&mut refused).into_values().collect()
+            () = await_quorum(raft, local), if order.can_repeat_refused() => {
+                std::mem::take(&mut order.refused).into_values().collect()
             }
-            group = groups.recv(), if first_refused.is_none() => {
+            group = groups.recv(), if order.refused.is_empty() => {
                 let Some(group) = group else { return };
-                proposed_end = group.sequence + 1;
+                order.proposed_end = group.sequence + 1;
                 vec![group]
             }
             else => return,

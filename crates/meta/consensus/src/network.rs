@@ -22,7 +22,7 @@ use crate::client::{Client, Target, within};
 use crate::history::History;
 use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, decode, to_wire};
-use crate::raft_types::{Runtime, Vote, log_id};
+use crate::raft_types::{LeaderId, LogId, Runtime, Vote, log_id};
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::transport::{Channel, Connection, Member, NodeId, Transport};
 use crate::{rollback, witness};
@@ -98,30 +98,69 @@ fn merge_commits<C: Runtime>(
     merged.boxed()
 }
 
+/// Detects that a follower has lost entries: it answers an append with a conflict at an entry that
+/// it has acknowledged to the same leader before.
+struct LossCheck {
+    follower: NodeId,
+    leader: LeaderId,
+    /// The follower's name for the log, only if a conflict would prove a loss.
+    name_to_report: Option<String>,
+}
+
+impl LossCheck {
+    /// Prepares the check for an append that continues after `previous`. This must precede the
+    /// sending, because an acknowledgement that arrives later proves nothing.
+    #[inline]
+    fn before_append(peer: &Peer, leader: LeaderId, previous: Option<LogId>) -> Self {
+        let follower = peer.target.id;
+        let acknowledged = lock(&peer.local.acknowledged).get(&follower).copied();
+        let has_acknowledged_previous =
+            acknowledged.is_some_and(|entry| entry.leader_id == leader && previous <= Some(entry));
+        let name_to_report = has_acknowledged_previous.then(|| peer.target.member.name.clone());
+        Self { follower, leader, name_to_report }
+    }
+
+    /// Remembers the `last` entry of an acknowledged append, if this leader has created it.
+    #[inline]
+    fn on_appended(&self, local: &Local, last: Option<LogId>) {
+        if let Some(last) = last
+            && last.leader_id == self.leader
+        {
+            lock(&local.acknowledged).insert(self.follower, last);
+        }
+    }
+
+    /// Logs an error if the conflict at `index` proves a loss.
+    fn on_conflict(&self, local: &Local, index: u64) {
+        let Some(node) = self.name_to_report.as_deref() else { return };
+        let is_first_report = lock(&local.acknowledged).remove(&self.follower).is_some();
+        if is_first_report {
+            tracing::error!(
+                node,
+                index,
+                "a replica has lost entries that it had acknowledged, and gets them again; check \
+                 its disk, and that it does not run on an older copy of its data directory"
+            );
+        }
+    }
+}
+
 impl Peer {
     /// Queues an append request at once, and returns the future of the follower's answer.
     fn append<C: Runtime>(
         &self,
         request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendResult<C>, RPCError<C>>> + Send + use<C> {
-        // Record that this replica has the committed entries, for the checks in `witness`.
+        // Record that this replica has the committed entries. Another replica that discards entries
+        // may later ask it whether those were committed.
         witness::observe_leader(&self.local, request.vote, request.leader_commit);
+
         let previous = request.prev_log_id;
-        let leader = request.vote.leader_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let last_of_this_leader = last.filter(|last| last.leader_id == leader);
+        let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
 
-        // If the follower has already acknowledged `previous` to this leader, a conflict proves
-        // that it has lost entries. Decide that before sending, because a later acknowledgement
-        // proves nothing.
-        let acknowledged = lock(&self.local.acknowledged).get(&self.target.id).copied();
-        let has_acknowledged_previous =
-            acknowledged.is_some_and(|entry| entry.leader_id == leader && previous <= Some(entry));
-        // Only the report of a loss needs the name.
-        let node = has_acknowledged_previous.then(|| self.target.member.name.clone());
-
-        // A request without entries is usually a heartbeat. Fail it below if it is empty only
-        // because this node could not read the entries.
+        // A request has no entries if it is a heartbeat, or if this node could not read them. In
+        // the second case it is still sent, but the returned future fails.
         let is_unreadable = request.entries.is_empty() && self.take_unreadable(previous);
 
         let response = self.appends.call(Request::Append {
@@ -140,30 +179,19 @@ impl Peer {
             }
             match response.await.map_err(unreachable)? {
                 Response::Appended { is_full } => {
-                    if let Some(last) = last_of_this_leader {
-                        lock(&local.acknowledged).insert(id, last);
-                    }
+                    loss_check.on_appended(&local, last);
                     if is_full {
                         lock(&local.full_followers).insert(id);
                     } else {
                         lock(&local.full_followers).remove(&id);
                     }
-                    Ok(Ok(last.or(previous)))
+                    let last_matching = last.or(previous);
+                    Ok(Ok(last_matching))
                 }
                 Response::Conflict => {
                     let log_id =
                         previous.ok_or_else(|| unreachable(Response::Conflict.unexpected()))?;
-                    // The acknowledgement is removed, so that a loss is reported only once.
-                    if has_acknowledged_previous && lock(&local.acknowledged).remove(&id).is_some()
-                    {
-                        tracing::error!(
-                            node,
-                            index = log_id.index,
-                            "a replica has lost entries that it had acknowledged, and gets them \
-                             again; check its disk, and that it does not run on an older copy of \
-                             its data directory"
-                        );
-                    }
+                    loss_check.on_conflict(&local, log_id.index);
                     Ok(Err(AppendError::Conflict { log_id, hint: None }))
                 }
                 Response::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote.into()))),
@@ -182,7 +210,7 @@ impl Peer {
     /// Returns whether an empty request is empty only because the log store could not read the
     /// entries after `previous`. It removes the store's record of that failure.
     #[inline]
-    fn take_unreadable(&self, previous: Option<crate::raft_types::LogId>) -> bool {
+    fn take_unreadable(&self, previous: Option<LogId>) -> bool {
         if self.channel != Channel::Entries {
             return false;
         }

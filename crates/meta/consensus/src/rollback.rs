@@ -74,21 +74,22 @@ pub(crate) async fn ask_history<C: Runtime>(
 /// Asks another replica for its history, and records it. If the answer proves that this replica
 /// once had an entry that it now lacks, it records that entry as forgotten and logs an error.
 async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
-    let (history, acknowledged) = ask_history::<C>(local, target).await?;
-    let own = History::of(&*local.replica);
-    lock(&local.peers).record(&own, &history);
+    let (peer_history, acknowledged) = ask_history::<C>(local, target).await?;
+    let own_history = History::of(&*local.replica);
+    lock(&local.peers).record(&own_history, &peer_history);
 
-    // The first proof is an entry that this node created as a leader, in a term after its stored
-    // vote. A leader stores its vote before it creates entries, so that vote was forgotten.
-    let voted = local.metadata().vote.map(|vote| Vote::from(vote).leader_id);
-    let last_created = history
+    // A leader stores its vote before it creates entries. So if the other replica has an entry that
+    // this node created in a term after its stored vote, this node has lost state. That is the
+    // first proof.
+    let stored_vote = local.metadata().vote.map(|vote| Vote::from(vote).leader_id);
+    let last_created = peer_history
         .leaders()
-        .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > voted)
+        .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > stored_vote)
         .max();
 
     // The second proof is an entry that this node has acknowledged to the other. Count it only up
     // to what the other has applied, because a later leader may replace uncommitted entries.
-    let last_acknowledged = acknowledged.min(history.last());
+    let last_acknowledged = acknowledged.min(peer_history.last());
 
     // This replica has forgotten the entry if its log ends before it.
     if let Some(entry) = last_created.max(last_acknowledged)

@@ -38,14 +38,15 @@ pub(crate) async fn serve<C: Runtime>(
         // The snapshot can discard the last entries of this replica, and a check then asks the
         // other voters whether those were committed. Prepare it now, while the entries exist, and
         // run it only after the installation.
-        let replaced = Tail::replaced_in(local, &history);
-        let check = replaced.map(|tail| witness::check_discard::<C>(local, transport, tail));
+        let discarded_tail = Tail::replaced_in(local, &history);
+        let discard_check =
+            discarded_tail.map(|tail| witness::check_discard::<C>(local, transport, tail));
         let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
         let response = response.inspect_err(|error| {
             tracing::warn!(%error, "failed to receive a snapshot; the leader will send it again");
         })?;
-        if let (Some(check), Response::Installed(_)) = (check, &response) {
-            drop(C::spawn(check));
+        if let (Some(discard_check), Response::Installed(_)) = (discard_check, &response) {
+            drop(C::spawn(discard_check));
         }
         return connection.sender.send(wire::encode(&response)).await;
     }
@@ -91,6 +92,7 @@ fn answer<'a, C: Runtime>(
                 Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })
             }
             Request::Vote { vote, last, is_pre_vote, transfer_from, history } => {
+                // A candidate that runs on an old copy of its directory can lack committed entries.
                 rollback::check_candidate(local, last.map(Into::into), &history).await?;
                 let request = VoteRequest {
                     vote: vote.into(),
@@ -115,6 +117,8 @@ fn answer<'a, C: Runtime>(
                     raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
                 Ok(Response::Transferred { is_accepted: result.is_ok() })
             }
+            // The next four requests are not part of Raft. They serve to detect forgotten entries,
+            // repair damaged records, check discarded entries, and measure downtime.
             Request::History { asker } => Ok(rollback::answer(local, asker)),
             Request::Records(request) => Ok(repair::answer(local, request).await),
             Request::Witness { history, start, last } => {

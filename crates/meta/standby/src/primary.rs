@@ -119,6 +119,7 @@ impl Primary {
                 peer.answer(Ok(Description { name, is_leader, has_entry, replaced })).await
             }
             Request::Mark { stored, lag_ms } => {
+                // The standby reports the age of its copy with each request for a new point.
                 if let Some(lag_ms) = lag_ms {
                     let time_ms = self.network.unix_ms().saturating_sub(lag_ms);
                     self.complete_until_ms.store(time_ms, Ordering::Relaxed);
@@ -194,19 +195,19 @@ impl Primary {
         Ok(replica)
     }
 
-    /// Marks a point, which is one entry of each shard such that the shards are consistent. It
-    /// pauses the proposals of all shards together, and collects their last entries. `stored` is
-    /// the point that the standby already has.
+    /// Marks a point: a log position for each shard, all taken at the same moment, up to which the
+    /// standby can copy a consistent state. It pauses the proposals of all shards together, and
+    /// collects their last entries. `stored` is the point that the standby already has.
     async fn mark(&self, stored: Positions) -> io::Result<Point> {
         let mut cached_leaders = self.leaders.lock().await;
         // Take the connections out of the cache, and put them back only on success. A failure thus
         // closes them, which ends the pauses.
-        let mut earlier = std::mem::take(&mut *cached_leaders);
+        let mut reusable = std::mem::take(&mut *cached_leaders);
         let mut leaders = BTreeMap::new();
         let shards = self.node.cluster().ok_or_else(|| no_leader(0))?.shards;
         for &shard in &shards {
             let address = self.node.leader_address(shard).ok_or_else(|| no_leader(shard))?;
-            let leader = match earlier.remove(&shard) {
+            let leader = match reusable.remove(&shard) {
                 Some(leader) => leader,
                 None => Peer::connect(&self.network, &address).await?,
             };
@@ -226,7 +227,7 @@ impl Primary {
         call_all::<()>(&mut leaders, |shard| Request::Pause { shard }).await?;
         let positions = call_all(&mut leaders, |_| Request::Resume).await?;
 
-        let Some(cluster) = self.node.cluster().filter(|now| now.shards == shards) else {
+        let Some(cluster) = self.node.cluster().filter(|current| current.shards == shards) else {
             return refuse("the list of shards has just changed");
         };
         *cached_leaders = leaders;

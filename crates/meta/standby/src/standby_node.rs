@@ -311,19 +311,23 @@ impl Standby {
             return;
         }
 
-        for count in 0..u64::MAX {
+        for round_number in 0..u64::MAX {
             let next_round = self.options.network.sleep(ROUND_INTERVAL);
             let mut connections = self.connections.lock().await;
             if self.state().promotion.is_some() {
                 return;
             }
 
-            let must_check = count.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
+            // Check regularly that the nodes could serve their shards. After a fault, check in each
+            // round, because a round without the check would clear a fault that still exists.
+            let must_check =
+                round_number.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
             let fault = match self.round(&mut connections).await {
                 Ok(point) if must_check => {
                     self.check_standby_nodes(&mut connections, &point).await.err()
                 }
-                result => result.err(),
+                Ok(_) => None,
+                Err(error) => Some(error),
             };
             self.set_fault(fault);
 
@@ -344,7 +348,7 @@ impl Standby {
     }
 
     /// Returns the positions of the shards that one node of this cluster holds.
-    fn share(&self, positions: &Positions, node: usize) -> Positions {
+    fn positions_on_node(&self, positions: &Positions, node: usize) -> Positions {
         let count = self.options.standby_nodes.len();
         positions.iter().copied().filter(|(shard, _)| usize::from(*shard) % count == node).collect()
     }
@@ -372,7 +376,7 @@ impl Standby {
         connections: &mut Connections,
         point: &Point,
     ) -> io::Result<()> {
-        let check = |node| Request::Check(self.share(&point.positions, node));
+        let check = |node| Request::Check(self.positions_on_node(&point.positions, node));
         self.call_standby_nodes::<()>(connections, check).await.map(drop)
     }
 
@@ -393,7 +397,8 @@ impl Standby {
         };
 
         let (stored_point, stored_point_ms) = self.state().point.unzip();
-        let stored = stored_point.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
+        let stored_positions =
+            stored_point.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
         let now_ms = self.options.network.unix_ms();
         // Leave the lag unreported while the rounds fail. This cluster may then lack a shard, and
         // a small lag would wrongly clear the primary's alarm.
@@ -401,7 +406,8 @@ impl Standby {
         let lag_ms =
             if has_fault { None } else { stored_point_ms.map(|point_ms| now_ms - point_ms) };
 
-        let point: Point = leader.call(Request::Mark { stored: stored.clone(), lag_ms }).await?;
+        let point: Point =
+            leader.call(Request::Mark { stored: stored_positions.clone(), lag_ms }).await?;
         if stored_point.is_some_and(|stored_point| stored_point.cluster.id != point.cluster.id) {
             return refuse(
                 "the other site is a new cluster; promote the standby, or start a new copy with \
@@ -410,9 +416,13 @@ impl Standby {
         }
         connections.leader = Some(leader);
 
-        let next_share = |node| self.share(&point.positions, node);
-        let stage =
-            |node| Request::Stage { stored: self.share(&stored, node), next: next_share(node) };
+        // Each standby node has a share of the shards. It first stages their entries, which means
+        // that it fetches them without applying them.
+        let new_positions_of = |node| self.positions_on_node(&point.positions, node);
+        let stage = |node| Request::Stage {
+            stored: self.positions_on_node(&stored_positions, node),
+            next: new_positions_of(node),
+        };
         let have_reached_point = self.call_standby_nodes::<bool>(connections, stage).await?;
         if have_reached_point.contains(&false) {
             return refuse(
@@ -423,7 +433,8 @@ impl Standby {
 
         // The point is stored first, so that no replica is ever ahead of the stored point.
         self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
-        self.call_standby_nodes::<()>(connections, |node| Request::Apply(next_share(node))).await?;
+        self.call_standby_nodes::<()>(connections, |node| Request::Apply(new_positions_of(node)))
+            .await?;
         Ok(point)
     }
 
@@ -486,13 +497,13 @@ impl Standby {
             return refuse("the first copy of the primary site is not complete");
         };
 
-        let share = |node| self.share(&point.positions, node);
+        let positions_of = |node| self.positions_on_node(&point.positions, node);
         let promotion = if let Some(promotion) = promotion {
             promotion
         } else {
             // The decision is final, so every node must first show that it has its shards.
             self.check_standby_nodes(&mut connections, &point).await?;
-            let list = |node| Request::ListMoves(share(node));
+            let list = |node| Request::ListMoves(positions_of(node));
             let moved =
                 self.call_standby_nodes::<MovedLogs>(&mut connections, list).await?.concat();
             tracing::warn!(is_forced, complete_until_ms, "promoting this site");
@@ -504,7 +515,7 @@ impl Standby {
         // can repeat these steps.
         for (node, address) in self.options.standby_nodes.iter().enumerate().rev() {
             let mut peer = Peer::connect(&self.options.network, address).await?;
-            peer.call::<()>(Request::Detach(promotion.clone(), share(node))).await?;
+            peer.call::<()>(Request::Detach(promotion.clone(), positions_of(node))).await?;
         }
         connections.are_detached = true;
         Ok(self.status())

@@ -142,6 +142,8 @@ fn relative_path(path: &str) -> Option<&str> {
     path.split('/').all(|part| !part.is_empty() && !part.starts_with('.')).then_some(path)
 }
 
+/// Builds the response for a file. The name of an asset contains a hash of its content, so browsers
+/// can cache it without revalidation.
 fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) -> Response {
     // The tag is weak because both encodings share it.
     let tag = format!("W/\"{:016x}\"", content.hash);

@@ -1,4 +1,7 @@
 //! The definitions that `amqp.load_definitions` imports at startup (ADR 128).
+//!
+//! A cluster imports them in *parts*. It marks a part as done by storing the *digest* of the files
+//! under that part's name, so that the next leader skips it unless the files have changed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,6 +60,25 @@ impl Part {
     }
 }
 
+/// How far the import of one part has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PartState {
+    Untried,
+    /// The last attempt had this number of rejections, which may be temporary.
+    Retry {
+        rejected: usize,
+    },
+    /// Two attempts in a row had the same number of rejections, although the shards work.
+    PermanentRejections,
+    Complete,
+}
+
+impl PartState {
+    fn needs_attempt(self) -> bool {
+        matches!(self, Self::Untried | Self::Retry { .. })
+    }
+}
+
 /// The text of RabbitMQ's definitions files.
 #[derive(Clone, Debug)]
 pub struct Definitions(Arc<[(PathBuf, Vec<u8>)]>);
@@ -101,53 +123,64 @@ impl Definitions {
 
     /// Imports one part of the files, or all of them for `None`. Returns the number of rejections.
     async fn import_part(&self, part: Option<Part>, status: &Arc<ServerStatus>) -> usize {
-        let covers = |section: &str| part.is_none_or(|part| part == Part::of(section));
         let mut rejected = 0;
         for (path, text) in &*self.0 {
-            let path = path.display();
-            let mut file = parse(text).unwrap_or_default();
-            if let Some(file) = file.as_object_mut() {
-                // A permission needs its virtual host.
-                let needs_vhosts = part == Some(Part::Permissions);
-                file.retain(|name, _| covers(name) || (needs_vhosts && name == "vhosts"));
-            }
-
-            let mut report = match management::import(status, &file).await {
-                Ok(report) => report,
-                Err(error) => {
-                    tracing::error!("failed to import {path}: {}", error.reason);
-                    rejected += 1;
-                    continue;
-                }
-            };
-
-            // Rejected virtual hosts count only for the part to which they belong.
-            report.failed.retain(|problem| problem.section != "vhosts" || covers(&problem.section));
-            for problem in &report.skipped {
-                let section = &problem.section;
-                let vhost = &problem.vhost;
-                let name = &problem.name;
-                tracing::warn!(section, vhost, name, "skipped a definition: {}", problem.reason);
-            }
-            for problem in &report.failed {
-                let section = &problem.section;
-                let vhost = &problem.vhost;
-                let name = &problem.name;
-                tracing::error!(section, vhost, name, "rejected a definition: {}", problem.reason);
-            }
-            rejected += report.failed.len();
-
-            let count: u64 =
-                report.imported.iter().filter(|(name, _)| covers(name)).map(|(_, sum)| sum).sum();
-            match part {
-                Some(Part::Users) => tracing::info!("stored {count} users from {path}"),
-                Some(Part::Permissions) => tracing::info!("stored {count} permissions from {path}"),
-                Some(Part::Resources) | None => {
-                    tracing::info!("imported {count} definitions from {path}");
-                }
-            }
+            rejected += Self::import_file(path, text, part, status).await;
         }
         rejected
+    }
+
+    /// Like [`Self::import_part`], for one file.
+    async fn import_file(
+        path: &Path,
+        text: &[u8],
+        part: Option<Part>,
+        status: &Arc<ServerStatus>,
+    ) -> usize {
+        let path = path.display();
+        let is_in_part = |section: &str| part.is_none_or(|part| part == Part::of(section));
+
+        // `read` has checked that the text is valid.
+        let mut file = parse(text).unwrap_or_default();
+        if let Some(sections) = file.as_object_mut() {
+            // The virtual hosts are resources, but a permission already needs its virtual host.
+            let needs_vhosts = part == Some(Part::Permissions);
+            sections.retain(|name, _| is_in_part(name) || (needs_vhosts && name == "vhosts"));
+        }
+
+        let mut report = match management::import(status, &file).await {
+            Ok(report) => report,
+            Err(error) => {
+                tracing::error!("failed to import {path}: {}", error.reason);
+                return 1;
+            }
+        };
+
+        // The virtual hosts are imported twice, so report their failures only with their own part.
+        if !is_in_part("vhosts") {
+            report.failed.retain(|problem| problem.section != "vhosts");
+        }
+        Self::log_problems(&report);
+
+        let count: u64 =
+            report.imported.iter().filter(|(name, _)| is_in_part(name)).map(|(_, sum)| sum).sum();
+        match part {
+            Some(Part::Users) => tracing::info!("stored {count} users from {path}"),
+            Some(Part::Permissions) => tracing::info!("stored {count} permissions from {path}"),
+            Some(Part::Resources) | None => {
+                tracing::info!("imported {count} definitions from {path}");
+            }
+        }
+        report.failed.len()
+    }
+
+    fn log_problems(report: &admin_api::ImportReport) {
+        for admin_api::ImportProblem { section, vhost, name, reason } in &report.skipped {
+            tracing::warn!(section, vhost, name, "skipped a definition: {reason}");
+        }
+        for admin_api::ImportProblem { section, vhost, name, reason } in &report.failed {
+            tracing::error!(section, vhost, name, "rejected a definition: {reason}");
+        }
     }
 
     /// Returns the digest of the text of all files.
@@ -205,7 +238,8 @@ impl Definitions {
         pending
     }
 
-    /// Repeats the import of each part while a change of a leader can be the cause of its rejections.
+    /// Imports the parts of the files into a cluster. A change of a leader can make definitions
+    /// fail temporarily, so a part with rejections is tried again, up to `ATTEMPTS` times in all.
     async fn import_repeatedly(&self, status: &Arc<ServerStatus>, front: &ClusterFront) {
         let Some(tenants) = status.services().map(|services| services.tenants.clone()) else {
             return;
@@ -213,38 +247,52 @@ impl Definitions {
         let topology = front.services.config.node().topology.clone();
         poll_until(|| !topology.is_pending()).await;
 
-        // Each part that remains, with the number of rejections in its last attempt.
         let parts = self.parts_to_import(&tenants).await;
-        let mut pending: Vec<(Part, Option<usize>)> =
-            parts.into_iter().map(|part| (part, None)).collect();
-
-        let mut has_all_resources = false;
+        let mut states: Vec<_> = parts.into_iter().map(|part| (part, PartState::Untried)).collect();
         for _ in 0..ATTEMPTS {
-            for (part, rejected_before) in std::mem::take(&mut pending) {
-                let rejected = self.import_part(Some(part), status).await;
-                // Rejections that repeat while the shards work are taken to be permanent.
-                let is_final = rejected == 0
-                    || (rejected_before == Some(rejected) && part.is_available(front));
-                // A stored digest marks a part as imported. That of the resources marks the whole
-                // import, so it waits until after the loop.
-                if part == Part::Resources {
-                    has_all_resources = rejected == 0;
-                } else if is_final {
-                    self.store_digest(tenants.clone(), part).await;
+            for (part, state) in &mut states {
+                if !state.needs_attempt() {
+                    continue;
                 }
-                if !is_final {
-                    pending.push((part, Some(rejected)));
+                *state = self.attempt_part(*part, *state, status, front).await;
+                // The digest of the resources stands for all parts, so it must wait for the others.
+                if !state.needs_attempt() && *part != Part::Resources {
+                    self.store_digest(tenants.clone(), *part).await;
                 }
             }
 
-            let Some(&(next_part, _)) = pending.first() else { break };
+            let unfinished = states.iter().find(|(_, state)| state.needs_attempt());
+            let Some(&(next_part, _)) = unfinished else { break };
             sleep(RETRY_INTERVAL).await;
             poll_until(|| next_part.is_available(front)).await;
         }
 
-        // This digest stands for all parts, so it is stored last.
-        if has_all_resources && pending.is_empty() {
+        // Rejected resources leave the digest unstored, so that the next leader tries them again.
+        let are_all_finished = states.iter().all(|(_, state)| !state.needs_attempt());
+        if are_all_finished && states.contains(&(Part::Resources, PartState::Complete)) {
             self.store_digest(tenants, Part::Resources).await;
+        }
+    }
+
+    /// Imports a part once, and returns its new state.
+    async fn attempt_part(
+        &self,
+        part: Part,
+        previous: PartState,
+        status: &Arc<ServerStatus>,
+        front: &ClusterFront,
+    ) -> PartState {
+        let rejected = self.import_part(Some(part), status).await;
+        if rejected == 0 {
+            return PartState::Complete;
+        }
+
+        let retry = PartState::Retry { rejected };
+        let has_same_result = previous == retry;
+        if has_same_result && part.is_available(front) {
+            PartState::PermanentRejections
+        } else {
+            retry
         }
     }
 

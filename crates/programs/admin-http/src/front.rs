@@ -184,6 +184,8 @@ impl ClusterFront {
     ) {
         let previous = match kernel {
             Some((status, streams)) => {
+                // The metrics include the traffic of a data shard's local clients, also after its
+                // kernel has closed.
                 if shard > 0
                     && let Some(services) = status.services()
                 {

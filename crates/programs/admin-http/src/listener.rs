@@ -171,16 +171,17 @@ impl HttpServer {
     /// Serves a connection in a task of the current runtime, unless there is no slot for it.
     pub(super) fn serve(&self, stream: HttpStream, peer: Peer) {
         let is_plain = matches!(stream, HttpStream::Plain(_));
-        let bytes = if is_plain { CONNECTION_BYTES } else { 2 * CONNECTION_BYTES };
+        // TLS and forwarding have buffers of their own.
+        let memory_bytes = if is_plain { CONNECTION_BYTES } else { 2 * CONNECTION_BYTES };
         let address = peer.address.ip().to_canonical();
         let limit = self.connection_limit();
-        let Some(connection) = self.status.connections.open(address, bytes, limit) else { return };
+        let Some(slot) = self.status.connections.open(address, memory_bytes, limit) else { return };
 
         let server = self.clone();
-        let slot = connection.clone();
+        let service_slot = slot.clone();
         let is_forwarded = stream.is_forwarded();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            server.start_request(request.map(Body::new), peer, slot.clone(), is_forwarded)
+            server.start_request(request.map(Body::new), peer, service_slot.clone(), is_forwarded)
         });
 
         let stream = LimitedStream {
@@ -188,7 +189,7 @@ impl HttpServer {
             deadline: Box::pin(tokio::time::sleep(REQUEST_TIME)),
             request_bytes: 0,
             buffer_bytes: INITIAL_BUFFER_BYTES,
-            connection: connection.clone(),
+            connection: slot.clone(),
         };
 
         // With vectored writes, the library keeps no buffer for responses.
@@ -198,7 +199,7 @@ impl HttpServer {
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = connection.evicted() => {}
+                () = slot.evicted() => {}
                 outcome = served => tracing::trace!(?outcome, "HTTP connection ended"),
             }
         });
@@ -253,7 +254,9 @@ fn client_address(node: &NodeServices, remote: SocketAddr, request: &Request) ->
     driver::forwarded_client(lines, |address| node.is_trusted_proxy(address)).unwrap_or(remote)
 }
 
-/// Computes a response and the parts of a streaming body for a connection, until that has closed.
+/// Runs on the thread of the handlers: computes a response, and sends it to the connection's task.
+/// A streaming body is polled here too, and its parts follow through a channel. Stops when the
+/// connection closes.
 async fn relay(response: impl Future<Output = Response>, mut sender: oneshot::Sender<Response>) {
     let response = tokio::select! {
         biased;

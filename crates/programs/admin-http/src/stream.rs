@@ -90,7 +90,7 @@ impl HttpStream {
     }
 
     /// Drives the TLS handshake, if one is in progress. Fails once the client certificate is revoked.
-    fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_handshake_and_revocation(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Self::Handshake(accept, certificates) = self {
             let outcome = ready!(accept.as_mut().poll(context));
             let certificates = certificates.clone();
@@ -126,7 +126,7 @@ impl AsyncRead for HttpStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_handshake(context))?;
+        ready!(self.poll_handshake_and_revocation(context))?;
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Self::Tls(stream, _) => Pin::new(stream).poll_read(context, buffer),
@@ -151,7 +151,7 @@ impl AsyncWrite for HttpStream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_handshake(context))?;
+        ready!(self.poll_handshake_and_revocation(context))?;
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_write_vectored(context, parts),
             Self::Tls(stream, _) => Pin::new(stream).poll_write_vectored(context, parts),

@@ -119,7 +119,7 @@ pub fn use_small_budget() {
 }
 
 /// Returns `true` if the pages of a block of `size` bytes are returned when it is freed.
-fn is_discarded(size: usize) -> bool {
+fn returns_pages_on_free(size: usize) -> bool {
     size > MEDIUM_BLOCK_BYTES && (size >= DISCARD_BYTES || IS_BUDGET_SMALL.load(Ordering::Relaxed))
 }
 
@@ -152,7 +152,7 @@ unsafe fn discard(block: *mut u8, size: usize) {
 unsafe fn free_large(block: *mut u8, size: usize) {
     // SAFETY: the caller owns the block until it is freed.
     unsafe {
-        if is_discarded(size) {
+        if returns_pages_on_free(size) {
             discard(block, size);
         }
         mi_free(block.cast());
@@ -169,39 +169,57 @@ unsafe fn free_large(block: *mut u8, size: usize) {
 #[cold]
 #[inline(never)]
 fn trim() {
-    // The second visit below fills the slots with the sizes of free blocks. The others stay 0.
-    let mut sizes = [0_usize; MAX_DISCARDS];
-    let mut slots = sizes.iter_mut();
-    let mut heap_bytes = 0_usize;
-    // The callbacks run once for each region.
-    let visits_each_block = false;
+    if is_heap_small_enough_to_trim() {
+        let free_block_sizes = discard_region_ends();
+        discard_free_blocks(&free_block_sizes);
+    }
+}
 
-    // SAFETY: this thread owns the heap. Each block is allocated while it is discarded.
+/// Makes `mi_theap_visit_blocks` run its callback once for each region, and not for each block.
+const REGIONS_ONLY: bool = false;
+
+fn is_heap_small_enough_to_trim() -> bool {
+    let mut heap_bytes = 0_usize;
+    // SAFETY: this thread owns the heap, and the argument has the type that the callback expects.
     unsafe {
-        let heap = mi_theap_get_default();
         mi_theap_visit_blocks(
-            heap,
-            visits_each_block,
+            mi_theap_get_default(),
+            REGIONS_ONLY,
             Some(add_region_size),
             (&raw mut heap_bytes).cast(),
         );
-        if heap_bytes > MAX_TRIMMED_HEAP_BYTES {
-            return;
-        }
+    }
+    heap_bytes <= MAX_TRIMMED_HEAP_BYTES
+}
 
+/// Discards the unused ends of this thread's regions. Returns the sizes of the free blocks that it
+/// has seen in them. A slot without a block is 0.
+fn discard_region_ends() -> [usize; MAX_DISCARDS] {
+    let mut free_block_sizes = [0_usize; MAX_DISCARDS];
+    let mut slots = free_block_sizes.iter_mut();
+    // SAFETY: this thread owns the heap, and the argument has the type that the callback expects.
+    unsafe {
+        let heap = mi_theap_get_default();
         mi_collect(true);
         mi_theap_visit_blocks(
             heap,
-            visits_each_block,
+            REGIONS_ONLY,
             Some(discard_end_and_list_free),
             (&raw mut slots).cast(),
         );
+    }
+    free_block_sizes
+}
 
-        // Allocating the free blocks finds them without any knowledge of mimalloc's free lists.
+/// Discards the pages of one free block for each size other than 0. Allocating the blocks finds
+/// them without any knowledge of mimalloc's free lists.
+fn discard_free_blocks(sizes: &[usize; MAX_DISCARDS]) {
+    // SAFETY: each block is allocated while it is discarded.
+    unsafe {
         let blocks =
             sizes.map(|size| if size > 0 { mi_malloc(size) } else { std::ptr::null_mut() });
         // The reverse order restores the free lists, so that the same blocks are used next.
-        for (&block, &size) in blocks.iter().zip(&sizes).rev() {
+        for (&block, &size) in blocks.iter().zip(sizes).rev() {
             if !block.is_null() {
                 discard(block.cast(), size);
                 mi_free(block);
@@ -218,7 +236,7 @@ unsafe extern "C" fn add_region_size(
     _size: usize,
     bytes: *mut c_void,
 ) -> bool {
-    // SAFETY: mimalloc passes a valid area, and the argument that `trim` has given it.
+    // SAFETY: mimalloc passes a valid area, and the argument from `is_heap_small_enough_to_trim`.
     let (area, bytes) = unsafe { (&*area, &mut *bytes.cast::<usize>()) };
     *bytes += area.committed;
     *bytes <= MAX_TRIMMED_HEAP_BYTES
@@ -232,7 +250,7 @@ unsafe extern "C" fn discard_end_and_list_free(
     size: usize,
     slots: *mut c_void,
 ) -> bool {
-    // SAFETY: mimalloc passes a valid area, and the argument that `trim` has given it.
+    // SAFETY: mimalloc passes a valid area, and the argument from `discard_region_ends`.
     let (area, slots) = unsafe { (&*area, &mut *slots.cast::<IterMut<'_, usize>>()) };
     let &mi_heap_area_t { blocks, reserved, committed, used, .. } = area;
 
@@ -294,8 +312,9 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
-        // `mi_realloc` would free the old block without returning its pages.
-        if is_discarded(layout.size()) {
+        // When a large block is freed, `dealloc` returns its pages to the operating system.
+        // `mi_realloc` would bypass that, so such a block is copied and freed here.
+        if returns_pages_on_free(layout.size()) {
             // SAFETY: the caller guarantees that the new layout is valid and that the block has the
             // old one. The two blocks are distinct.
             return unsafe {

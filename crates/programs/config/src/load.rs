@@ -60,7 +60,7 @@ pub struct LoadedConfig {
     /// Changes made through the admin API.
     pub history: ConfigHistory,
     /// The values and their sources without those changes.
-    unchanged: Arc<(Config, ValueSources)>,
+    before_admin_changes: Arc<(Config, ValueSources)>,
 }
 
 impl LoadedConfig {
@@ -85,7 +85,7 @@ impl LoadedConfig {
         sections: &[ProtocolSection],
         changes: ConfigHistory,
     ) -> Result<Self, ConfigError> {
-        let (config, origins) = (*self.unchanged).clone();
+        let (config, origins) = (*self.before_admin_changes).clone();
         let mut loaded = Self { config, origins, ..self.clone() };
         match loaded.put(sections, changes).into_iter().next() {
             None => Ok(loaded),
@@ -176,12 +176,12 @@ fn without_changes(
         origins: ValueSources::new(),
         warnings: Vec::new(),
         history: ConfigHistory::default(),
-        unchanged: Arc::new((Config::defaults(sections), ValueSources::new())),
+        before_admin_changes: Arc::new((Config::defaults(sections), ValueSources::new())),
     };
 
     // Each source overrides the previous ones.
     read_files(&mut loaded, sections, sources)?;
-    environment(&mut loaded, sections, &sources.environment)?;
+    apply_environment(&mut loaded, sections, &sources.environment)?;
     if let Some(data_dir) = &sources.data_dir {
         let origin = ValueSource::Flag("--data-dir".to_owned());
         set(&mut loaded, sections, "", "data_dir", data_dir, origin)?;
@@ -200,7 +200,7 @@ fn without_changes(
     }
 
     // Keep a copy as the base to which changes from the admin API are applied.
-    loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
+    loaded.before_admin_changes = Arc::new((loaded.config.clone(), loaded.origins.clone()));
     Ok(loaded)
 }
 
@@ -278,6 +278,7 @@ fn listen_on(
     sections: &[ProtocolSection],
     address: IpAddr,
 ) -> Result<(), ConfigError> {
+    // Some addresses leave out clients that must connect, so each port gets a second listener.
     let second_host = match address {
         // An IPv6 socket of the server accepts no IPv4 clients.
         IpAddr::V6(_) if address.is_unspecified() => Some(Ipv4Addr::UNSPECIFIED),
@@ -338,7 +339,7 @@ pub(super) fn variable(section: &str, name: &str) -> String {
 }
 
 /// Applies the environment variables that set configuration keys.
-fn environment(
+fn apply_environment(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
     variables: &[(String, String)],

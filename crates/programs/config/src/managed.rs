@@ -107,6 +107,8 @@ impl ManagedSettings {
             return Err("the bandwidth exceeds sync.bandwidth in the file of the site".to_owned());
         }
 
+        // The hub may use `managed_subjects`, and the subjects that the file itself synchronizes in
+        // the same direction. `urgent` subjects are uploaded too.
         for filter in settings.up.iter().chain(&settings.urgent) {
             check_subjects(filter, &[&file.managed_subjects[..], &file.up, &file.urgent].concat())?;
         }

@@ -48,38 +48,38 @@ pub(super) fn read(
 
     for (key, value) in document.get_ref() {
         let offset = key.span().start;
-        let root_key = key.get_ref().as_ref();
-        match value.get_ref() {
+        let root_key: &str = key.get_ref().as_ref();
+        let is_profile = || !source.location(offset).is_chosen();
+        match root_key {
             // These names are arrays of tables. `tables` reports a value of another type.
-            _ if root_key == "stream" => tables(&mut loaded.config.streams, &source, value)?,
-            _ if root_key == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
-            _ if root_key == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
-            _ if root_key == "listener" => {
-                tables(&mut loaded.config.listener_tables, &source, value)?
-            }
-            _ if root_key == "export" => tables(&mut loaded.config.exports, &source, value)?,
-            _ if root_key == "import" => tables(&mut loaded.config.imports, &source, value)?,
-            DeValue::Table(table) if is_section(sections, root_key) => {
-                for (key, value) in table {
-                    entry(loaded, sections, &source, root_key, key, value)?;
+            "stream" => tables(&mut loaded.config.streams, &source, value)?,
+            "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
+            "connector" => tables(&mut loaded.config.connectors, &source, value)?,
+            "listener" => tables(&mut loaded.config.listener_tables, &source, value)?,
+            "export" => tables(&mut loaded.config.exports, &source, value)?,
+            "import" => tables(&mut loaded.config.imports, &source, value)?,
+            _ => match value.get_ref() {
+                DeValue::Table(table) if is_section(sections, root_key) => {
+                    for (key, value) in table {
+                        entry(loaded, sections, &source, root_key, key, value)?;
+                    }
                 }
-            }
-            // Ignore an unknown section in a built-in profile, because a profile also has defaults
-            // for sections that this build can omit.
-            DeValue::Table(_) if !source.location(offset).is_chosen() => {}
-            DeValue::Table(_) => {
-                let hint = hint(root_key, sections_of(sections), |name| format!("[{name}]"));
-                let message = not_built_error(sections, root_key)
-                    .unwrap_or(format!("unknown section [{root_key}]{hint}"));
-                return Err(source.invalid(offset, message));
-            }
-            // A value outside any section belongs to a top-level key.
-            DeValue::String(_)
-            | DeValue::Integer(_)
-            | DeValue::Float(_)
-            | DeValue::Boolean(_)
-            | DeValue::Datetime(_)
-            | DeValue::Array(_) => entry(loaded, sections, &source, "", key, value)?,
+                // A built-in profile also has defaults for sections that this build omits.
+                DeValue::Table(_) if is_profile() => {}
+                DeValue::Table(_) => {
+                    let hint = hint(root_key, sections_of(sections), |name| format!("[{name}]"));
+                    let message = not_built_error(sections, root_key)
+                        .unwrap_or(format!("unknown section [{root_key}]{hint}"));
+                    return Err(source.invalid(offset, message));
+                }
+                // A value outside any section belongs to a top-level key.
+                DeValue::String(_)
+                | DeValue::Integer(_)
+                | DeValue::Float(_)
+                | DeValue::Boolean(_)
+                | DeValue::Datetime(_)
+                | DeValue::Array(_) => entry(loaded, sections, &source, "", key, value)?,
+            },
         }
     }
     Ok(())
@@ -298,7 +298,8 @@ pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -
         return format!("unknown key {name:?}{location}{hint}");
     }
 
-    // Suggest another section only if no third section uses the word, even as part of a longer key.
+    // The key may be in the wrong section. Suggest the right one only if that is unambiguous: all
+    // keys that contain the name are in one section.
     let keys_with_name = all(sections).into_iter().filter(|(_, known)| known.contains(name));
     let mut their_sections: Vec<&str> = keys_with_name.map(|(other, _)| other).collect();
     their_sections.dedup();

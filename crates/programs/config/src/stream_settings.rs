@@ -313,24 +313,33 @@ fn check_new_options(
     ])
 }
 
-/// Checks the subject mappings that change. A protocol has checked the existing ones, and can allow
-/// its own private subjects.
+/// Returns the filters of the subjects that a stream stores once it has these `options`.
+fn captured_filters(stream: &StreamDeclaration, options: &StreamOptions) -> Vec<Filter> {
+    // A stream without filters stores the subject that equals its name, unless it only receives
+    // copies from other streams (`no_capture`).
+    if stream.filters.is_empty()
+        && !options.no_capture
+        && let Ok(subject) = model::render::stream_name::parse(&stream.name)
+    {
+        return vec![Filter::literal(&subject)];
+    }
+    stream.filters.clone()
+}
+
+/// Checks the two subject mappings of a stream: `transform` renames a record before it is stored,
+/// and `republish` publishes the stored record again.
+///
+/// An unchanged mapping is skipped. The protocol that set it has checked it, and may have allowed
+/// its own private subjects, which start with `$`.
 fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(), InvalidSetting> {
     const NO_MATCH: &str = "matches no subject of the stream; use NATS spelling, as in orders.>";
 
-    let mut filters = old.filters.clone();
-    // A stream without filters captures the subject that equals its name.
-    if filters.is_empty()
-        && !options.no_capture
-        && let Ok(subject) = model::render::stream_name::parse(&old.name)
-    {
-        filters.push(Filter::literal(&subject));
-    }
-    let captures = |filter: &Filter| filters.iter().any(|captured| captured.overlaps(filter));
+    let filters = captured_filters(old, options);
+    let overlaps_stream = |filter: &Filter| filters.iter().any(|own| own.overlaps(filter));
     // Copied records can have any subject.
     let has_copies = options.no_capture || options.sources.is_some();
     let can_match_records = |rule: &SubjectTransform| {
-        has_copies || rule.source_text().is_empty() || captures(rule.source())
+        has_copies || rule.source_text().is_empty() || overlaps_stream(rule.source())
     };
 
     if let Some(rule) = &options.transform
@@ -346,17 +355,14 @@ fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(
         let matches_transformed_subjects = options
             .transform
             .as_ref()
-            .is_some_and(|first| first.destination().overlaps(rule.source()));
-        let is_cycle = captures(rule.destination());
+            .is_some_and(|transform| transform.destination().overlaps(rule.source()));
+        let can_match = can_match_records(rule) || matches_transformed_subjects;
+        let is_cycle = overlaps_stream(rule.destination());
         let is_private = rule.destination_text().starts_with('$');
         reject_any(&[
             (is_cycle, "republish_destination", "must not overlap the subjects of the stream"),
             (is_private, "republish_destination", "must not start with $"),
-            (
-                !can_match_records(rule) && !matches_transformed_subjects,
-                "republish_source",
-                NO_MATCH,
-            ),
+            (!can_match, "republish_source", NO_MATCH),
         ])?;
     }
     Ok(())

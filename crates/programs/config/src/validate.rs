@@ -72,12 +72,13 @@ impl LoadedConfig {
         cores: usize,
     ) -> Result<ValidatedConfig, ConfigError> {
         let config = &self.config;
-        self.ranges()?;
+        self.check_ranges()?;
         self.check_message_size()?;
         self.check_tls(sections)?;
         self.check_transport()?;
         #[cfg(feature = "standard")]
         self.check_object_storage()?;
+        // These conversions run only for their errors.
         super::pipeline_plans(config)?;
         super::import_rules(config)?;
         #[cfg(feature = "standard")]
@@ -91,7 +92,7 @@ impl LoadedConfig {
         self.check_leafnode()?;
         let limits = self.session_limits()?;
         self.check_subscriptions()?;
-        self.check_console()?;
+        self.check_http_and_history()?;
 
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),
@@ -102,13 +103,13 @@ impl LoadedConfig {
             limits,
             workers: u16::try_from(workers).unwrap_or(u16::MAX),
             advertised_address: self
-                .advertise(protocols::ADVERTISED_ADDRESS, &config.topics.advertised_address)?,
-            tls_advertised_address: self.advertise(
+                .host_and_port(protocols::ADVERTISED_ADDRESS, &config.topics.advertised_address)?,
+            tls_advertised_address: self.host_and_port(
                 protocols::TLS_ADVERTISED_ADDRESS,
                 &config.topics.tls_advertised_address,
             )?,
             server_reference: self
-                .advertise(protocols::SERVER_REFERENCE, redirect)?
+                .host_and_port(protocols::SERVER_REFERENCE, redirect)?
                 .map(|_| redirect.clone()),
             clients: self.clients()?,
             topics: self.topics()?,
@@ -184,7 +185,7 @@ impl LoadedConfig {
     /// Validates the name, the address for name server clients and the times of lame duck mode.
     fn check_node(&self) -> Result<(), ConfigError> {
         let address = &self.config.remoting.advertised_address;
-        self.advertise(protocols::REMOTING_ADVERTISED_ADDRESS, address)?;
+        self.host_and_port(protocols::REMOTING_ADVERTISED_ADDRESS, address)?;
         for (key, delay) in protocols::max_delays(&self.config) {
             if delay.0 > 366 * 86_400_000 {
                 return Err(self.invalid(key, "must be at most 366d"));
@@ -205,7 +206,7 @@ impl LoadedConfig {
     }
 
     /// Validates `[http]` and `[history]`.
-    fn check_console(&self) -> Result<(), ConfigError> {
+    fn check_http_and_history(&self) -> Result<(), ConfigError> {
         if self.config.http.session_idle_timeout.0 == 0 {
             return Err(self.invalid("http.session_idle_timeout", "must be greater than 0"));
         }
@@ -266,7 +267,7 @@ impl LoadedConfig {
     }
 
     /// Rejects a configured message size that the budget or the general limit does not allow. A
-    /// default value is reduced instead.
+    /// default value always passes, because it is reduced to fit when the limits are built.
     fn check_message_size(&self) -> Result<(), ConfigError> {
         let Config { limits, topics, pub_sub, .. } = &self.config;
         let budget = self.config.memory.budget.0.map_or(u64::MAX, |size| size.0);
@@ -327,7 +328,7 @@ impl LoadedConfig {
     }
 
     /// Checks that the numeric keys are within their ranges. Durations are in milliseconds.
-    fn ranges(&self) -> Result<(), ConfigError> {
+    fn check_ranges(&self) -> Result<(), ConfigError> {
         let config = &self.config;
         let Config { limits, topics, pub_sub, .. } = config;
         let kib: u64 = 1 << 10;
@@ -368,10 +369,10 @@ impl LoadedConfig {
         ];
 
         self.within(ranges)?;
-        self.storage_ranges()
+        self.check_storage_ranges()
     }
 
-    fn storage_ranges(&self) -> Result<(), ConfigError> {
+    fn check_storage_ranges(&self) -> Result<(), ConfigError> {
         let storage = &self.config.storage;
         let mib: u64 = 1 << 20;
         // Without a limit, the lowest valid rate is checked in its place.
@@ -428,7 +429,7 @@ impl LoadedConfig {
     }
 
     /// Parses the `host:port` in a key. Returns `None` if the text is empty.
-    pub(super) fn advertise(
+    pub(super) fn host_and_port(
         &self,
         key: &str,
         text: &str,

@@ -44,6 +44,7 @@ use bytes::Bytes;
 use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
 use tokio::sync::oneshot;
 
+use self::StageOutcome::{ContinueIn, Decided};
 use crate::registry::ServerState;
 use builtin::BuiltinAuthenticator;
 use config::{AuthConfig, CertificateUser, SecurityConfig};
@@ -151,6 +152,14 @@ impl AuthAttempt {
         let known = std::str::from_utf8(name).ok().and_then(|name| self.policy.user(name));
         AuthResult::Failure(known.map(|user| user.name.clone()))
     }
+}
+
+/// What a pool has achieved for an attempt.
+enum StageOutcome {
+    /// The client gets this result.
+    Decided(AuthResult),
+    /// The attempt needs work that only the pool of another stage may do.
+    ContinueIn(Stage),
 }
 
 /// The pool that works on an attempt.
@@ -437,11 +446,11 @@ impl AuthChain {
         };
 
         match self.run_stage(&attempt) {
-            Ok(result) => {
+            Decided(result) => {
                 drop(permit);
                 (attempt.done)(result);
             }
-            Err(next_stage) => self.enqueue(AuthAttempt { stage: next_stage, ..attempt }),
+            ContinueIn(next_stage) => self.enqueue(AuthAttempt { stage: next_stage, ..attempt }),
         }
     }
 
@@ -457,17 +466,17 @@ impl AuthChain {
         }
 
         let result = match self.run_stage(&attempt) {
-            Ok(result) => result,
-            Err(next_stage) => {
+            Decided(result) => result,
+            ContinueIn(next_stage) => {
                 self.enqueue(AuthAttempt { stage: next_stage, ..attempt });
                 return;
             }
         };
 
         // A paced pool has one thread, so its pause limits the rate of guesses.
-        let pauses = !repeats_wrong_secret && matches!(result, AuthResult::Failure(_));
+        let is_new_wrong_guess = !repeats_wrong_secret && matches!(result, AuthResult::Failure(_));
         (attempt.done)(result);
-        if pauses {
+        if is_new_wrong_guess {
             std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
         }
     }
@@ -517,26 +526,30 @@ impl AuthChain {
         self.file.as_ref()?.hash(attempt.user_name()?)
     }
 
-    /// Returns the result of an attempt, or in `Err` the stage that must continue it. This is the
-    /// only caller of the backends, so the throttle covers all of them. Pools are FIFO and each
-    /// check ends by its deadline, so a queued attempt also completes by its own deadline.
-    fn run_stage(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
+    /// Does the work of an attempt's current stage, and reports a success or a failure to the
+    /// throttle. This is the only caller of the backends, so the throttle covers all of them. Pools
+    /// are FIFO and each check ends by its deadline, so a queued attempt also completes by its own
+    /// deadline.
+    fn run_stage(&self, attempt: &AuthAttempt) -> StageOutcome {
         let now = Instant::now();
         let keys = attempt.throttle_keys.as_ref();
         let decision =
             keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
         if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
-            return Ok(AuthResult::Unavailable);
+            return Decided(AuthResult::Unavailable);
         }
         if decision == ThrottleDecision::Pace && attempt.stage != Stage::Paced {
-            return Err(Stage::Paced);
+            return ContinueIn(Stage::Paced);
         }
 
-        let result = match self.check(attempt) {
-            Ok(result) => result,
-            Err(next_stage) if attempt.stage == Stage::First => return Err(next_stage),
-            // Every later stage can hash, so only the external backends remain.
-            Err(_) => self.check_external(attempt),
+        let result = match self.check_local(attempt) {
+            Decided(result) => result,
+            ContinueIn(next_stage) if attempt.stage == Stage::First => {
+                return ContinueIn(next_stage);
+            }
+            // A later stage computes hashes itself, so the attempt can only need the external
+            // backends. This pool may block, and asks them without another handover.
+            ContinueIn(_) => self.check_external(attempt),
         };
 
         match (keys, &result) {
@@ -544,7 +557,7 @@ impl AuthChain {
             (Some(keys), AuthResult::Failure(_)) => self.throttle.on_failure(keys, Instant::now()),
             (None, _) | (_, AuthResult::Challenge(_) | AuthResult::Unavailable) => {}
         }
-        Ok(result)
+        Decided(result)
     }
 
     /// Returns `true` if the secret has succeeded at this address. The guesses of a neighbor can
@@ -553,16 +566,16 @@ impl AuthChain {
         attempt.throttle_keys.is_some_and(|keys| self.throttle.is_known(&keys, Instant::now()))
     }
 
-    /// Checks the local backends. If they cannot decide in this pool, `Err` names the next stage.
-    fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
+    /// Checks the backends that need no network, until one of them knows the user.
+    fn check_local(&self, attempt: &AuthAttempt) -> StageOutcome {
         if attempt.credentials.is_none() {
-            return Ok(self.check_certificate(attempt));
+            return Decided(self.check_certificate(attempt));
         }
         if let Credentials::UserJwt(credentials) = &attempt.credentials
             && attempt.allows(LoginMethod::OperatorMode)
         {
             let address = attempt.origin.remote.map(|address| address.ip());
-            return Ok(self.trusted_accounts.authenticate(credentials, address));
+            return Decided(self.trusted_accounts.authenticate(credentials, address));
         }
 
         if attempt.allows(LoginMethod::Builtin)
@@ -574,7 +587,7 @@ impl AuthChain {
             return result;
         }
         if self.external(attempt).is_some() {
-            return Err(Stage::External);
+            return ContinueIn(Stage::External);
         }
         self.builtin.reject_unknown_user(attempt)
     }
@@ -591,7 +604,7 @@ impl AuthChain {
     }
 
     /// Checks a password against the password file. Returns `None` if the file does not apply.
-    fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
+    fn check_password_file(&self, attempt: &AuthAttempt) -> Option<StageOutcome> {
         let Credentials::Password { user, password } = &attempt.credentials else { return None };
         let name = std::str::from_utf8(user).ok()?;
         let password = &password.0[..];

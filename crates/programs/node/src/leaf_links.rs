@@ -173,6 +173,8 @@ impl Remote {
         let Established { socket, is_encrypted, relay } =
             established.map_err(|_| "the TLS or WebSocket handshake timed out")??;
 
+        // An I/O worker takes over the socket, as for an accepted client. It creates the session
+        // with `open`, and the session calls `on_end` with the reason for its end.
         let (end_sender, mut end_receiver) = mpsc::channel(1);
         let on_end = Arc::new(move |end: LeafLinkEnd| drop(end_sender.try_send(end)));
         let dialed =
@@ -187,6 +189,8 @@ impl Remote {
 
         // The channel closes without a value if the worker drops the connection.
         let end = end_receiver.recv().await;
+        // With TLS or WebSocket, a task copies the bytes between the worker and the hub. Give it
+        // time to send the last ones.
         if let Some(relay) = relay {
             tokio::spawn(async move {
                 sleep(LINGER).await;

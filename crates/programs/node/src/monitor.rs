@@ -1,5 +1,8 @@
 //! The health monitor. Every two seconds it samples resource usage for the alarms and checks that
 //! the WAL writer makes progress.
+//!
+//! The *load* of a sample is its value relative to the alarm's threshold, which is a load of 1. The
+//! *kernel* is the storage engine with the brokers of all tenants, and is not always open.
 
 mod alarms;
 mod damage;
@@ -233,7 +236,8 @@ impl HealthMonitor {
         self.delays.lock().expect("no panic under this lock").clone()
     }
 
-    /// Samples the background jobs of all kernels, together with those of the storage.
+    /// Returns the alarm sample for the background jobs of all kernels and of the storage, whose
+    /// delays the caller passes. Also stores the delays for the metrics.
     fn sample_delays(&self, mut delays: Vec<JobDelay>, threshold: Duration) -> AlarmSample {
         delays.extend(self.open_kernels().iter().flat_map(|tenants| tenants.job_delays()));
         // Only the longest delay of each job stays.
@@ -248,12 +252,14 @@ impl HealthMonitor {
             let object = object.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
             format!("the {job}{object} is {} s behind", delay_ms / 1_000)
         };
-        let (load, message) = match late.map(describe).collect::<Vec<_>>().join(", ") {
-            list if list.is_empty() => (0.0, "all background jobs keep up".to_owned()),
-            list => (
+        let list = late.map(describe).collect::<Vec<_>>().join(", ");
+        let (load, message) = if list.is_empty() {
+            (0.0, "all background jobs keep up".to_owned())
+        } else {
+            (
                 AlarmSample::FAULT_LOAD,
                 format!("{list}; look for errors in the log, or reduce the load"),
-            ),
+            )
         };
 
         *self.delays.lock().expect("no panic under this lock") = delays;
@@ -341,23 +347,10 @@ fn poll(
     let mut samples = Vec::new();
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
         let min_free = thresholds.min_disk_free.0;
-        monitor.disk_free.store(free, Ordering::Relaxed);
-        monitor.disk_size.store(size, Ordering::Relaxed);
-        monitor.disk_threshold.store(min_free.min(size / DISK_PARTS), Ordering::Relaxed);
-        monitor.is_full_since_start.fetch_and(is_disk_full((free, size)), Ordering::Relaxed);
+        store_disk_figures(monitor, (free, size), min_free);
         samples.push(disk_sample(free, size, min_free, stats.health));
-
-        let pinned = kernel.as_ref().map_or(0, |kernel| kernel.tenants.pinned_bytes());
-        let mut backlog = backlog_sample(pinned, free, thresholds.max_backlog.0);
-        // List the largest backlogs only in the sample that raises the alarm (a load of 1 is the
-        // threshold), because the alarm ignores the messages of later samples.
-        if let Some(kernel) = &kernel
-            && backlog.load >= 1.0
-            && !monitor.alarms.is_raised(AlarmKind::Backlog)
-        {
-            backlog.message += &largest_backlogs(&kernel.tenants);
-        }
-        samples.push(backlog);
+        let max_backlog = thresholds.max_backlog.0;
+        samples.push(sample_pinned(kernel.as_ref(), &monitor.alarms, free, max_backlog));
     }
     samples.push(memory_sample(&sources.budget));
 
@@ -383,14 +376,49 @@ fn poll(
     monitor.open_files.store(process::open_files(), Ordering::Relaxed);
     samples.push(open_files_sample(monitor.open_files(), process::open_files_max()));
 
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
-    if let Some(first) = expiries.min_by_key(|expiry| expiry.expires_at) {
-        let threshold = Duration::from_millis(thresholds.certificate_expiry.0);
-        samples.push(certificate_sample(unix, &first, threshold));
+    let expiry_threshold = Duration::from_millis(thresholds.certificate_expiry.0);
+    if let Some(sample) = sample_first_expiry(sources, expiry_threshold) {
+        samples.push(sample);
     }
 
     monitor.alarms.update(driver::read_clocks().unix_ms, samples);
+}
+
+/// Samples the size of the records that are kept (pinned) because a queue or a session needs them.
+fn sample_pinned(
+    kernel: Option<&KernelSources>,
+    alarms: &Alarms,
+    disk_free: u64,
+    max_backlog: u64,
+) -> AlarmSample {
+    let pinned = kernel.map_or(0, |kernel| kernel.tenants.pinned_bytes());
+    let mut sample = backlog_sample(pinned, disk_free, max_backlog);
+
+    // List the largest backlogs only in the sample that raises the alarm, because the alarm ignores
+    // the messages of later samples.
+    if let Some(kernel) = kernel
+        && sample.load >= 1.0
+        && !alarms.is_raised(AlarmKind::Backlog)
+    {
+        sample.message += &largest_backlogs(&kernel.tenants);
+    }
+    sample
+}
+
+/// Samples the certificate that expires first, if there are any.
+fn sample_first_expiry(sources: &MonitorSources, threshold: Duration) -> Option<AlarmSample> {
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
+    let first = expiries.min_by_key(|expiry| expiry.expires_at)?;
+    Some(certificate_sample(unix, &first, threshold))
+}
+
+/// Stores the free and the total bytes of the disk, and the values derived from them.
+fn store_disk_figures(monitor: &HealthMonitor, (free, size): (u64, u64), min_free: u64) {
+    monitor.disk_free.store(free, Ordering::Relaxed);
+    monitor.disk_size.store(size, Ordering::Relaxed);
+    monitor.disk_threshold.store(min_free.min(size / DISK_PARTS), Ordering::Relaxed);
+    monitor.is_full_since_start.fetch_and(is_disk_full((free, size)), Ordering::Relaxed);
 }
 
 fn fsync_sample(latency: Duration, threshold: Duration) -> AlarmSample {

@@ -302,6 +302,8 @@ impl ConfigManager {
         Ok(reloaded)
     }
 
+    /// Reads the configuration again, and applies the keys that need no restart. The changes made
+    /// through the admin API (`history`) stay in effect.
     fn reload_config(&self) -> Result<ReloadResult, ConfigError> {
         let mut current = self.lock();
         let changes = current.history.clone();
@@ -383,6 +385,7 @@ impl ConfigManager {
         let cores = 1;
         let validated = loaded.check(&self.sections, cores).map_err(ChangeError::Invalid)?;
 
+        // A cluster stores the changes in its replicated engine, and a single server in a file.
         let data_dir = &self.started.config.data_dir;
         if self.started.config.cluster.is_enabled() {
             let engine = self.kernel().as_ref().map(|kernel| kernel.engine.clone());

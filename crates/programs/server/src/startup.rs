@@ -7,6 +7,9 @@
 //!  shutdown  not ready -> notify clients and close connections -> close engine
 //! ```
 //!
+//! A *kernel* is the brokers of all tenants on one engine. The I/O threads (*workers*) reach
+//! it through a `KernelSlot`, and services such as pipelines through in-process `LocalClients`.
+//!
 //! A cluster node (`cluster_node`) starts its workers without a kernel, and opens one for each shard
 //! that it leads (`leader`, `shard_leaders`).
 //!
@@ -437,13 +440,9 @@ fn run_single_node(
     let slot = KernelSlot::new(worker_queues.clone(), validated.workers, ShardId::META);
     let kernel = Kernel::recover(server, &slot, ShardId::META, &settings, engine.clone())?;
 
-    let check_users = || {
-        let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
-        check_authentication(&config.security, &validated.remote, has_users)
-    };
     // With a definitions file, check only after its import, because it can create the first users.
     if config.queueing.load_definitions.is_empty() {
-        check_users()?;
+        check_users(server, &kernel)?;
     }
 
     let dispatchers = (0..validated.workers).map(|worker| slot.dispatcher(worker)).collect();
@@ -465,7 +464,7 @@ fn run_single_node(
         let import = server.runtime.spawn(definitions.import(server.status.clone()));
         // The import logs the objects that it leaves out, and they do not prevent the start.
         let _ = server.runtime.block_on(import);
-        check_users()?;
+        check_users(server, &kernel)?;
     }
 
     // Accept clients only after the import, so that no message is confirmed while its binding is
@@ -482,12 +481,7 @@ fn run_single_node(
     server.announce_started()?;
     server.log_ready();
 
-    let audit = || {
-        let actor = "$signal".into();
-        let action = "reload configuration".to_owned();
-        let event = broker::AuditEvent::done(&actor, read_clocks().unix_ms, action);
-        kernel.tenants.first().record_audit(event);
-    };
+    let audit = || audit_reload(&kernel);
     wait_for_shutdown(signals, &node.config, &server.status, &config.node, &driver, &audit);
 
     systemd::stopping();
@@ -496,6 +490,20 @@ fn run_single_node(
     engine.close();
     tracing::info!("shutdown complete");
     Ok(())
+}
+
+/// Fails if some clients must log in, but no user exists.
+fn check_users(server: &Server<'_>, kernel: &Kernel) -> Result<(), StartError> {
+    let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
+    check_authentication(&server.loaded.config.security, &server.validated.remote, has_users)
+}
+
+/// Records in the audit log that a signal has reloaded the configuration.
+fn audit_reload(kernel: &Kernel) {
+    let actor = "$signal".into();
+    let action = "reload configuration".to_owned();
+    let event = broker::AuditEvent::done(&actor, read_clocks().unix_ms, action);
+    kernel.tenants.first().record_audit(event);
 }
 
 /// The bound sockets of the protocols.
@@ -564,21 +572,28 @@ fn wait_for_shutdown<C: Send>(
     };
 
     status.set_stage(Stage::Draining);
-    if signal == Some(SIGUSR2) || (signal == Some(SIGTERM) && node.lame_duck_on_sigterm) {
-        let is_interrupted = || {
-            for next in signals.pending() {
-                match next {
-                    SIGHUP => reload(),
-                    SIGUSR2 => {}
-                    _ => return true,
-                }
-            }
-            false
-        };
+    let starts_lame_duck =
+        signal == Some(SIGUSR2) || (signal == Some(SIGTERM) && node.lame_duck_on_sigterm);
+    if starts_lame_duck {
+        // Lame duck mode disconnects the clients gradually. Another shutdown signal ends it early.
+        let is_interrupted = || has_pending_shutdown(signals, &reload);
         let disconnect = |fraction| driver.lame_duck(fraction);
         lame_duck::run(node, &driver.counters(), disconnect, is_interrupted);
     }
     tracing::info!(signal, "shutting down");
+}
+
+/// Handles the signals that have arrived in lame duck mode. Returns `true` if one ends that mode.
+fn has_pending_shutdown(signals: &mut Signals, reload: &dyn Fn()) -> bool {
+    for signal in signals.pending() {
+        match signal {
+            SIGHUP => reload(),
+            // This signal asks for the mode that is already active.
+            SIGUSR2 => {}
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// Aborts the transactions that can have lost records, and rejects the data of a cluster.
@@ -632,7 +647,7 @@ fn open_certificates(config: &Config) -> Result<Option<Arc<CertificateStore>>, S
 }
 
 /// Logs which listeners allow anonymous clients. Fails if a listener requires authentication and no
-/// user exists.
+/// user exists. `remote` has each listener that other hosts can reach, and whether it is encrypted.
 fn check_authentication(
     security: &SecurityConfig,
     remote: &[(String, bool)],
@@ -729,6 +744,7 @@ fn bind_protocols(
         }
     }
 
+    // RocketMQ clients also use a second port (the VIP channel) near the main one.
     for (main, second) in protocols::companion_addresses(&loaded.config) {
         let main_listener = bound.iter().find(|(_, socket)| socket.address() == Some(main));
         // The first address can have been skipped, for example because its port is in use.

@@ -279,6 +279,7 @@ impl Client<'_> {
         };
         let unix_ms = self.broker.now().unix_ms;
         let mut publish = publish_request(to, &message.properties, &view, message.body, unix_ms)?;
+        // The publish fails if any matching queue is full, even if another one takes the message.
         publish.report_queue_drops = true;
         Ok(Request::Publish(publish))
     }

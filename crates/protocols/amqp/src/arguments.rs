@@ -290,11 +290,7 @@ pub(crate) fn queue(
 
     let kind = queue_type(&object, arguments)?;
     check_guarantees(&object, arguments)?;
-    for (argument, ..) in QUEUE_ARGUMENTS {
-        if arguments.get(argument).is_some() && !applies(argument, kind == QueueType::Stream) {
-            return Err(object.invalid_argument(argument, "the queue type does not support it"));
-        }
-    }
+    check_supported_by_type(&object, arguments, kind)?;
     if kind != QueueType::Classic {
         if exclusive {
             return Err(object.invalid_property("exclusive-owner"));
@@ -309,6 +305,20 @@ pub(crate) fn queue(
         stored: sorted(arguments),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     })
+}
+
+/// Refuses the known arguments that a type of queue does not have.
+fn check_supported_by_type(
+    object: &Resource<'_>,
+    arguments: TableRef<'_>,
+    kind: QueueType,
+) -> Result<(), AmqpError> {
+    for (argument, ..) in QUEUE_ARGUMENTS {
+        if arguments.get(argument).is_some() && !applies(argument, kind == QueueType::Stream) {
+            return Err(object.invalid_argument(argument, "the queue type does not support it"));
+        }
+    }
+    Ok(())
 }
 
 /// Like [`queue`], for a durable queue that is not exclusive. Such a queue can have any type.
@@ -424,6 +434,7 @@ fn options(arguments: TableRef<'_>, kind: QueueType) -> Result<QueueOptions, Amq
         },
         max_priority,
         single_active,
+        // `no_pull` refuses basic.get, and `store_all` stores transient messages too.
         no_pull: single_active && quorum,
         delivery_limit: delivery_limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
         report_delivery_count: quorum || delivery_limit.is_some(),

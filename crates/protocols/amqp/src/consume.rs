@@ -33,6 +33,11 @@ const ARGUMENTS_MAX: usize = 256;
 /// The class ID and method ID of basic.consume.
 const CONSUME: (u16, u16) = (basic::CLASS_ID, basic::Consume::METHOD_ID);
 
+/// Returns the encoded arguments that a consumer keeps for monitoring: none if they are too large.
+fn monitored_arguments(encoded: &[u8]) -> Box<[u8]> {
+    if encoded.len() <= ARGUMENTS_MAX { encoded.into() } else { Box::default() }
+}
+
 /// Returns the size of the window that the consumers of a channel share.
 pub(crate) fn channel_window(prefetch: u32) -> u32 {
     if prefetch == 0 { UNACKED_MAX } else { prefetch }
@@ -68,17 +73,18 @@ impl OpenConnection {
     pub(crate) fn consume(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         consume: basic::Consume,
     ) -> Result<(), AmqpError> {
-        let queue = self.queue_name(number, &consume.queue)?;
+        let queue = self.queue_name(channel_number, &consume.queue)?;
         let tag = if consume.consumer_tag.is_empty() {
             ShortStr::new(self.names.consumer()).unwrap_or_default()
         } else {
             detached(&consume.consumer_tag)
         };
 
-        if self.channel(number).is_some_and(|channel| channel.consumers.contains_key(&tag)) {
+        if self.channel(channel_number).is_some_and(|channel| channel.consumers.contains_key(&tag))
+        {
             let text = format!("attempt to reuse consumer tag '{tag}'");
             return Err(AmqpError::new(ReplyCode::NotAllowed, text));
         }
@@ -92,13 +98,13 @@ impl OpenConnection {
         }
 
         if queue.as_bytes() == DIRECT_REPLY_TO {
-            return self.consume_replies(cx, number, consume.no_ack, tag, consume.nowait);
+            return self.consume_replies(cx, channel_number, consume.no_ack, tag, consume.nowait);
         }
         // The type of the queue decides how it is consumed, so the queue is looked up first.
         let request = Request::Queue(QueueRequest::Describe(queue.clone().into_bytes()));
         let step =
             Continuation::ConsumeFrom(basic::Consume { queue, consumer_tag: tag, ..consume });
-        self.submit(cx, number, CONSUME, step, request);
+        self.submit(cx, channel_number, CONSUME, step, request);
         Ok(())
     }
 
@@ -126,14 +132,19 @@ impl OpenConnection {
 
         let arguments = arguments::consumer(table, name)?;
         let prefetch = self.channel(channel).map_or(0, |open| open.prefetch);
-        let stream = if !options.is_stream {
+        let stream = if options.is_stream {
+            if no_ack {
+                return Err(Resource::Queue(name).not_for_streams("automatic acknowledgement"));
+            }
+            Some(Box::new(StreamReader::new(
+                queue.clone().into_bytes(),
+                &consume.arguments,
+                prefetch,
+                cx.now.unix_ms,
+            )?))
+        } else {
             stream::check_no_arguments(table, name)?;
             None
-        } else if no_ack {
-            return Err(Resource::Queue(name).not_for_streams("automatic acknowledgement"));
-        } else {
-            let name = queue.clone().into_bytes();
-            Some(Box::new(StreamReader::new(name, &consume.arguments, prefetch, cx.now.unix_ms)?))
         };
 
         // A window is the broker's limit on unacknowledged deliveries. A stream reader needs none,
@@ -143,7 +154,6 @@ impl OpenConnection {
             if has_window { Some(self.allocate_window(cx, prefetch.into())) } else { None };
         let timeout =
             arguments.timeout_ms.or(options.consumer_timeout_ms).map(Duration::from_millis);
-        let encoded_arguments = &consume.arguments.as_bytes()[..];
         let consumer = Consumer {
             channel,
             tag,
@@ -151,11 +161,7 @@ impl OpenConnection {
             window,
             direct_reply_to: false,
             timeout,
-            arguments: if encoded_arguments.len() <= ARGUMENTS_MAX {
-                encoded_arguments.into()
-            } else {
-                Box::default()
-            },
+            arguments: monitored_arguments(consume.arguments.as_bytes()),
             stream,
         };
 
@@ -220,7 +226,7 @@ impl OpenConnection {
     fn consume_replies(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         no_ack: bool,
         tag: ShortStr,
         nowait: bool,
@@ -231,14 +237,14 @@ impl OpenConnection {
         }
 
         let subject = self.names.reply();
-        let Some(channel) = self.channel(number) else { return Ok(()) };
+        let Some(channel) = self.channel(channel_number) else { return Ok(()) };
         if channel.reply_address.is_some() {
             return reject("reply consumer already set");
         }
         channel.reply_address = Some(subject.clone());
 
         let consumer = Consumer {
-            channel: number,
+            channel: channel_number,
             tag,
             no_ack: true,
             window: None,
@@ -254,7 +260,7 @@ impl OpenConnection {
         let request = Request::Session(SessionRequest::Subscribe(subscribe));
         let queue = ShortStr::default();
         let starting = StartingConsumer { number: consumer_number, consumer, queue, nowait };
-        self.submit(cx, number, CONSUME, Continuation::Consume(starting), request);
+        self.submit(cx, channel_number, CONSUME, Continuation::Consume(starting), request);
         Ok(())
     }
 

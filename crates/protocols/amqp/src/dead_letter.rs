@@ -66,10 +66,10 @@ pub(crate) fn with_server_headers(
     }
     if !deaths.is_empty() {
         put_history(&mut headers, deaths, view.headers);
-        // Dead-lettering removes the expiration, but the stored (raw) properties of an AMQP
-        // publisher still have it. Those of other protocols are built at delivery, with the current
-        // value.
-        if field_map::raw_properties(&message.record).is_some() {
+        // A dead letter has no expiration. A message from AMQP still has it, because its properties
+        // are stored as they were published.
+        let is_from_amqp = field_map::raw_properties(&message.record).is_some();
+        if is_from_amqp {
             view.expiration = None;
         }
     }

@@ -1,4 +1,7 @@
 //! Encodes deliveries and basic.get results as frames.
+//!
+//! Three tags occur here. The *consumer tag* names a consumer. The *delivery tag* numbers the
+//! deliveries of a channel for the client. The *broker's tag* identifies a delivery to its queue.
 
 use std::borrow::Cow;
 
@@ -177,11 +180,11 @@ impl OpenConnection {
     pub(crate) fn on_pulled(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         no_ack: bool,
         pulled: Option<Box<Pulled>>,
     ) {
-        let Some(channel) = self.channel(number) else {
+        let Some(channel) = self.channel(channel_number) else {
             // The channel was closed while the request was in flight.
             let tag = pulled.and_then(|pulled| pulled.delivery.tag);
             settle(cx, tag, Settlement::RequeueUndelivered);
@@ -189,7 +192,7 @@ impl OpenConnection {
         };
         let Some(pulled) = pulled else {
             channel.meter.add(cx.now.unix_ms, MessageEvent::GetEmpty, 1);
-            cx.send(number, basic::GetEmpty::default());
+            cx.send(channel_number, basic::GetEmpty::default());
             return;
         };
 
@@ -212,10 +215,10 @@ impl OpenConnection {
             routing_key: short(routing_key),
             message_count: u32::try_from(remaining).unwrap_or(u32::MAX),
         };
-        cx.send(number, get_ok);
+        cx.send(channel_number, get_ok);
 
         let properties = properties(&delivery, cx.now.unix_ms);
         let body = message.record.value.clone().unwrap_or_default();
-        put_content(cx.out, number, &properties, &body, self.params.frame_max);
+        put_content(cx.out, channel_number, &properties, &body, self.params.frame_max);
     }
 }

@@ -18,7 +18,7 @@ impl OpenConnection {
         cx: &mut Context<'_>,
         frame: &mut Frame,
     ) -> Result<(), Termination> {
-        let number = match frame {
+        let channel_number = match frame {
             Frame::Heartbeat => return Ok(()),
             Frame::Method { channel: 0, method } => {
                 return self.execute_after_publishes(cx, 0, method.clone());
@@ -31,41 +31,53 @@ impl OpenConnection {
             | Frame::Body { channel, .. } => *channel,
         };
 
-        let channel = match self.channels.get_mut(&number) {
-            None => return self.on_unopened_channel(cx, number, frame),
+        let channel = match self.channels.get_mut(&channel_number) {
+            None => return self.on_unopened_channel(cx, channel_number, frame),
             Some(ChannelSlot::Closing) => {
-                self.on_closing_channel(cx, number, frame);
+                self.on_closing_channel(cx, channel_number, frame);
                 return Ok(());
             }
             Some(ChannelSlot::Open(channel)) => channel,
         };
 
-        let result = match frame {
-            Frame::Heartbeat => Ok(()),
+        let content_result = match frame {
+            Frame::Heartbeat => return Ok(()),
             Frame::Method { method, .. } => {
                 channel.assembler.check_method_allowed()?;
-                // basic.publish and basic.ack come with each message. They never wait for earlier
-                // publishes, so they need no copy.
-                let result = if let Method::Basic(basic::Method::Publish(publish)) = method {
-                    self.publish_method(cx, number, publish)
-                } else if let Method::Basic(basic::Method::Ack(ack)) = method {
-                    self.ack(cx, number, ack)
-                } else {
-                    return self.execute_after_publishes(cx, number, method.clone());
-                };
-                return result.or_else(|error| self.on_error(cx, number, method.id(), error));
+                return self.on_method_frame(cx, channel_number, method);
             }
             Frame::Header { header, .. } => {
                 let size = header.body_size;
                 channel
                     .assembler
                     .header(size, std::mem::take(&mut header.properties))
-                    .and_then(|()| self.content_header(cx, number, size))
+                    .and_then(|()| self.content_header(cx, channel_number, size))
             }
-            Frame::Body { payload, .. } => self.content_body(cx, number, std::mem::take(payload)),
+            Frame::Body { payload, .. } => {
+                self.content_body(cx, channel_number, std::mem::take(payload))
+            }
         };
-        // Only content frames get here, and their errors name basic.publish.
-        result.or_else(|error| self.on_error(cx, number, Self::publish_id(), error))
+        // Content belongs to a basic.publish, so its errors name that method.
+        content_result.or_else(|error| self.on_error(cx, channel_number, Self::publish_id(), error))
+    }
+
+    /// Handles a method on an open channel. basic.publish and basic.ack, which come with each
+    /// message, run at once. Other methods may have to wait for earlier publishes, so are copied.
+    #[inline]
+    fn on_method_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel_number: u16,
+        method: &Method,
+    ) -> Result<(), Termination> {
+        let result = if let Method::Basic(basic::Method::Publish(publish)) = method {
+            self.publish_method(cx, channel_number, publish)
+        } else if let Method::Basic(basic::Method::Ack(ack)) = method {
+            self.ack(cx, channel_number, ack)
+        } else {
+            return self.execute_after_publishes(cx, channel_number, method.clone());
+        };
+        result.or_else(|error| self.on_error(cx, channel_number, method.id(), error))
     }
 
     /// Returns the error for a content header on a channel that does not expect one.
@@ -79,7 +91,7 @@ impl OpenConnection {
     fn on_unopened_channel(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         frame: &Frame,
     ) -> Result<(), Termination> {
         let Frame::Method { method, .. } = frame else {
@@ -92,7 +104,7 @@ impl OpenConnection {
         };
 
         let max = self.params.channel_max;
-        if number > max {
+        if channel_number > max {
             let text = format!(
                 "number of channels opened ({}) has reached the negotiated channel_max ({max})",
                 self.channels.len()
@@ -102,8 +114,8 @@ impl OpenConnection {
 
         let generation = self.next_generation();
         let opened = Channel::new(generation, self.node.channel_totals.clone());
-        self.channels.insert(number, ChannelSlot::Open(Box::new(opened)));
-        cx.send(number, channel::OpenOk::default());
+        self.channels.insert(channel_number, ChannelSlot::Open(Box::new(opened)));
+        cx.send(channel_number, channel::OpenOk::default());
         Ok(())
     }
 
@@ -159,15 +171,19 @@ impl OpenConnection {
     pub(crate) fn execute(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         method: Method,
     ) -> Result<(), Termination> {
-        if number == 0 {
+        if channel_number == 0 {
             return self.execute_connection_method(cx, &method);
         }
-        if self.channel(number).is_none() {
+        if self.channel(channel_number).is_none() {
             // The channel was closed while the method was waiting.
-            self.on_closing_channel(cx, number, &Frame::Method { channel: number, method });
+            self.on_closing_channel(
+                cx,
+                channel_number,
+                &Frame::Method { channel: channel_number, method },
+            );
             return Ok(());
         }
 
@@ -177,23 +193,23 @@ impl OpenConnection {
                 ReplyCode::CommandInvalid,
                 "connection methods are only valid on channel 0",
             )),
-            Method::Channel(method) => self.channel_method(cx, number, method),
+            Method::Channel(method) => self.channel_method(cx, channel_number, method),
             Method::Access(access::Method::Request(_)) => {
                 // Access tickets are obsolete, and are never checked.
-                cx.send(number, access::RequestOk { ticket: 1 });
+                cx.send(channel_number, access::RequestOk { ticket: 1 });
                 Ok(())
             }
             Method::Access(access::Method::RequestOk(_)) => Err(unimplemented_method()),
-            Method::Exchange(method) => self.exchange_method(cx, number, method),
-            Method::Queue(method) => self.queue_method(cx, number, method),
-            Method::Basic(method) => self.basic_method(cx, number, method),
+            Method::Exchange(method) => self.exchange_method(cx, channel_number, method),
+            Method::Queue(method) => self.queue_method(cx, channel_number, method),
+            Method::Basic(method) => self.basic_method(cx, channel_number, method),
             Method::Confirm(confirm::Method::Select(select)) => {
-                self.select_confirms(cx, number, &select)
+                self.select_confirms(cx, channel_number, &select)
             }
             Method::Confirm(confirm::Method::SelectOk(_)) => Err(unimplemented_method()),
-            Method::Tx(method) => self.tx_method(cx, number, &method),
+            Method::Tx(method) => self.tx_method(cx, channel_number, &method),
         };
-        result.or_else(|error| self.on_error(cx, number, id, error))
+        result.or_else(|error| self.on_error(cx, channel_number, id, error))
     }
 
     fn select_confirms(

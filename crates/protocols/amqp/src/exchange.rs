@@ -305,7 +305,8 @@ pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, F
                 return Ok((exchange_id, filter.with_scope(WildcardScope::All)));
             }
 
-            // On `amq.topic`, keys that start with `$` stay private to AMQP.
+            // The shared exchange is `amq.topic`, whose subjects the other protocols see too. Keys
+            // that start with `$` are kept from them in a separate exchange.
             let private = matches!(filter.tokens().next(),
                 Some(FilterToken::Literal(word)) if word.starts_with(b"$"));
             Ok((if private { Exchange::named(PRIVATE) } else { exchange_id }, filter))

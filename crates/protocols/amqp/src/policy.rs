@@ -208,6 +208,7 @@ pub fn check_policy_effect(
         return Err(format!("the operator policy {operator} overrides {key}"));
     }
 
+    // The policy has no effect if merging it into the declared arguments does not give its value.
     let merged = merge(arguments.view(), &applied.definition, kind);
     match merged.view().get(argument) {
         value if value == wanted.map(to_value) => Ok(()),
@@ -219,7 +220,8 @@ pub fn check_policy_effect(
     }
 }
 
-/// Applies the first policy and the first operator policy that select the type of a resource.
+/// Returns the declaration that a resource has under the first user policy and the first operator
+/// policy for its type. Returns `None` if there is neither, or if the result is invalid.
 pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<AppliedPolicies> {
     let (arguments, kind) = arguments_and_kind(declared)?;
     let selects = |to: &str| to == kind || to == "all" || (to == "queues" && kind != EXCHANGE);
@@ -282,7 +284,8 @@ fn merge(arguments: TableRef<'_>, definition: &PolicyDefinition, kind: &str) -> 
         if kind == QUORUM && value == Value::LongStr(b"reject-publish-dlx") {
             continue;
         }
-        // A dead-letter routing key needs an exchange, which precedes it in `KEYS`.
+        // A dead-letter routing key is invalid without an exchange. If the policy sets one, it is
+        // already merged, because it comes first in `KEYS`.
         if key.argument == DEAD_LETTER_KEY && position(DEAD_LETTER_EXCHANGE).is_none() {
             continue;
         }

@@ -7,6 +7,9 @@
 //! transient, without confirms and not mandatory: no reply is requested, unless the connection has
 //!              declared a quorum queue
 //! ```
+//!
+//! A channel's number can be reused, so its *generation* identifies it. A publish is *unchecked*
+//! while the broker can still deny its permission, with a notice that names no channel.
 
 use amqp_codec::{Properties, PropertyView, ReplyCode, ShortStr, Value, basic};
 use broker_api::{
@@ -73,7 +76,7 @@ impl OpenConnection {
     /// `last_publish` for the content that follows. A `target` of `None` is the default exchange.
     pub(crate) fn publish_to(
         &mut self,
-        number: u16,
+        channel_number: u16,
         target: Option<&ExchangeInfo>,
         publish: &basic::Publish,
     ) -> Result<(), AmqpError> {
@@ -82,7 +85,7 @@ impl OpenConnection {
             return Err(exchange_resource(exchange).internal());
         }
 
-        let Some(channel) = self.channel(number) else { return Ok(()) };
+        let Some(channel) = self.channel(channel_number) else { return Ok(()) };
         let is_delayed = target.is_some_and(|target| target.is_delayed);
         // A repeated exchange and routing key reuse the address, which saves parsing the key.
         if let Some(last) = &mut channel.last_publish
@@ -155,7 +158,7 @@ impl OpenConnection {
     fn publish(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         mut properties: Properties,
         body: Bytes,
     ) -> Result<(), AmqpError> {
@@ -163,9 +166,9 @@ impl OpenConnection {
         let required_user_id =
             if self.client.is_impersonator { None } else { Some(&self.client.user[..]) };
         field_map::check(&view, required_user_id)?;
-        self.check_uncommitted(number)?;
+        self.check_uncommitted(channel_number)?;
 
-        let Some(ChannelSlot::Open(channel)) = self.channels.get_mut(&number) else {
+        let Some(ChannelSlot::Open(channel)) = self.channels.get_mut(&channel_number) else {
             return Ok(());
         };
         let method = channel.last_publish.as_ref().expect("content follows a basic.publish");
@@ -190,16 +193,12 @@ impl OpenConnection {
             self.uncommitted += bytes;
             if let Some(request) = find_queues {
                 let step = Continuation::FindQueues(method.exchange.clone());
-                self.submit(cx, number, PUBLISH, step, request);
+                self.submit(cx, channel_number, PUBLISH, step, request);
             }
             return Ok(());
         }
 
-        let returned = method.mandatory.then(|| {
-            let routing_key = method.routing_key.clone();
-            let properties = properties.clone();
-            Box::new(ReturnableMessage { routing_key, properties, body: body.clone() })
-        });
+        let returned = copy_for_return(method, &properties, &body);
         let mut publish = build_publish(cx, method, &properties, &view, body)?;
         let persistent = publish.ack_level == AckLevel::Stored;
         // Without confirms the publisher cannot be told about a rejection, so the broker waits for
@@ -209,21 +208,22 @@ impl OpenConnection {
         publish.report_queue_drops = channel.confirms.is_some();
 
         let confirm = channel.confirms.as_mut().map(Confirms::next_sequence);
-        // The broker checks a named user's permission later, and its notice of a denial names no
-        // channel. Note this channel by its generation, which unlike its number is never reused.
+        // Note the channel, so that `on_publish_denied` finds it if the user lacks the permission.
         if self.client.is_identified {
             self.unchecked.add(channel.generation);
         }
-        // With a quorum queue, transient messages need a reply too, so that a later basic.get waits
-        // until they are stored.
-        let needs_reply = confirm.is_some() || method.mandatory || persistent || self.uses_quorum;
+
+        // Quorum queues and streams store transient messages too. Those then need a reply, so that
+        // a later basic.get waits until they are stored.
+        let may_be_stored = persistent || self.uses_quorum;
+        let needs_reply = confirm.is_some() || method.mandatory || may_be_stored;
         if !needs_reply {
             cx.out.send_oneway(Request::Publish(publish));
             return Ok(());
         }
 
         let pending = PendingPublish {
-            channel: number,
+            channel: channel_number,
             generation: channel.generation,
             confirm,
             block_when_full,
@@ -242,62 +242,80 @@ impl OpenConnection {
         pending: PendingPublish,
         reply: &Reply,
     ) -> Result<(), (u16, AmqpError)> {
-        let number = pending.channel;
+        let channel_number = pending.channel;
         // The channel may have been closed since the publish, and its number may have been reused.
-        let Some(channel) = self.channel(number) else { return Ok(()) };
+        let Some(channel) = self.channel(channel_number) else { return Ok(()) };
         if channel.generation != pending.generation {
             return Ok(());
         }
+        // Once all earlier messages are answered, one basic.ack with `multiple` can confirm
+        // several.
         let can_ack_multiple = match (&mut channel.confirms, pending.confirm) {
             (Some(confirms), Some(sequence)) => confirms.answer(sequence),
             _ => false,
         };
 
         let is_default_exchange = pending.exchange.is_empty();
-        match was_routed(reply, is_default_exchange) {
-            Ok(routed) => {
-                if let Some(returned) = pending.returned
-                    && !routed
-                {
-                    // The confirm must follow the return, so it cannot extend an earlier ack.
-                    self.last_ack.clear();
-                    self.count(cx, number, MessageEvent::ReturnUnroutable, 1);
-                    send_return(cx, number, pending.exchange, *returned, self.params.frame_max);
-                }
-                if let Some(delivery_tag) = pending.confirm {
-                    self.count(cx, number, MessageEvent::Confirm, 1);
-                    self.last_ack.send(cx, number, delivery_tag, can_ack_multiple);
-                }
-                Ok(())
+        let routed = match was_routed(reply, is_default_exchange) {
+            Ok(routed) => routed,
+            Err(rejection) => {
+                return self
+                    .on_publish_rejected(cx, &pending, rejection)
+                    .map_err(|error| (channel_number, error));
             }
-            // `Reserved` means that the exchange is internal. The cached attributes allowed the
-            // publish, so they are out of date.
-            Err(RequestError::Reserved) => {
-                self.exchanges.remove(&pending.exchange);
-                Err((number, exchange_resource(&pending.exchange).internal()))
-            }
-            Err(
-                rejection @ (RequestError::NotFound
-                | RequestError::TooLarge(_)
-                | RequestError::PermissionDenied),
-            ) => {
-                self.exchanges.remove(&pending.exchange);
-                Err((number, exchange_resource(&pending.exchange).rejected(rejection)))
-            }
-            // Without confirms, only an exception can report the loss of a persistent message.
-            Err(
-                rejection @ (RequestError::ResourceExhausted | RequestError::StorageUnavailable),
-            ) if pending.block_when_full => {
-                Err((number, exchange_resource(&pending.exchange).rejected(rejection)))
-            }
-            Err(_) => {
-                if let Some(delivery_tag) = pending.confirm {
-                    let nack = basic::Nack { delivery_tag, ..basic::Nack::default() };
-                    cx.send(number, nack);
-                }
-                Ok(())
-            }
+        };
+
+        if let Some(returned) = pending.returned
+            && !routed
+        {
+            // Consecutive confirms are merged into the last basic.ack in the output. This
+            // one must follow the return, so it needs a frame of its own.
+            self.last_ack.clear();
+            self.count(cx, channel_number, MessageEvent::ReturnUnroutable, 1);
+            send_return(cx, channel_number, pending.exchange, *returned, self.params.frame_max);
         }
+        if let Some(delivery_tag) = pending.confirm {
+            self.count(cx, channel_number, MessageEvent::Confirm, 1);
+            self.last_ack.send(cx, channel_number, delivery_tag, can_ack_multiple);
+        }
+        Ok(())
+    }
+
+    /// Reports the broker's rejection of a publish: returns an exception, or else sends basic.nack
+    /// if the channel has confirms.
+    fn on_publish_rejected(
+        &mut self,
+        cx: &mut Context<'_>,
+        pending: &PendingPublish,
+        rejection: &RequestError,
+    ) -> Result<(), AmqpError> {
+        // `Reserved` means that the exchange is internal. The cached attributes allowed the
+        // publish, so they are out of date.
+        if matches!(rejection, RequestError::Reserved) {
+            self.exchanges.remove(&pending.exchange);
+            return Err(exchange_resource(&pending.exchange).internal());
+        }
+        if matches!(
+            rejection,
+            RequestError::NotFound | RequestError::TooLarge(_) | RequestError::PermissionDenied
+        ) {
+            self.exchanges.remove(&pending.exchange);
+            return Err(exchange_resource(&pending.exchange).rejected(rejection));
+        }
+
+        // `block_when_full` is set for a persistent message on a channel without confirms. Only
+        // an exception can report its loss.
+        let cannot_store =
+            matches!(rejection, RequestError::ResourceExhausted | RequestError::StorageUnavailable);
+        if cannot_store && pending.block_when_full {
+            return Err(exchange_resource(&pending.exchange).rejected(rejection));
+        }
+
+        if let Some(delivery_tag) = pending.confirm {
+            let nack = basic::Nack { delivery_tag, ..basic::Nack::default() };
+            cx.send(pending.channel, nack);
+        }
+        Ok(())
     }
 
     /// Closes the channel whose publish, sent without a request for a reply, was denied permission.
@@ -330,6 +348,21 @@ impl OpenConnection {
     pub(crate) const fn publish_id() -> (u16, u16) {
         PUBLISH
     }
+}
+
+/// Returns the copy of a mandatory message that basic.return needs if no queue takes the message.
+#[inline]
+fn copy_for_return(
+    method: &PublishMethod,
+    properties: &Properties,
+    body: &Bytes,
+) -> Option<Box<ReturnableMessage>> {
+    if !method.mandatory {
+        return None;
+    }
+    let routing_key = method.routing_key.clone();
+    let properties = properties.clone();
+    Some(Box::new(ReturnableMessage { routing_key, properties, body: body.clone() }))
 }
 
 /// Adds a message to a transaction. Returns its memory in bytes, and the request that finds its

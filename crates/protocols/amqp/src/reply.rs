@@ -23,7 +23,8 @@ use crate::stream;
 type MethodResult = Result<(), AmqpError>;
 
 impl OpenConnection {
-    /// Handles a reply from the broker.
+    /// Passes a reply from the broker to the stream reader, publish or method that waits for it. At
+    /// most one method waits at a time, and its `step` says how it continues.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -47,6 +48,8 @@ impl OpenConnection {
                 cx.send(0, connection::CloseOk {});
                 return Err(Termination::Close(Close::Done));
             }
+            // The broker has checked the permissions for all earlier publishes, so the method that
+            // has waited for that can run.
             Continuation::AfterAuthorization(method) => {
                 self.unchecked = UncheckedPublishes::None;
                 let Some(method) = method else { return Ok(()) };
@@ -129,6 +132,7 @@ impl OpenConnection {
             Continuation::CheckExchange { name, nowait } => match reply {
                 Reply::Exchange(_) => self.send_exchange_declare_ok(cx, number, nowait),
                 reply => {
+                    // The cache must not keep an exchange that the broker has not confirmed.
                     self.exchanges.remove(&name);
                     Err(reply_error(&Resource::Exchange(name.as_bytes()), reply))
                 }
@@ -138,15 +142,17 @@ impl OpenConnection {
             }
             Continuation::ConsumeFrom(consume) => self.consume_from(cx, number, consume, reply),
             Continuation::BindFrom(bind) => self.on_bind_from(cx, number, bind, reply),
-            // Some keys need a second binding.
-            Continuation::Bind(bind, Some(next)) if matches!(reply, Reply::Done) => {
-                self.submit_binding(cx, number, bind, *next);
+            // A key on `amq.topic` that starts with a wildcard needs a second binding, for the
+            // routing keys that start with `$`. It follows once the first one has succeeded.
+            Continuation::Bind(bind, Some(second)) if matches!(reply, Reply::Done) => {
+                self.submit_binding(cx, number, bind, *second);
                 Ok(())
             }
             Continuation::Bind(bind, _) => self.on_bind(cx, number, &bind, reply),
 
             Continuation::DeclareQueue { declaration, declare } => {
-                // The request has assumed the wrong default queue type, so it is repeated.
+                // The client has named no queue type, and the virtual host's default is not the
+                // assumed one. Declare again with the default that the broker has reported.
                 if let Reply::Error(RequestError::DifferentQueue(other)) = reply
                     && other.default_type.is_some()
                 {
@@ -345,6 +351,8 @@ impl OpenConnection {
         reply: &Reply,
     ) -> MethodResult {
         let name = ShortStr::new(declaration.name.clone()).unwrap_or_default();
+        // A non-durable queue is lost when the leader changes, and a connection that has declared
+        // one must then close. `transient` remembers these queues.
         let exists =
             matches!(reply, Reply::Declared(_) | Reply::Error(RequestError::DifferentQueue(_)));
         if exists && !declaration.durable {
@@ -353,7 +361,10 @@ impl OpenConnection {
 
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
+                // An exclusive queue must be deleted before the connection sends close-ok.
                 self.exclusive |= declaration.exclusive;
+                // Quorum queues and streams store transient messages too (`store_all`). From now
+                // on, such publishes ask for a reply, for which a later basic.get can wait.
                 self.uses_quorum |= declaration.options().store_all;
                 self.send_queue_declare_ok(cx, number, &name, nowait, *ready, *consumers);
                 Ok(())

@@ -60,7 +60,8 @@ pub(crate) fn of_subject(subject: &Subject) -> Bytes {
         return render::amqp::to_bytes(subject).unwrap_or_default();
     }
 
-    // Some words have converted bytes, which are restored. The others are rendered as usual.
+    // The key had bytes that a subject cannot hold, and special characters stand for them. Restore
+    // those bytes word by word. A word without such characters is rendered as usual.
     let mut key = Vec::new();
     for (token, unescaped) in subject.tokens().zip(subject.plain_tokens()) {
         if as_unconverted_text(token).is_some() {

@@ -109,8 +109,8 @@ impl AmqpSession {
         }
     }
 
-    /// Handles the frames in the buffer, until one is incomplete or waits for the broker.
-    fn bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
+    /// Handles the protocol header if it is still due, and then the frames in the buffer.
+    fn on_bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
         if matches!(self.stage, Stage::AwaitingHeader) {
             match decode_protocol_header(buffer) {
                 Ok(None) => return Ok(()),
@@ -121,31 +121,37 @@ impl AmqpSession {
                 Err(unsupported) => return Err(reject_protocol(cx, unsupported)),
             }
         }
+        self.on_frames(cx, buffer)
+    }
 
-        // The messages of one read usually have the same basic.publish, which is decoded once.
-        let mut cached_bytes = Vec::new();
-        let mut cached_publish = None;
+    /// Handles the frames in the buffer, until one is incomplete or waits for the broker.
+    #[inline]
+    fn on_frames(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
+        // The messages of one read usually have the same basic.publish. The last one is kept both
+        // encoded and decoded, so that an identical frame need not be decoded.
+        let mut last_publish_bytes = Vec::new();
+        let mut last_publish = None;
         while !self.is_waiting() {
-            let next_publish = publish_frame(buffer);
-            let is_publish = next_publish.is_some();
-            if let Some(bytes) = next_publish {
-                if let Some(frame) = cached_publish.as_mut()
-                    && bytes == cached_bytes
+            let publish_bytes = publish_frame(buffer);
+            let is_publish = publish_bytes.is_some();
+            if let Some(bytes) = publish_bytes {
+                if let Some(frame) = last_publish.as_mut()
+                    && bytes == last_publish_bytes
                 {
-                    buffer.advance(cached_bytes.len());
-                    self.frame(cx, frame)?;
+                    buffer.advance(last_publish_bytes.len());
+                    self.on_frame(cx, frame)?;
                     continue;
                 }
-                bytes.clone_into(&mut cached_bytes);
-                cached_publish = None;
+                bytes.clone_into(&mut last_publish_bytes);
+                last_publish = None;
             }
 
             // Decoding can consume an invalid frame, so the channel for its error is read first.
             let header_channel = content_header_channel(buffer);
             match decode(buffer, &self.limits()) {
                 Ok(None) => break,
-                Ok(Some(frame)) if is_publish => self.frame(cx, cached_publish.insert(frame))?,
-                Ok(Some(ref mut frame)) => self.frame(cx, frame)?,
+                Ok(Some(frame)) if is_publish => self.on_frame(cx, last_publish.insert(frame))?,
+                Ok(Some(ref mut frame)) => self.on_frame(cx, frame)?,
                 Err(error) => self.on_invalid_frame(cx, error.into(), header_channel)?,
             }
         }
@@ -214,7 +220,7 @@ impl AmqpSession {
 
     /// Passes a frame to the handler of the current stage. `Err` ends the connection, also after an
     /// orderly close.
-    fn frame(&mut self, cx: &mut Context<'_>, frame: &mut Frame) -> Result<(), Close> {
+    fn on_frame(&mut self, cx: &mut Context<'_>, frame: &mut Frame) -> Result<(), Close> {
         let result = match &mut self.stage {
             Stage::Open(open_connection) => open_connection.on_frame(cx, frame),
             Stage::Closing(reason) => {
@@ -266,6 +272,7 @@ impl AmqpSession {
             }
             (Stage::Opening(client, params), connection::Method::Open(open)) => {
                 match handshake::tenant(&open, &client) {
+                    // An anonymous client that opens `/` stays in its tenant without a check.
                     None => self.open(cx, *client, params),
                     Some(tenant) => {
                         cx.out.send_request(
@@ -379,7 +386,7 @@ impl AmqpSession {
         reason
     }
 
-    fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
+    fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         // `Interrupted` reports a change of the leader, which ends transient queues and exchanges.
         // Only a connection without them can continue.
         let can_continue = if let Stage::Open(connection) = &self.stage {
@@ -420,7 +427,7 @@ impl AmqpSession {
             Notice::PermissionsReduced(_) | Notice::Throttled(_) | Notice::Interest(_) => Ok(()),
             // AMQP cannot announce a shutdown or other servers.
             Notice::LameDuck | Notice::BrokersChanged | Notice::Shard(_) => Ok(()),
-            Notice::ReportClient => Ok(()),
+            Notice::ReportClient | Notice::ShareSuspended => Ok(()),
             Notice::SessionTakenOver => Err(Close::SessionTakenOver),
             Notice::Kicked => {
                 let text = "Connection closed by an administrator";
@@ -446,7 +453,7 @@ impl AmqpSession {
         }
     }
 
-    fn timeout(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
+    fn on_timeout(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let now = cx.now.instant;
         if let Stage::Open(open_connection) = &mut self.stage {
             let checked = open_connection.check_timeouts(cx);
@@ -535,7 +542,7 @@ impl Session for AmqpSession {
             Input::Opened | Input::End => Ok(()),
             Input::Bytes(buffer) => {
                 self.last_received = now.instant;
-                self.bytes(&mut cx, buffer)
+                self.on_bytes(&mut cx, buffer)
             }
             // Close the connection if the outcome is unknown, because a basic.nack would claim that
             // the message was not stored.
@@ -555,8 +562,8 @@ impl Session for AmqpSession {
                 }
                 Ok(())
             }
-            Input::Notice(notice) => self.notice(&mut cx, notice),
-            Input::Timeout => self.timeout(&mut cx),
+            Input::Notice(notice) => self.on_notice(&mut cx, notice),
+            Input::Timeout => self.on_timeout(&mut cx),
         };
 
         self.end_input(now, out);

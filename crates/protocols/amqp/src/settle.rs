@@ -93,12 +93,12 @@ impl OpenConnection {
     fn settle_deliveries(
         &mut self,
         cx: &mut Context<'_>,
-        number: u16,
+        channel_number: u16,
         delivery_tag: u64,
         multiple: bool,
         outcome: Settlement,
     ) -> Result<(), AmqpError> {
-        let Some(channel) = self.channel(number) else { return Ok(()) };
+        let Some(channel) = self.channel(channel_number) else { return Ok(()) };
         // A transaction keeps the entries, so that a rollback can restore them.
         if let Some(transaction) = &mut channel.transaction {
             let selected = channel.unacked.peek(delivery_tag, multiple);
@@ -130,6 +130,8 @@ impl OpenConnection {
         if outcome == Settlement::Ack {
             channel.meter.add(cx.now.unix_ms, MessageEvent::Ack, tags.len());
         }
+        // The session counts the prefetch credit of stream consumers itself. The broker settles the
+        // deliveries of all other queues.
         self.return_credit(cx, tags.iter().copied());
         settle(cx, tags.iter().copied(), outcome);
         Ok(())
@@ -155,6 +157,7 @@ impl OpenConnection {
         let deadlines: Vec<_> = self.channels.iter().filter_map(due_of).collect();
         for (number, due) in deadlines {
             if due > now {
+                // Each check visits every delivery, so checks keep a minimum distance.
                 self.watch_timeout(Some(due.max(now + TIMEOUT_CHECK_INTERVAL)));
                 continue;
             }

@@ -56,6 +56,9 @@ impl OpenConnection {
         consumers.collect()
     }
 
+    /// Describes the connection with at most `REPORTED_MAX` channels, and as many consumers in
+    /// total. AMQP announces no connection id and counts messages per channel, so those fields are
+    /// 0.
     pub(crate) fn stats(&self) -> SessionStats {
         let open = self.channels.iter().filter_map(|(number, slot)| match slot {
             ChannelSlot::Open(channel) => Some((*number, channel)),

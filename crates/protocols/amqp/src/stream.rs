@@ -101,7 +101,8 @@ impl StreamReader {
         let filter = match view.get(FILTER) {
             None => None,
             Some(Value::LongStr(_) | Value::Array(_)) => {
-                // The copy does not keep the read buffer alive.
+                // Keep all arguments, because another one decides about the messages without a
+                // filter value. The copy does not keep the read buffer alive.
                 Table::checked(Bytes::copy_from_slice(arguments.as_bytes())).ok()
             }
             Some(_) => return Err(object.invalid_argument(FILTER, "expected a string or an array")),
@@ -232,6 +233,7 @@ impl OpenConnection {
             self.send_delivery(cx, consumer_number, outgoing);
         }
 
+        // Read again once all messages are delivered. `take_read` allows only one read in flight.
         if let Some(reader) = self.reader(consumer_number)
             && reader.waiting.is_empty()
             && reader.credit > 0

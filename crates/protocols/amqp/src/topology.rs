@@ -336,8 +336,8 @@ impl OpenConnection {
         known_default: Option<QueueType>,
     ) -> Result<(), AmqpError> {
         let id = id(queue::CLASS_ID, queue::Declare::METHOD_ID);
-        // A second attempt is not counted again.
-        if !declare.passive && known_default.is_none() {
+        let is_first_attempt = known_default.is_none();
+        if !declare.passive && is_first_attempt {
             self.node.channel_totals.queues_declared.add(1);
         }
 

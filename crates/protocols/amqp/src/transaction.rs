@@ -94,8 +94,10 @@ impl Transaction {
 
     /// Moves the messages into the request of a commit, and copies the settlements into it.
     fn take_request(&mut self, unix_ms: i64) -> AtomicPublish {
-        let same_outcome = self.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
-        let settlements = same_outcome.map(|run| {
+        // Consecutive settlements with the same outcome share one entry. `must_send` leaves out the
+        // deliveries of stream queues, which the broker does not track.
+        let runs = self.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
+        let settlements = runs.map(|run| {
             let tags = run.iter().filter_map(|(entry, _)| entry.tag);
             let (_, outcome) = run[0];
             Settle { tags: tags.filter(|tag| must_send(tag, outcome)).collect(), outcome }
@@ -105,7 +107,8 @@ impl Transaction {
 
         self.submitted = self.publishes.len();
         let publishes = std::mem::take(&mut self.publishes);
-        // The broker counts the messages from now on. Only those that can be returned stay here.
+        // The messages now count as the broker's memory. Only the mandatory ones still count here,
+        // because a copy is kept for basic.return.
         let returnable = self.mandatory.iter().filter_map(|message| publishes.get(message.index));
         self.bytes = returnable.map(|kept| kept.publish.record.memory()).sum();
 

@@ -165,6 +165,8 @@ impl<'a> Sections<'a> {
         let mut this = Self::default();
         let mut rest = message;
         let mut previous = None;
+        // The bare message (§3.2) consists of the properties, the application properties and the
+        // body. It follows the header and the annotations.
         let mut bare_start = 0;
         let mut body_bytes = 0;
         let mut payload_bytes = 0;
@@ -184,7 +186,8 @@ impl<'a> Sections<'a> {
             if section.is_body() {
                 let is_first = body_bytes == 0;
                 body_bytes += end - start;
-                // Only a body of a single section can be plain bytes or text.
+                // If the body is a single section with bytes or text, the payload is its content.
+                // Otherwise the payload consists of all body sections in their encoded form.
                 let (form, length) = match this.read_body(section, encoded)? {
                     Some(form_and_length) if is_first => form_and_length,
                     Some(_) | None => (BodyForm::Encoded, body_bytes),

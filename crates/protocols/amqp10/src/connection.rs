@@ -276,11 +276,12 @@ impl Connection {
             Frame::Flow(flow) => self.on_flow(cx, channel, &flow)?,
             Frame::Begin(begin) => self.on_begin(cx, channel, &begin)?,
             Frame::Attach(decoded) => {
+                // A task opens the link, and this is the memory that it holds meanwhile.
                 self.task_bytes = decoded.memory + self.client.container.len();
                 self.on_attach(cx, channel, decoded.attach)?;
             }
-            // Handle this frame again after the pending publishes, so that the client gets their
-            // outcomes before the link ends. The empty task only waits for them.
+            // The client must get the outcomes of its publishes before the link ends. So start an
+            // empty task that runs after them, and handle this frame again when it completes.
             Frame::Detach(_) | Frame::End | Frame::Close if !self.publishes.is_empty() => {
                 self.task_follows_publishes = true;
                 self.spawn(|_| async {}, move |this, cx, ()| this.on_frame(cx, channel, frame));

@@ -167,7 +167,11 @@ impl Consumer {
         total
     }
 
-    /// Sends one message for one credit. Fails if it is larger than the client accepts.
+    /// Sends one message of the consumer `number` for one credit. If the link sends its deliveries
+    /// settled, the message is acknowledged at once. Otherwise it waits for the client's outcome,
+    /// unless it has no tag: a stream message or a management response needs no settlement.
+    ///
+    /// Requeues the message and fails if it is larger than the client accepts.
     fn send(
         &mut self,
         cx: &mut Context<'_>,
@@ -218,51 +222,61 @@ impl Consumer {
         );
     }
 
-    /// Asks the source for the messages that the link has credit for.
+    /// Asks the source for the messages that the link has credit for. A queue pushes as many as it
+    /// has been granted (`queue_credit`), whereas a stream is read batch by batch.
     fn request_messages(&mut self, cx: &mut Context<'_>, number: u32) {
-        let is_flowing = self.state == CreditState::Flowing;
+        // The messages that already wait here will use a part of the link's credit.
         let spare_link_credit = self.link.credit.saturating_sub(self.waiting.len() as u32);
-        let credit_request = |change| QueueRequest::Credit { number, change };
-        match &mut self.source {
-            // The queue's credit does not change during a revocation or a drain.
-            Source::Queue { .. } if !is_flowing => {}
-            // The queue has more credit than the link. Credit cannot be lowered in part, so revoke
-            // all of it. The rest is granted again afterward.
-            Source::Queue { .. } if spare_link_credit < self.queue_credit => {
-                self.revoke(cx, number)
-            }
-            Source::Queue { .. } => {
-                if spare_link_credit > self.queue_credit {
-                    cx.out.send_oneway(credit_request(CreditChange::Add(
-                        spare_link_credit - self.queue_credit,
-                    )));
-                    self.queue_credit = spare_link_credit;
-                }
-                if self.link.drain && spare_link_credit > 0 {
-                    self.state = CreditState::Draining;
-                    cx.out.send_request(
-                        Purpose::Credit.id(number),
-                        credit_request(CreditChange::Drain),
-                    );
-                }
-            }
-
-            Source::Stream(stream) if spare_link_credit > 0 => {
-                if stream.reader.is_empty()
-                    && let Some(read) = stream.reader.take_read(number)
-                {
-                    cx.out.send_request(Purpose::StreamRead.id(number), read);
-                }
-                // For a drain, ask where the stream ends, because a read would only wait there.
-                if self.link.drain && is_flowing {
-                    self.state = CreditState::Draining;
-                    let name = StreamRef::Name(stream.name.clone());
-                    let partition = 0;
-                    let end = ReadRequest::ListOffset(name, partition, Position::Latest);
-                    cx.out.send_request(Purpose::Credit.id(number), end);
-                }
-            }
+        match self.source {
+            Source::Queue { .. } => self.adjust_queue_credit(cx, number, spare_link_credit),
+            Source::Stream(_) if spare_link_credit > 0 => self.read_stream(cx, number),
             Source::Stream(_) | Source::Management => {}
+        }
+    }
+
+    /// Gives the queue exactly the link's spare credit, and starts a drain if the client wants one.
+    #[inline]
+    fn adjust_queue_credit(&mut self, cx: &mut Context<'_>, number: u32, spare_link_credit: u32) {
+        // The queue's credit does not change during a revocation or a drain.
+        if self.state != CreditState::Flowing {
+            return;
+        }
+        // Credit cannot be lowered in part, so revoke all of it. The rest is granted again later.
+        if spare_link_credit < self.queue_credit {
+            self.revoke(cx, number);
+            return;
+        }
+
+        let credit_request = |change| QueueRequest::Credit { number, change };
+        if spare_link_credit > self.queue_credit {
+            cx.out.send_oneway(credit_request(CreditChange::Add(
+                spare_link_credit - self.queue_credit,
+            )));
+            self.queue_credit = spare_link_credit;
+        }
+        if self.link.drain && spare_link_credit > 0 {
+            self.state = CreditState::Draining;
+            cx.out.send_request(Purpose::Credit.id(number), credit_request(CreditChange::Drain));
+        }
+    }
+
+    /// Reads the next batch once the last is used up, and starts a drain if the client wants one.
+    #[inline]
+    fn read_stream(&mut self, cx: &mut Context<'_>, number: u32) {
+        let Source::Stream(stream) = &mut self.source else { return };
+        if stream.reader.is_empty()
+            && let Some(read) = stream.reader.take_read(number)
+        {
+            cx.out.send_request(Purpose::StreamRead.id(number), read);
+        }
+
+        // For a drain, ask where the stream ends, because a read would only wait there.
+        if self.link.drain && self.state == CreditState::Flowing {
+            self.state = CreditState::Draining;
+            let name = StreamRef::Name(stream.name.clone());
+            let partition = 0;
+            let end = ReadRequest::ListOffset(name, partition, Position::Latest);
+            cx.out.send_request(Purpose::Credit.id(number), end);
         }
     }
 
@@ -330,12 +344,14 @@ impl Connection {
         let Some(session) = self.sessions.get_mut(&consumer.link.channel) else { return };
 
         // If this input has produced enough output, stop sending. Submit a request without an
-        // effect (a barrier), whose reply resumes the output.
+        // effect (a barrier), whose reply resumes the output. One request serves all links, so the
+        // link number in its id is unused.
         let is_output_full = cx.out.added_bytes() >= OUTPUT_BYTES_MAX;
         if is_output_full && !self.is_output_deferred {
             self.is_output_deferred = true;
             cx.out.send_request(Purpose::ResumeOutput.id(0), barrier());
         }
+
         while consumer.link.credit > 0
             && !is_output_full
             && session.can_send()
@@ -351,36 +367,47 @@ impl Connection {
         if let Source::Queue { timeout } = consumer.source {
             // The messages beyond the credit return to the queue, where others can get them.
             self.waiting_bytes -= consumer.requeue_waiting_after(cx, consumer.link.credit as usize);
+
+            // The next check for overdue acknowledgements must not be later than the deadline of
+            // the messages that were just sent.
             let ack_deadline = timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
-            self.timeout_check = self.timeout_check.into_iter().chain(ack_deadline).min();
+            if let Some(deadline) = ack_deadline
+                && self.timeout_check.is_none_or(|check| deadline < check)
+            {
+                self.timeout_check = Some(deadline);
+            }
         }
+
         consumer.request_messages(cx, number);
         if is_output_full || !session.can_send() {
+            // The link continues when the output resumes or the session's window opens.
             session.add_blocked(number);
         }
 
-        // Hold back the flow while a message is partly sent, because its delivery count must not
-        // include that message.
+        // A flow frame reports the delivery count, which must not include a partly sent message.
+        // So it waits until that message is complete.
         if !session.is_sending(&consumer.link) {
             consumer.send_due_flow(cx, session);
         }
     }
 
+    /// Adds the broker's deliveries to the waiting messages of their links, and sends what it can.
     pub(crate) fn on_deliveries(&mut self, cx: &mut Context<'_>, deliveries: &[Delivery]) {
         for run in deliveries.chunk_by(|one, next| one.matched == next.matched) {
-            // A queue delivers each message to one consumer.
+            // `matched` lists the receiving consumers, and a queue delivers to only one.
             let number = run[0].matched.as_slice().first().copied().unwrap_or_default();
             let consumer = self.consumers.get_mut(&number);
             let Some(consumer) =
                 consumer.filter(|consumer| consumer.state != CreditState::Revoking)
             else {
+                // The link is gone, or is taking its credit back from the queue.
                 requeue_all(cx, run);
                 continue;
             };
 
-            for Delivery { message, tag, redelivered, deliveries, .. } in run {
+            for Delivery { message, tag, redelivered, deliveries: earlier_attempts, .. } in run {
                 // Not every queue reports the count, but a redelivery implies one failed attempt.
-                let counted = deliveries.unwrap_or(0);
+                let counted = earlier_attempts.unwrap_or(0);
                 let failed = if *redelivered { counted.max(1) } else { counted };
                 let attempt = Attempt { is_first: !redelivered, failed, stream_offset: None };
                 let bytes = message.memory();

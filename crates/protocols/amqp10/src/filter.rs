@@ -59,6 +59,8 @@ impl PropertyFilter {
 
         for (name, value) in map.pairs() {
             let name = String::from_utf8_lossy(name.as_text().ok_or_else(invalid)?).into_owned();
+            // A standard property is found by its position, and an application property by its
+            // name.
             let field = if filter == PROPERTIES {
                 Some(FIELDS.iter().position(|field| name == *field).ok_or_else(invalid)?)
             } else {

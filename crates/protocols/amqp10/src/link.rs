@@ -294,7 +294,7 @@ impl Connection {
         let number = session.link(detach.handle.0)?;
         session.links.remove(&detach.handle.0);
         let outcome = self.client.closing_outcome();
-        // Without a link, the frame answers the server's detach.
+        // If the link is already gone, the server has detached it, and this frame is the answer.
         let Some(link) = self.remove_link(cx, number, outcome) else { return Ok(()) };
 
         // Closing the link of a durable subscription deletes its queue. In all other cases, a

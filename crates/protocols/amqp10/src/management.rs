@@ -259,7 +259,8 @@ impl BindingSpec {
         }
     }
 
-    /// Adds the binding with these arguments to a list.
+    /// Adds the description of the binding with these arguments to a list. Its `location` is the
+    /// path with which a client deletes it.
     fn describe(&self, arguments: &Table, list: &mut Writer) {
         let (parameter, field) = match self.is_to_queue {
             true => ("dstq", "destination_queue"),
@@ -282,8 +283,8 @@ impl BindingSpec {
             list.push(Value::Map(entry.items()));
         };
 
-        // Clients compare the arguments with their types to find the location, but a binding does
-        // not keep the width of its integers. It is therefore listed with both usual widths.
+        // A client finds its binding by comparing the arguments, including their types. The width
+        // of integers is not stored, so list the binding with both 64-bit and 32-bit integers.
         let wide = to_map(arguments.view());
         let mut narrow = Writer::default();
         for item in wide.items() {
@@ -475,7 +476,8 @@ impl Handler {
             true => BindTarget::Queue(spec.destination.clone().into_bytes()),
             false => rules::bind_target(&spec.destination),
         };
-        // The identity of a binding consists of its key and then its arguments.
+        // The broker lists bindings by their identity, which is the encoded key followed by the
+        // arguments. A binding without arguments therefore shows where they start.
         let key = spec.routing_key.as_bytes();
         let without_arguments = rules::binding(&source, target, key, TableRef::default())?;
         let key_bytes = without_arguments.identity.len();

@@ -67,6 +67,7 @@ pub(crate) fn to_publish(
     to: Address,
     from: Publisher<'_>,
 ) -> Result<Publish, AmqpError> {
+    // The message is first converted to AMQP 0-9-1, so that both versions share the same rules.
     let basic = basic_properties(sections, from.user)?;
     let view = basic.view();
     let to = Destination {
@@ -81,24 +82,31 @@ pub(crate) fn to_publish(
         publish.extras = PublishExtras { delay_ms, ..PublishExtras::clone(&publish.extras) }.into();
     }
 
-    // Restore what the conversion to 0-9-1 has lost: the milliseconds of the timestamp, and ids
-    // that are binary or long.
-    let record = &mut publish.record;
+    restore_lost_properties(&mut publish.record, sections);
+
+    // Store the original sections beside the 0-9-1 properties, for consumers that use AMQP 1.0.
+    if let Some(raw) = &mut publish.record.properties_mut().raw {
+        let block = Original::write(&raw.block, sections);
+        *raw = RawProperties { protocol: SourceProtocol::Amqp10, block };
+    }
+    Ok(publish)
+}
+
+/// Restores what the conversion to AMQP 0-9-1 has lost: the milliseconds of the timestamp, ids that
+/// are binary or long, and whether the body is text.
+#[inline]
+fn restore_lost_properties(record: &mut Record, sections: &Sections<'_>) {
     let properties = &sections.properties;
-    if record.timestamp_ms > 0 {
+    let has_timestamp = record.timestamp_ms > 0;
+    if has_timestamp {
         record.timestamp_ms = properties.get(Property::CreationTime).as_i64().unwrap_or_default();
     }
+
     let neutral = record.properties_mut();
     let id = |field| properties.get(field).as_bytes().map(Bytes::copy_from_slice);
     neutral.message_id = neutral.message_id.take().or_else(|| id(Property::MessageId));
     neutral.correlation = neutral.correlation.take().or_else(|| id(Property::CorrelationId));
     neutral.text = sections.form == BodyForm::Text && str::from_utf8(sections.payload).is_ok();
-
-    if let Some(raw) = &mut neutral.raw {
-        let block = Original::write(&raw.block, sections);
-        *raw = RawProperties { protocol: SourceProtocol::Amqp10, block };
-    }
-    Ok(publish)
 }
 
 /// Returns the delay that the annotations of JMS ask for, or 0.
@@ -130,12 +138,13 @@ fn basic_properties(
     user: Option<&[u8]>,
 ) -> Result<amqp_codec::Properties, AmqpError> {
     let mut headers = TableWriter::new();
-    let kind = add_headers(sections, &mut headers);
+    let type_property = add_headers(sections, &mut headers);
     let get = |field| sections.properties.get(field);
     let message_id = id_or_header(get(Property::MessageId), b"x-message-id", &mut headers);
     let correlation_id =
         id_or_header(get(Property::CorrelationId), b"x-correlation-id", &mut headers);
 
+    // In 0-9-1, a reply address is the plain name of a queue.
     let reply_to = get(Property::ReplyTo).as_text().map(|address| {
         let queue = address.strip_prefix(QUEUE_PREFIX.as_bytes());
         queue.map_or(Cow::Borrowed(address), |name| percent_decode(name).into())
@@ -152,7 +161,7 @@ fn basic_properties(
         expiration: expiration.as_deref().map(str::as_bytes),
         message_id: message_id.as_deref(),
         timestamp: get(Property::CreationTime).as_u64().map(|ms| ms / 1000),
-        kind,
+        kind: type_property,
         user_id: get(Property::UserId).as_bytes().filter(|user| !user.is_empty()),
         app_id: get(Property::GroupId).as_text(),
         cluster_id: None,
@@ -265,8 +274,8 @@ pub(crate) fn encode(
     head: &mut BytesMut,
 ) -> [Bytes; 2] {
     let record = &message.record;
-    let basic = amqp::to_properties(message, unix_ms);
-    let view = basic.view();
+    let properties_091 = amqp::to_properties(message, unix_ms);
+    let view = properties_091.view();
     let is_dead_letter = !rules::deaths(message).is_empty();
 
     // Dead-lettering removes the time-to-live.
@@ -274,14 +283,9 @@ pub(crate) fn encode(
     put_header(head, record, view.priority, ttl, attempt);
 
     let mut annotations = server_annotations(message, attempt.stream_offset);
-    // Adds an annotation of the message, unless the server has set its own under that name.
     let mut annotate = |key: Value<'_>, value: Value<'_>| {
         let name = key.as_text().unwrap_or_default();
-        let is_replaced = name == EXCHANGE_HEADER.as_bytes()
-            || name == ROUTING_KEY_HEADER.as_bytes()
-            || (name == STREAM_OFFSET && attempt.stream_offset.is_some())
-            || (is_dead_letter && (name == DEATHS || rules::is_history(name)));
-        if !is_replaced {
+        if !is_server_annotation(name, &attempt, is_dead_letter) {
             annotations.insert(key, value);
         }
     };
@@ -294,9 +298,10 @@ pub(crate) fn encode(
         return [record.payload(), original.footer];
     }
 
-    // Validate the block first, which limits its nesting. It can come from another server, and the
-    // conversion is recursive.
-    let checked = amqp_codec::Properties::checked(basic.as_bytes().clone()).unwrap_or_default();
+    // The conversion is recursive, and the properties can come from another server. So validate
+    // them first, which limits their nesting.
+    let checked =
+        amqp_codec::Properties::checked(properties_091.as_bytes().clone()).unwrap_or_default();
     let application_properties = split_headers(&checked.view(), &mut annotate);
     Section::MessageAnnotations.put(head, Value::Map(annotations.items()));
     put_properties(head, &view, record);
@@ -305,13 +310,22 @@ pub(crate) fn encode(
     }
 
     let payload = record.payload();
-    // Start a body section, unless the payload already consists of encoded body sections, as the
-    // `type` property `ENCODED_BODY` announces.
-    if view.kind != Some(ENCODED_BODY) || !is_encoded_body(&payload) {
+    // The payload needs a body section around it, unless it already consists of such sections.
+    let has_body_sections = view.kind == Some(ENCODED_BODY) && is_encoded_body(&payload);
+    if !has_body_sections {
         let is_text = record.properties.as_ref().is_some_and(|neutral| neutral.text);
         put_body_start(head, is_text && str::from_utf8(&payload).is_ok(), payload.len());
     }
     [payload, Bytes::new()]
+}
+
+/// Returns `true` if the server sets this annotation itself, in place of the message's own.
+#[inline]
+fn is_server_annotation(name: &[u8], attempt: &Attempt, is_dead_letter: bool) -> bool {
+    name == EXCHANGE_HEADER.as_bytes()
+        || name == ROUTING_KEY_HEADER.as_bytes()
+        || (name == STREAM_OFFSET && attempt.stream_offset.is_some())
+        || (is_dead_letter && (name == DEATHS || rules::is_history(name)))
 }
 
 /// Appends the header section. `ttl` is the time-to-live in milliseconds, as decimal digits.
@@ -408,9 +422,10 @@ fn server_annotations(message: &Message, stream_offset: Option<u64>) -> Writer {
 
     // The history starts with the latest entry.
     let deaths = rules::deaths(message);
-    let (Some(latest), Some(oldest)) = (deaths.first(), deaths.last()) else { return map };
-    let first = deaths.iter().find(|death| death.first).unwrap_or(oldest);
-    for (which, death) in [("first", first), ("last", latest)] {
+    let (Some(latest), Some(last_listed)) = (deaths.first(), deaths.last()) else { return map };
+    // A flag marks the entry of the message's first death.
+    let earliest = deaths.iter().find(|death| death.first).unwrap_or(last_listed);
+    for (which, death) in [("first", earliest), ("last", latest)] {
         let (exchange, _) = rules::origin(&death.address);
         add(&format!("x-{which}-death-exchange"), exchange);
         add(&format!("x-{which}-death-queue"), &death.queue);

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! A settled message cannot be rejected, so its link is detached with the error instead.
+//!
+//! A *route* is the broker address that a target resolves to. A link with a fixed target has one
+//! route, and on other links each message has its own.
 
 use amqp::rules::{AmqpError, Context, Resource, reply_error};
 use amqp_codec::ShortStr;
@@ -79,6 +82,21 @@ pub(crate) struct Incoming {
     id: u32,
     is_settled: bool,
     transaction: Option<TransactionId>,
+}
+
+impl Incoming {
+    /// Returns what the broker does if no queue takes the message. A topic needs no subscribers.
+    /// Otherwise the client is told, if it waits for the broker's outcome.
+    #[inline]
+    fn if_unroutable(&self, is_topic: bool) -> Unroutable {
+        if is_topic {
+            Unroutable::Ignored
+        } else if self.is_settled || self.transaction.is_some() {
+            Unroutable::Dropped
+        } else {
+            Unroutable::Returned
+        }
+    }
 }
 
 /// A publish that waits for the broker's reply.
@@ -175,11 +193,13 @@ impl Connection {
                 LinkError::MessageSizeExceeded,
                 format!("the message is larger than {limit}"),
             ));
-        } else if transfer.more
+        }
+        if transfer.more
             && exceeds(ASSEMBLING_LIMIT, self.assembling_bytes, ASSEMBLING_MAX.max(limit.bytes))
         {
             return Err(error(Condition::ResourceLimitExceeded, describe(ASSEMBLING_LIMIT)));
-        } else if transfer.message_format != 0 {
+        }
+        if transfer.message_format != 0 {
             return Err(error(Condition::NotImplemented, "only the message format 0 is supported"));
         }
 
@@ -190,14 +210,15 @@ impl Connection {
         incoming.is_settled |= transfer.settled;
         incoming.transaction = incoming.transaction.or(transaction);
 
-        // The buffer is counted again below if the message stays unfinished.
+        // The connection counts the length of each unfinished message for `ASSEMBLING_LIMIT`, and
+        // its capacity as memory. Both are added again below if this one stays unfinished.
         self.assembling_bytes -= earlier_bytes;
         self.publisher_bytes -= bytes.capacity();
-        // A message in a single frame is not copied.
-        if transfer.more || earlier_bytes > 0 {
+
+        let is_single_frame = !transfer.more && earlier_bytes == 0;
+        if !is_single_frame {
             append_frame(&mut bytes, &transfer.payload, limit.bytes);
         }
-
         if transfer.more && !transfer.aborted {
             self.assembling_bytes += bytes.len();
             self.publisher_bytes += bytes.capacity();
@@ -212,7 +233,7 @@ impl Connection {
             return Ok(None);
         }
 
-        let is_single_frame = bytes.is_empty();
+        // A message in a single frame is not copied.
         let encoded =
             if is_single_frame { transfer.payload } else { bytes.into_boxed_slice().into() };
         Ok(Some((incoming, encoded)))
@@ -262,7 +283,8 @@ impl Connection {
         publisher.is_some_and(|publisher| matches!(publisher.target, Target::Management))
     }
 
-    /// Passes a complete message to the target of its link, or to the node that it names itself.
+    /// Passes a complete message to the target of its link. On a link without a fixed target, the
+    /// message itself names the routing key or the node (a queue or an exchange).
     fn route_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -357,13 +379,7 @@ impl Connection {
             unix_ms: cx.now.unix_ms,
         };
         let mut publish = message::to_publish(encoded, sections, route.address, from)?;
-        publish.unroutable = if route.is_topic {
-            Unroutable::Ignored
-        } else if incoming.is_settled || incoming.transaction.is_some() {
-            Unroutable::Dropped
-        } else {
-            Unroutable::Returned
-        };
+        publish.unroutable = incoming.if_unroutable(route.is_topic);
         self.count(cx, incoming.channel, MessageEvent::Publish, 1);
 
         if let Some(id) = incoming.transaction {
@@ -432,6 +448,7 @@ impl Connection {
         let Some(publisher) = self.publishers.get_mut(&incoming.publisher) else { return };
         publisher.in_flight -= 1;
 
+        // A message has its own route only if its link has no fixed target.
         let uses_link_route = message_route.is_none();
         let route = if let Some(route) = message_route.as_deref() {
             route
@@ -441,8 +458,10 @@ impl Connection {
             return;
         };
 
+        // The outcome `released` tells the client that no queue has taken the message.
         let released = Outcome::Released(Released {});
         match (reply, &route.address) {
+            // A subscriber or a queue has the message, or it went to a topic, which needs neither.
             (Reply::Published(published), _)
                 if published.matched > 0 || published.queues > 0 || route.is_topic =>
             {

@@ -91,6 +91,7 @@ fn text(value: &Value) -> Option<Field<'_>> {
 }
 
 impl Filters {
+    /// Converts the filters of a source, mostly to the consumer arguments of AMQP 0-9-1.
     fn parse(filters: Option<&FilterSet>) -> Result<Self, AmqpError> {
         let mut arguments = TableWriter::new();
         let mut start_ms = None;
@@ -108,6 +109,8 @@ impl Filters {
             let invalid =
                 || invalid_field(format!("the filter '{}' has a value of the wrong type", name.0));
             match (name.0.as_str(), value) {
+                // A timestamp in the arguments has only seconds, so the start time is kept
+                // separately.
                 ("rabbitmq:stream-offset-spec", Value::Timestamp(time)) => {
                     start_ms = Some(time.milliseconds())
                 }
@@ -262,6 +265,8 @@ async fn open_stream(
         reader.seek(StartPosition::Time(start_ms));
     }
 
+    // The messages are read from the stream, but the queue must still count and cancel this
+    // consumer.
     consume(attaching, name, Access::Shared).await?;
     let filter = filters.properties.clone();
     let mut stream =
@@ -303,7 +308,8 @@ async fn consume(attaching: &Attaching, queue: &ShortStr, access: Access) -> Res
     let consume = Consume {
         number: attaching.number,
         queue: queue.clone().into_bytes(),
-        // A settled delivery is acknowledged when it is sent, so it can return to the queue until then.
+        // Even if the client acknowledges nothing, a message can wait here and must be able to
+        // return to its queue. The session acknowledges it when it is sent.
         no_ack: false,
         exclusive: access == Access::Exclusive,
         priority,

@@ -99,6 +99,7 @@ pub(crate) async fn open(
         return Ok(queue);
     }
 
+    // A durable or shared subscription has a named queue, which records the topic that it is for.
     let queue = queue_name(attaching, durable, &source.capabilities)?;
     let topology = &attaching.topology;
     let previous_topic = topic_of(attaching, &queue).await?;

@@ -57,7 +57,8 @@ pub(crate) struct KnownNodes {
 impl KnownNodes {
     const QUEUES_MAX: usize = 256;
 
-    /// Returns the route to a node, or `None` if it needs [`look_up`] first.
+    /// Returns the route to a node, or `None` if it needs [`look_up`] first. `subject` is the AMQP
+    /// property of the message, which is the routing key if the node's address has none.
     pub(crate) fn route(
         &self,
         node: &Node,
@@ -65,6 +66,7 @@ impl KnownNodes {
         now: Instant,
     ) -> Result<Option<Route>, AmqpError> {
         match node {
+            // This address creates its queue on demand, and the queue is not known to exist.
             Node::Queue { name, creates: true } if !self.queues.contains(name) => Ok(None),
             Node::Queue { name, .. } => {
                 let address = rules::default_address(name.as_bytes());
@@ -82,8 +84,8 @@ impl KnownNodes {
                 }
 
                 let address = rules::address(&exchange.id, key)?;
-                // Treat `amq.topic` as a topic, which accepts a message without subscribers. A
-                // stream may have stored it, so the client must not send it again.
+                // The shared exchange is `amq.topic`. A stream can store its messages, so one
+                // without subscribers is accepted as on a topic, and the client does not resend it.
                 let is_topic = *is_topic || exchange.id.is_shared();
                 Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic }))
             }

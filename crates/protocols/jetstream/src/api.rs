@@ -203,6 +203,7 @@ impl JetStream {
 
     /// Starts the call that a message asks for.
     pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
+        // A subject with this server's domain, `$JS.DOMAIN.API.`, means the same as `$JS.API.`.
         if let Some(rest) = domain::in_own_domain(&message.subject, &connection.peer.node) {
             let subject = [&b"$JS.API."[..], rest].concat().into();
             self.on_request(connection, &Publish { subject, ..message.clone() });
@@ -213,6 +214,7 @@ impl JetStream {
         // for API requests, so that later messages cannot overtake them.
         if !message.subject.starts_with(b"$JS.API.") {
             self.dispatch(connection, message);
+            // The acknowledgement `+NXT` also asks for the next messages.
             if let Some(pull) = consumers::implied_pull(message) {
                 self.on_request(connection, &pull);
             }
@@ -432,7 +434,8 @@ impl JetStream {
         id
     }
 
-    /// Performs the action that a handler has returned.
+    /// Continues a call with its handler's result: sends the next request to the broker, or the
+    /// JSON response to the client.
     fn advance(
         &mut self,
         connection: &mut Connection<'_>,
@@ -450,6 +453,7 @@ impl JetStream {
             Err(error) => json!({ "error": error }),
         };
 
+        // The broker counts the calls and errors of the account for `$JS.API.INFO`.
         let failed = body.get("error").is_some();
         connection.out.send_oneway(ReadRequest::ApiCall(ApiCall::Count { failed }));
         if !failed && let Some(domain) = connection.peer.node.domain.as_deref() {

@@ -211,6 +211,11 @@ enum NextEntry {
     Missing(usize),
 }
 
+impl NextEntry {
+    /// More bytes are needed to know the length of the entry.
+    const UNKNOWN_LENGTH: Self = Self::Missing(1);
+}
+
 /// Decodes an archive that arrives in pieces. It decompresses only as far as the next entry, and
 /// only when that entry has arrived completely.
 #[derive(Debug, Default)]
@@ -254,6 +259,7 @@ impl ArchiveReader {
         &mut self,
         limits: EntryLimits,
     ) -> Result<Option<ArchiveEntry>, &'static str> {
+        // Decompress one frame after the other into `plain`, until that has a complete entry.
         loop {
             let bytes_before = self.plain.len();
             let missing = match self.take_entry(limits)? {
@@ -290,7 +296,7 @@ impl ArchiveReader {
             return converter.take_entry(&mut self.plain, limits);
         } else if !self.has_header && nats_server::MAGIC.starts_with(&self.plain) {
             // There are too few bytes to tell the two formats apart.
-            return Ok(NextEntry::Missing(1));
+            return Ok(NextEntry::UNKNOWN_LENGTH);
         }
 
         self.take_native_entry(limits)
@@ -300,7 +306,7 @@ impl ArchiveReader {
     fn take_native_entry(&mut self, limits: EntryLimits) -> Result<NextEntry, &'static str> {
         let invalid = if self.has_header { CORRUPT } else { FOREIGN };
         let Some(&[kind, a, b, c, d]) = self.plain.first_chunk() else {
-            return Ok(NextEntry::Missing(1));
+            return Ok(NextEntry::UNKNOWN_LENGTH);
         };
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         let limit = match kind {

@@ -198,7 +198,7 @@ impl Consumers {
                 return flow::pull(cx, &mut self.pulls, stream, name, request.payload)
                     .map(Step::Flow);
             }
-            ["ACK", tokens @ ..] => flow::acknowledge(cx, tokens, request.payload),
+            ["ACK", tokens @ ..] => flow::parse_acknowledgement(cx, tokens, request.payload),
             // The only other subjects that get here start with `FC`.
             tokens => {
                 flow::answer_flow_control(tokens.get(1..).unwrap_or_default(), request.message)
@@ -252,6 +252,8 @@ pub(crate) async fn handle(
             let to = crate::name::offset(parse::<ResetRequest>(body)?.seq);
             let target = Target::new(stream, name);
             let mut response = reset(cx, &target, to).await?;
+            // A mirror or source of nats-server asks for the stream's identity, to notice that the
+            // stream was deleted and created again.
             if identity.is_some() {
                 let reply = cx.call(streams::describe(&target.stream)).await;
                 let (_, details) = streams::described(&target.stream, reply)?;
@@ -326,23 +328,24 @@ async fn put(
     expected_identity: Option<&str>,
 ) -> ApiResult {
     let CreateRequest { stream_name, mut config, action, pedantic } = request;
-    // A request can need two generated names, so each `number` stands for two values.
-    let name = config.name().map_or_else(|| new_name(cx, 2 * number), str::to_owned);
+    // Up to two names are generated below, and each needs a unique number.
+    let name_number = 2 * number;
+    let suffix_number = name_number + 1;
+    let name = config.name().map_or_else(|| new_name(cx, name_number), str::to_owned);
     let mut target = Target::new(&stream_name, &name);
 
     // The stream supplies defaults and limits.
     let reply = cx.call(streams::describe(&target.stream)).await;
     let (stream, details) = streams::described(&target.stream, reply)?;
-    let identity =
-        if config.is_for_mirror_or_source() { Some(identity_of(&details)) } else { None };
-    if let Some(identity) = &identity
-        && expected_identity.is_some_and(|expected| !expected.is_empty() && expected != identity)
-    {
-        let text = format_args!("consumer's stream identity does not match: {identity}");
-        return Err(invalid(10225, text));
-    }
+    let identity_to_report = match expected_identity {
+        Some(expected) if config.is_for_mirror_or_source() => {
+            Some(check_identity(&details, expected)?)
+        }
+        Some(_) | None => None,
+    };
 
-    // A stream that removes acknowledged messages needs a durable consumer for a mirror or source.
+    // A sourcing consumer copies this stream for a mirror or source. If the stream removes
+    // acknowledged messages, that consumer must be durable.
     let is_sourcing = config.is_direct_sourcing();
     let is_durable_sourcing = is_sourcing && stream.retention != RetentionPolicy::Limits;
     if is_durable_sourcing {
@@ -350,7 +353,7 @@ async fn put(
     } else if is_sourcing {
         // Make the name unique, because a mirror or source asks for the same name each time, with a
         // later start.
-        target.name = format!("{}-{}", target.name, new_name(cx, 2 * number + 1));
+        target.name = format!("{}-{}", target.name, new_name(cx, suffix_number));
     }
 
     let config = config.normalized(&target.name, &stream, &cx.peer.node, pedantic)?;
@@ -363,12 +366,21 @@ async fn put(
     } else {
         replicated_info(cx, &target.stream, &status)
     };
-    if expected_identity.is_some()
-        && let Some(identity) = identity
-    {
+    if let Some(identity) = identity_to_report {
         response[IDENTITY_HEADER] = identity.into();
     }
     Ok(response)
+}
+
+/// Returns the identity of a stream, or fails if the client expects another. An empty `expected`
+/// only asks for the identity.
+fn check_identity(details: &broker_api::StreamDetails, expected: &str) -> Result<String, ApiError> {
+    let identity = identity_of(details);
+    if !expected.is_empty() && expected != identity {
+        let text = format_args!("consumer's stream identity does not match: {identity}");
+        return Err(invalid(10225, text));
+    }
+    Ok(identity)
 }
 
 /// Asks the broker to create or update a consumer, and converts a refusal to its API error.

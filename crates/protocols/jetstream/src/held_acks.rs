@@ -3,6 +3,9 @@
 //! A request and a JetStream publish look the same, and a client takes the first response. If the
 //! message has subscribers, its acknowledgement is therefore held, and is sent only if none of them
 //! replies. The connection remembers the result, so that it waits only once for the same subscribers.
+//!
+//! *Responders* identify the subject of a message and its subscribers. They count as a *service*
+//! once one has replied, and as *unanswered* once an acknowledgement was held without a reply.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -23,6 +26,8 @@ const HELD_ACKS_MAX: usize = 1_024;
 /// Maximum number of services, and of sets of subscribers that do not reply, that a connection
 /// remembers.
 const REMEMBERED_MAX: usize = 64;
+/// The value of `early_reply_inbox` while no reply is noted.
+const NO_INBOX: u64 = 0;
 
 /// A message that its subscribers may answer.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +77,16 @@ impl State {
         remember(&mut self.services, responders);
     }
 
+    /// Adds an acknowledgement. Returns the oldest one if that must make room.
+    #[inline]
+    fn hold(&mut self, held: HeldAck) -> Option<Response> {
+        let is_full = self.held.len() == HELD_ACKS_MAX;
+        let oldest = if is_full { self.release_oldest() } else { None };
+        self.ack_bytes += held.heap_bytes();
+        self.held.push_back(held);
+        oldest.map(|ack| ack.response)
+    }
+
     fn release_oldest(&mut self) -> Option<HeldAck> {
         let ack = self.held.pop_front()?;
         self.ack_bytes -= ack.heap_bytes();
@@ -92,25 +107,27 @@ impl HeldAcks {
     /// Decides whether the acknowledgement of a publish is sent, held or dropped. Returns the one
     /// to send now: `ack` itself, or the oldest held one if `ack` displaces it.
     pub fn admit(&mut self, now: Instant, reply: &Reply, mut ack: Response) -> Option<Response> {
+        // The broker reports `responders` only if subscribers could answer in place of the stream.
         let Reply::Stored(stored) = reply else { return Some(ack) };
         let Some(responders) = stored.responders else { return Some(ack) };
         let Ok(inbox) = render::nats::parse(&ack.to) else { return Some(ack) };
         let message = SentMessage { inbox: hash(&inbox), responders };
         let state = self.state.get_or_insert_default();
 
-        // A known service sends the response, so the acknowledgement is dropped.
+        // These subscribers have replied before, so the client gets their reply instead.
         if state.services.contains(&responders) {
             return None;
         }
-        // Drop the acknowledgement if a subscriber's reply has overtaken it. The value 0 clears the
-        // note of that reply.
+        // A subscriber's reply has overtaken this acknowledgement, so the client has its response.
         if message.inbox == self.early_reply_inbox {
-            self.early_reply_inbox = 0;
+            self.early_reply_inbox = NO_INBOX;
             state.on_answered(responders);
             return None;
         }
+
         // These subscribers did not reply last time, so the client does not wait for them again.
         if let Some(first_unanswered) = state.take_unanswered(responders) {
+            // Keep their first and their latest message, so that a late reply is still noticed.
             remember(&mut state.unanswered, [first_unanswered, message]);
             return Some(ack);
         }
@@ -118,12 +135,7 @@ impl HeldAcks {
         // Hold the acknowledgement, so that a subscriber can reply first. Copy its subject, which
         // would keep the read buffer alive.
         ack.to = Bytes::copy_from_slice(&ack.to);
-        let held = HeldAck { message, due: now + HOLD_TIME, response: ack };
-        let is_full = state.held.len() == HELD_ACKS_MAX;
-        let oldest = if is_full { state.release_oldest() } else { None };
-        state.ack_bytes += held.heap_bytes();
-        state.held.push_back(held);
-        oldest.map(|ack| ack.response)
+        state.hold(HeldAck { message, due: now + HOLD_TIME, response: ack })
     }
 
     /// Finds the replies among the messages for the connection. `is_publishing` is `true` while the

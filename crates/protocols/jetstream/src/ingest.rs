@@ -223,8 +223,8 @@ impl Ingest {
         } else if !is_atomic && options.counter {
             counter::start(cx, message, &target, &options)
         } else {
-            // The stream does not treat the message specially, so leave it for the session to take
-            // back.
+            // The stream has not enabled this feature. The session takes the message from
+            // `declined`, and publishes it in the ordinary way.
             self.declined = Some(Box::new(message));
             Next::Done
         }

@@ -168,11 +168,14 @@ pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiRe
     Ok(json!({ "message": message }))
 }
 
+/// Deletes one message. Unless `no_erase` is set, nats-server also overwrites (erases) its bytes,
+/// which this server cannot do.
 pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
     let name = StreamName::parse(token);
     let DeleteRequest { seq, no_erase } = parse(body)?;
     let demands_erase = match no_erase {
         Some(no_erase) => !no_erase,
+        // The server's configuration decides whether a request without the field is refused.
         None => cx.peer.node.stream_limits.rejects_erase,
     };
     if demands_erase {
@@ -229,6 +232,7 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
     read.direct = true;
     let is_batch = get.is_batch();
     let is_multi_last = !get.multi_last.is_empty();
+    // Keep a copy of the read for `retry_on_mirror`.
     let retry = Some(read.clone());
     let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last, retry };
     Ok(Next::Request(ReadRequest::Records(read).into(), Step::Direct(direct)))
@@ -285,6 +289,8 @@ impl DirectGet {
         Next::Request(Request::Read(ReadRequest::Records(read)), Step::Direct(self))
     }
 
+    /// Sends each record of a direct get as a message. A batch ends with the status EOB (end of
+    /// batch).
     fn respond(&self, cx: &mut Context<'_, '_>, found: &FoundRecords) {
         if found.records.is_empty() {
             let description = if self.is_multi_last { "No Results" } else { "Message Not Found" };
@@ -292,22 +298,24 @@ impl DirectGet {
             return;
         }
 
-        let mut previous = 0;
+        let mut previous_sequence = 0;
         let mut pending = found.remaining + found.records.len() as u64;
         for record in &found.records {
             pending -= 1;
             let headers = match self.no_headers {
                 true => Bytes::new(),
-                false => self.headers(&header_block(cx, record), record, pending, previous),
+                false => {
+                    self.headers(&header_block(cx, record), record, pending, previous_sequence)
+                }
             };
             cx.respond(headers, record.record.payload());
-            previous = sequence(record.offset);
+            previous_sequence = sequence(record.offset);
         }
 
         if self.is_batch {
             let mut builder = HeaderBuilder::with_status(204, "EOB");
             put(&mut builder, "Nats-Num-Pending", found.remaining.to_string());
-            put(&mut builder, "Nats-Last-Sequence", previous.to_string());
+            put(&mut builder, "Nats-Last-Sequence", previous_sequence.to_string());
             if self.is_multi_last {
                 put(&mut builder, "Nats-UpTo-Sequence", found.end.to_string());
             }
@@ -315,22 +323,24 @@ impl DirectGet {
         }
     }
 
-    /// Returns the header block of a message. `previous` is the sequence before it in the batch.
+    /// Returns the header block of a message: the publisher's headers, and those that say where it
+    /// is stored. Only a batch reports `pending`, the number of later matches, and
+    /// `previous_sequence`.
     fn headers(
         &self,
-        published: &Bytes,
+        published_block: &Bytes,
         found: &FoundRecord,
         pending: u64,
-        previous: u64,
+        previous_sequence: u64,
     ) -> Bytes {
         /// The usual size of the added headers without the subject, in bytes.
         const ADDED_BYTES: usize = 192;
-        let bytes = ADDED_BYTES + published.len() + found.subject.as_bytes().len();
+        let bytes = ADDED_BYTES + published_block.len() + found.subject.as_bytes().len();
         let mut block = BytesMut::with_capacity(bytes);
         block.put_slice(b"NATS/1.0");
 
-        if !published.is_empty()
-            && let Ok(headers) = Headers::parse_first(published, HEADERS_MAX)
+        if !published_block.is_empty()
+            && let Ok(headers) = Headers::parse_first(published_block, HEADERS_MAX)
         {
             for (name, value) in headers.fields {
                 let is_reserved = SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name);
@@ -355,7 +365,7 @@ impl DirectGet {
             block.put_slice(b"\r\nNats-Num-Pending: ");
             put_number(&mut block, pending);
             block.put_slice(b"\r\nNats-Last-Sequence: ");
-            put_number(&mut block, previous);
+            put_number(&mut block, previous_sequence);
         }
         block.put_slice(b"\r\n\r\n");
         block.freeze()

@@ -23,91 +23,125 @@ const DUPLICATE_IN_BATCH: ErrorCode =
 pub struct PublishHeaders {
     /// The conditions and effects of the write, if the message has any.
     pub write: Option<Box<StreamWrite>>,
-    /// The error of the acknowledgement, if the write is invalid.
+    /// The error with which a stream refuses the message as an ordinary publish.
+    ///
+    /// `Nats-Incr` and `Nats-Batch-Id` are errors in an ordinary publish. For these two, `ingest`
+    /// first looks up the stream, and takes over the message if the stream has the feature.
     pub invalid: Option<&'static ErrorCode>,
 }
 
 impl PublishHeaders {
-    /// Reads the header block of a message to `subject`. As in nats-server, names are compared with
-    /// their case, and the first header of a name counts. `ttl_ms` is the record's TTL, which
-    /// the session has read from `Nats-TTL`.
+    /// Reads the header block of a message to `subject`, as for a stream without counters and
+    /// atomic batches. As in nats-server, names are compared with their case, and the first header
+    /// of a name supplies the value. `ttl_ms` is the record's TTL, which the session has read from
+    /// `Nats-TTL`.
     pub fn parse(block: &Bytes, subject: &Subject, ttl_ms: Option<i64>) -> Self {
-        let mut write = StreamWrite::default();
-        let mut invalid = None;
-        let mut subject_end = None;
-        let mut expected_subject = None;
-        let mut has_schedule = false;
-        let mut has_batch_id = false;
-
+        let mut headers = HeaderValues::default();
         // The lines are read backward, so that the first header of a name overwrites the others.
-        for line in block.rsplit(|byte| *byte == b'\n') {
-            let Some(field) = line.strip_prefix(b"Nats-") else { continue };
-            let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
-            let name = &field[..colon];
-            let value = field[colon + 1..].trim_ascii();
-            if value.is_empty() {
-                continue;
-            }
-
-            let text = || String::from_utf8_lossy(value);
-            // A malformed sequence matches no stream.
-            let number = || Some(text().parse().unwrap_or(u64::MAX));
-            match (name, value) {
-                (b"Msg-Id", _) => write.message_id = Some(block.slice_ref(value)),
-                (b"Expected-Stream", _) => {
-                    let name = StreamName::parse(&text());
-                    write.expected_stream = Some((name.stream.clone(), name.partition()));
-                }
-                (b"Expected-Last-Sequence", _) => write.expected_end = number(),
-                (b"Expected-Last-Subject-Sequence", _) => subject_end = number(),
-                (b"Expected-Last-Subject-Sequence-Subject", _) => {
-                    expected_subject = Some(parse_filter(&text()))
-                }
-                (b"Expected-Last-Msg-Id", _) => {
-                    write.expected_last_id = Some(block.slice_ref(value))
-                }
-                (b"Rollup", b"sub") => write.rollup = Some(Rollup::Subject),
-                (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
-                (b"Rollup", _) => invalid = Some(&ErrorCode::ROLLUP_INVALID),
-                (b"TTL", b"0" | b"0s") => {}
-                (b"TTL", b"never") => write.has_ttl = true,
-                (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
-                (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
-                // Assume that counters are disabled. This error code sends the message to `ingest`,
-                // which accepts it if its stream is a counter stream.
-                (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
-                (b"Batch-Id", _) => has_batch_id = true,
-                (b"Schedule" | b"Schedule-Next", _) => has_schedule = true,
-                _ => {}
-            }
+        for (name, value) in block.rsplit(|byte| *byte == b'\n').filter_map(nats_header) {
+            headers.set(block, name, value, ttl_ms);
         }
 
-        match (expected_subject, subject_end) {
-            // The condition applies to the message's own subject, unless a header names another.
-            (None, end) => {
-                write.expected_subject_end = end.map(|end| (Filter::literal(subject), end))
-            }
-            (Some(Some(filter)), Some(end)) => write.expected_subject_end = Some((filter, end)),
-            // The named subject is invalid, or has no expected sequence.
-            (Some(_), _) => invalid = Some(&ErrorCode::EXPECTED_SUBJECT_INVALID),
-        }
+        let subject_error = headers.add_subject_condition(subject).err();
+        let mut write = headers.write;
+        let schedule_error = if headers.has_schedule {
+            schedule::apply(block, subject, &mut write).err()
+        } else {
+            None
+        };
 
-        if has_schedule && let Err(code) = schedule::apply(block, subject, &mut write) {
-            invalid = Some(code);
-        }
-        if has_batch_id {
-            // This error code sends the message to its batch in `ingest`. It replaces any other
-            // error, because the batch must see an invalid message in order to end.
-            invalid = Some(&ErrorCode::ATOMIC_DISABLED);
-        }
+        // `ingest` recognizes a message of a batch by its error. No other error may hide that one,
+        // because the batch must see an invalid message in order to end.
+        let invalid = if headers.has_batch_id {
+            Some(&ErrorCode::ATOMIC_DISABLED)
+        } else {
+            schedule_error.or(subject_error).or(headers.error)
+        };
+        write.is_invalid = invalid.is_some();
 
         // Connected subscribers get the message even if the stream refuses it for an unmet
         // expectation.
         write.deliver_unexpected = write.expected_end.is_some()
             || write.expected_subject_end.is_some()
             || write.expected_last_id.is_some();
-        write.is_invalid = invalid.is_some();
         Self { write: (write != StreamWrite::default()).then(|| Box::new(write)), invalid }
+    }
+}
+
+/// Splits the line `Nats-<name>: <value>`. Returns `None` for other lines and for an empty value.
+#[inline]
+fn nats_header(line: &[u8]) -> Option<(&[u8], &[u8])> {
+    let field = line.strip_prefix(b"Nats-")?;
+    let colon = field.iter().position(|byte| *byte == b':')?;
+    let value = field[colon + 1..].trim_ascii();
+    if value.is_empty() { None } else { Some((&field[..colon], value)) }
+}
+
+/// The values of the `Nats-*` headers, before those that depend on each other are combined.
+#[derive(Default)]
+struct HeaderValues<'a> {
+    write: StreamWrite,
+    /// The error of a single header. A valid header of the same name does not clear it.
+    error: Option<&'static ErrorCode>,
+    /// The expected last sequence of a subject.
+    subject_end: Option<u64>,
+    /// The subject to which `subject_end` applies, if a header names one.
+    named_subject: Option<&'a [u8]>,
+    has_schedule: bool,
+    has_batch_id: bool,
+}
+
+impl<'a> HeaderValues<'a> {
+    /// Records the header `Nats-<name>`, whose `value` is a part of `block`.
+    #[inline]
+    fn set(&mut self, block: &Bytes, name: &[u8], value: &'a [u8], ttl_ms: Option<i64>) {
+        /// Replaces a malformed sequence, so that its condition fails.
+        const IMPOSSIBLE_END: u64 = u64::MAX;
+
+        let text = || String::from_utf8_lossy(value);
+        let number = || Some(text().parse().unwrap_or(IMPOSSIBLE_END));
+        let write = &mut self.write;
+        match (name, value) {
+            (b"Msg-Id", _) => write.message_id = Some(block.slice_ref(value)),
+            (b"Expected-Stream", _) => {
+                let name = StreamName::parse(&text());
+                write.expected_stream = Some((name.stream.clone(), name.partition()));
+            }
+            (b"Expected-Last-Sequence", _) => write.expected_end = number(),
+            (b"Expected-Last-Subject-Sequence", _) => self.subject_end = number(),
+            (b"Expected-Last-Subject-Sequence-Subject", _) => self.named_subject = Some(value),
+            (b"Expected-Last-Msg-Id", _) => write.expected_last_id = Some(block.slice_ref(value)),
+            (b"Rollup", b"sub") => write.rollup = Some(Rollup::Subject),
+            (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
+            (b"Rollup", _) => self.error = Some(&ErrorCode::ROLLUP_INVALID),
+            (b"TTL", b"0" | b"0s") => {}
+            (b"TTL", b"never") => write.has_ttl = true,
+            (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
+            (b"TTL", _) => self.error = Some(&ErrorCode::TTL_INVALID),
+            // An ordinary stream refuses this header. For a counter stream, `ingest` handles it.
+            (b"Incr", _) => self.error = Some(&ErrorCode::COUNTERS_DISABLED),
+            (b"Batch-Id", _) => self.has_batch_id = true,
+            (b"Schedule" | b"Schedule-Next", _) => self.has_schedule = true,
+            _ => {}
+        }
+    }
+
+    /// Adds the expected last sequence of the named subject, or else of the message's own, to the
+    /// write. Fails if a named subject is invalid or has no expected sequence.
+    #[inline]
+    fn add_subject_condition(&mut self, own_subject: &Subject) -> Result<(), &'static ErrorCode> {
+        let Some(named) = self.named_subject else {
+            self.write.expected_subject_end =
+                self.subject_end.map(|end| (Filter::literal(own_subject), end));
+            return Ok(());
+        };
+
+        let filter = parse_filter(&String::from_utf8_lossy(named));
+        let (Some(filter), Some(end)) = (filter, self.subject_end) else {
+            return Err(&ErrorCode::EXPECTED_SUBJECT_INVALID);
+        };
+        self.write.expected_subject_end = Some((filter, end));
+        Ok(())
     }
 }
 
@@ -179,8 +213,8 @@ pub(crate) fn domain_field(node: &broker_api::Node) -> String {
     node.domain.as_ref().map(|domain| format!(r#","domain":"{domain}""#)).unwrap_or_default()
 }
 
-/// Converts the errors that only a stream causes. The sender of any other request could mistake
-/// JSON for the answer of a responder.
+/// Returns the JetStream error of a failed publish, or `None` if the error does not prove that a
+/// stream was involved. The message may then be a plain request, whose sender expects no JSON.
 pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiError> {
     let failed = ErrorCode::STORE_FAILED;
     if let RequestError::Stream(violation) = error {

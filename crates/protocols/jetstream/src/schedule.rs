@@ -120,7 +120,8 @@ fn parse_ttl(value: &[u8]) -> Parsed<(Bytes, Option<u64>)> {
     Ok((Bytes::copy_from_slice(value), ms))
 }
 
-/// Reads the header block of a message to `subject`.
+/// Returns whether the headers of a message to `subject` start a schedule or stop one, or `None`
+/// if they do neither.
 fn parse(block: &[u8], subject: &Subject) -> Parsed<Option<Instruction>> {
     // A header must name a subject that is neither that of the message nor an inbox.
     let other_subject = |name: &[u8]| {
@@ -221,6 +222,8 @@ impl Schedule for StoredSchedule {
         self.headers.subjects()
     }
 
+    /// Builds the message that the schedule publishes now. `next_ms` is the time of the one after
+    /// it.
     fn message(&self, content: &Record, unix_ms: i64, next_ms: Option<i64>) -> Publish {
         let ScheduleHeaders { target, ttl, has_rollup, .. } = &self.headers;
         let is_kept =

@@ -223,7 +223,8 @@ pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_UPDATE))?;
     announce(cx, &name, StreamAction::Update);
     if sources::has_origins(&details) {
-        // This stops the former origins. The update is stored even if that fails.
+        // The stream had a mirror or sources, so the service that copies their messages must read
+        // the new definition. The update is stored even if that fails.
         let _ = cx.call(sources::refresh([&name.stream])).await;
     }
     info_with(cx, &name, InfoRequest::default()).await
@@ -262,6 +263,8 @@ fn replicated_info(cx: &TaskContext, details: &StreamDetails) -> Value {
     crate::cluster::with_replicas(info, &cx.peer.node, details.shard)
 }
 
+/// Describes a stream with its replicas, the progress of its mirror or sources, and the details
+/// that `options` asks for.
 async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest) -> ApiResult {
     let filter = optional_filter(&options.subjects_filter)?;
     let lists_subjects = filter.is_some();
@@ -270,6 +273,8 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
     let (_, details) = described(name, cx.call(inspect(name, detail)).await)?;
 
     let mut info = replicated_info(cx, &details);
+    // These fields extend the API of nats-server. A mirror or source on another server needs them
+    // to notice restores and losses.
     if options.with_epochs {
         info["epochs"] = json!(details.contents.epochs);
         info["lost_offsets"] = json!(details.contents.lost);

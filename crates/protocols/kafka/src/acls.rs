@@ -47,7 +47,7 @@ const WILDCARD: &str = "*";
 /// Maximum number of comparisons of a filter with an ACL in one DeleteAcls request, and the number
 /// of filters that a request can always have.
 const COMPARISONS_MAX: usize = 4_000_000;
-const FILTERS_MIN: usize = 16;
+const FILTERS_ALWAYS_ALLOWED: usize = 16;
 
 const RESOURCES: [(i8, ResourceKind); 4] = [
     (2, ResourceKind::Stream),
@@ -299,19 +299,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         .find(|(resource, _)| *resource == acl.resource_type)
         .ok_or("unsupported resource type: expected Topic, Group, Cluster or TransactionalId")?;
 
-    let possible = kind.actions();
-    let actions = if acl.operation == ALL {
-        possible
-    } else {
-        let (_, actions) = OPERATIONS
-            .into_iter()
-            .find(|(operation, _)| *operation == acl.operation)
-            .ok_or("unsupported ACL operation")?;
-        Actions::of(actions.iter().copied().filter(|action| possible.has(*action)))
-    };
-    if actions == Actions::default() {
-        return Err("the ACL operation does not apply to this resource type");
-    }
+    let actions = operation_actions(acl.operation, kind)?;
 
     let effect = match acl.permission_type {
         ALLOW => Effect::Allow,
@@ -319,6 +307,37 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         _ => return Err("invalid permission type: expected Allow or Deny"),
     };
 
+    let pattern = resource_pattern(acl, kind)?;
+
+    // DescribeConfigs and AlterConfigs have the actions of Describe and Alter. A label tells their
+    // grants apart.
+    let labeled = LABELS.into_iter().find(|(operation, ..)| *operation == acl.operation);
+    let label = labeled.map(|(.., label)| label.to_owned());
+    let grant =
+        Grant { effect, actions, kind, pattern, network, tenant: None, unless_key: None, label };
+    Ok((grantee, grant))
+}
+
+/// Returns the actions that an ACL operation stands for on a kind of resource.
+fn operation_actions(acl_operation: i8, kind: ResourceKind) -> Result<Actions, &'static str> {
+    let possible = kind.actions();
+    let actions = if acl_operation == ALL {
+        possible
+    } else {
+        let (_, actions) = OPERATIONS
+            .into_iter()
+            .find(|(operation, _)| *operation == acl_operation)
+            .ok_or("unsupported ACL operation")?;
+        Actions::of(actions.iter().copied().filter(|action| possible.has(*action)))
+    };
+    if actions == Actions::default() {
+        return Err("the ACL operation does not apply to this resource type");
+    }
+    Ok(actions)
+}
+
+/// Returns the pattern of the names that an ACL applies to.
+fn resource_pattern(acl: &AclCreation, kind: ResourceKind) -> Result<Pattern, &'static str> {
     let name = &*acl.resource_name;
     let pattern = match (kind, acl.resource_pattern_type) {
         (ResourceKind::Admin, LITERAL) if name == CLUSTER => Ok(Pattern::everything()),
@@ -330,13 +349,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         (_, PREFIXED) => Pattern::prefixed(name),
         _ => return Err("invalid pattern type: expected Literal or Prefixed"),
     };
-    let pattern = pattern.map_err(|_| "the resource name must have 1 to 1024 bytes")?;
-
-    let labeled = LABELS.into_iter().find(|(operation, ..)| *operation == acl.operation);
-    let label = labeled.map(|(.., label)| label.to_owned());
-    let grant =
-        Grant { effect, actions, kind, pattern, network, tenant: None, unless_key: None, label };
-    Ok((grantee, grant))
+    pattern.map_err(|_| "the resource name must have 1 to 1024 bytes")
 }
 
 pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> CreateAclsResponse {
@@ -396,7 +409,9 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
     if !changes.is_empty() {
         let reply = cx.call(Call::change_policy(changes)).await;
         // The changes are not traced back to their filters, so all filters get the first error.
-        let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
+        let results_if_refused = 1;
+        let failure =
+            change_results(reply, results_if_refused).into_iter().find(|(code, _)| *code != 0);
         if let Some((error_code, error_message)) = failure {
             for result in &mut filter_results {
                 result.error_code = error_code;
@@ -415,15 +430,14 @@ fn plan_deletion(
 ) -> Option<(Vec<DeleteAclsFilterResult>, Vec<Change>)> {
     let roles = policy.roles();
     let mut unmatched_acls: Vec<_> = all_acls(policy, &roles).collect();
-    if filters.len() > FILTERS_MIN && filters.len() * unmatched_acls.len() > COMPARISONS_MAX {
+    if filters.len() > FILTERS_ALWAYS_ALLOWED
+        && filters.len() * unmatched_acls.len() > COMPARISONS_MAX
+    {
         return None;
     }
 
     let mut results = Vec::new();
-    // Each affected grant has one entry: one of its ACLs, and the part of the grant that remains.
-    let mut removals: Vec<(Acl<'_>, Option<Grant>)> = Vec::new();
-    #[expect(clippy::mutable_key_type, reason = "a compiled pattern is not hashed")]
-    let mut removal_indexes = HashMap::<_, usize>::new();
+    let mut all_deleted = Vec::new();
     for filter in filters {
         let acl_filter = AclFilter {
             resource: filter.resource_type_filter,
@@ -449,21 +463,29 @@ fn plan_deletion(
         });
         let matching_acls = matching_acls.collect();
         results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
+        all_deleted.extend(deleted);
+    }
+    Some((results, changes_to_delete(all_deleted)))
+}
 
-        for acl in deleted {
-            // Several ACLs can be derived from the same grant.
-            match removal_indexes.entry((acl.grantee.id(), acl.grant)) {
-                Entry::Occupied(index) => {
-                    let (_, reduced_grant) = &mut removals[*index.get()];
-                    *reduced_grant = reduced_grant
-                        .as_ref()
-                        .and_then(|grant| remove_operation(grant, acl.operation));
-                }
-                Entry::Vacant(index) => {
-                    index.insert(removals.len());
-                    let reduced_grant = remove_operation(acl.grant, acl.operation);
-                    removals.push((acl, reduced_grant));
-                }
+/// Returns the changes of the policy that delete the ACLs.
+fn changes_to_delete(acls: Vec<Acl<'_>>) -> Vec<Change> {
+    // A grant with several actions appears as several ACLs, so deleting one only reduces it. Each
+    // affected grant has one entry here: its first deleted ACL, and what remains of the grant.
+    let mut removals: Vec<(Acl<'_>, Option<Grant>)> = Vec::new();
+    #[expect(clippy::mutable_key_type, reason = "a compiled pattern is not hashed")]
+    let mut removal_indexes = HashMap::<_, usize>::new();
+    for acl in acls {
+        match removal_indexes.entry((acl.grantee.id(), acl.grant)) {
+            Entry::Vacant(index) => {
+                index.insert(removals.len());
+                let reduced_grant = remove_operation(acl.grant, acl.operation);
+                removals.push((acl, reduced_grant));
+            }
+            Entry::Occupied(index) => {
+                let (_, reduced_grant) = &mut removals[*index.get()];
+                *reduced_grant =
+                    reduced_grant.as_ref().and_then(|grant| remove_operation(grant, acl.operation));
             }
         }
     }
@@ -476,7 +498,7 @@ fn plan_deletion(
             changes.push(Change::Grant(acl.grantee, grant));
         }
     }
-    Some((results, changes))
+    changes
 }
 
 /// Returns `false` for a grant with a condition that an ACL cannot express.

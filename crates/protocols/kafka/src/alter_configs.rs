@@ -112,7 +112,8 @@ async fn alter_all(
 ) -> Vec<AlterConfigsResourceResponse> {
     mark_invalid(&mut resources);
 
-    // Groups and brokers need one command each, whereas topics must be looked up first.
+    // The settings coordinator changes a group or broker with one command, which is sent at once.
+    // The configs of a topic are part of its stream, which must be looked up first.
     let mut topic_indexes = Vec::new();
     let mut streams = Vec::new();
     let mut commands = Vec::new();
@@ -131,6 +132,7 @@ async fn alter_all(
         }
     }
 
+    // Apply the changes to each topic's current settings, and send the result to the broker.
     let mut alterations = Vec::new();
     let mut statuses = cx.existing_streams(streams).await.into_iter();
     for index in topic_indexes {
@@ -146,6 +148,7 @@ async fn alter_all(
         }
     }
 
+    // All requests are in flight now. Collect their errors.
     for (index, reply) in commands {
         resources[index].error =
             decode_reply(reply.await, ErrorCode::ClusterAuthorizationFailed).err();

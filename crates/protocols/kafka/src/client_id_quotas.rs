@@ -164,24 +164,38 @@ impl ClientThrottle {
         let has_rate = self.rates[index].is_some();
         let must_ask_for_rate =
             self.unreported[index] >= LOOKUP_BYTES && self.next_lookup.is_none_or(|due| due <= now);
-        if (has_rate || must_ask_for_rate) && !self.is_report_in_flight {
-            self.is_report_in_flight = true;
-            self.next_lookup = Some(now + LOOKUP_INTERVAL);
+        let must_report = has_rate || must_ask_for_rate;
+        if must_report && !self.is_report_in_flight {
             // Cap the report while no rate is known, so that a new rate is not charged with all
             // earlier traffic.
             let max_reported_bytes = if has_rate { u64::MAX } else { bytes.max(LOOKUP_BYTES) };
             let reported = std::mem::take(&mut self.unreported[index]).min(max_reported_bytes);
-
-            // A report has the form of a config change, with the byte count as its value.
-            let change = AlterableConfig {
-                name: CLIENT_KEYS[index].name.into(),
-                config_operation: SET,
-                value: Some(reported.to_string().into()),
-            };
-            let command = Command::new(Verb::Charge, CLIENT, resource_name(client_id));
-            let command = Command { changes: vec![change], ..command };
-            out.send_request(LOOKUP_ID, command.into_request(Operation::ReadSettings));
+            self.send_report(now, index, reported, client_id, out);
         }
+    }
+
+    /// Reports bytes to the coordinator. `index` is that of their [`Direction`].
+    #[inline]
+    fn send_report(
+        &mut self,
+        now: Instant,
+        index: usize,
+        bytes: u64,
+        client_id: Option<&Text>,
+        out: &mut Outbox,
+    ) {
+        self.is_report_in_flight = true;
+        self.next_lookup = Some(now + LOOKUP_INTERVAL);
+
+        // A report has the form of a config change, with the byte count as its value.
+        let change = AlterableConfig {
+            name: CLIENT_KEYS[index].name.into(),
+            config_operation: SET,
+            value: Some(bytes.to_string().into()),
+        };
+        let command = Command::new(Verb::Charge, CLIENT, resource_name(client_id));
+        let command = Command { changes: vec![change], ..command };
+        out.send_request(LOOKUP_ID, command.into_request(Operation::ReadSettings));
     }
 
     fn pause(&mut self, now: Instant, time: Duration) {

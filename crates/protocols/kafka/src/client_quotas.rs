@@ -35,12 +35,15 @@ const RATES: [Rate; 2] = [
     ("consumer_byte_rate", |quota| &mut quota.bytes_out),
 ];
 
+/// Lists the quotas of users, which are in the access policy, and those of client ids, which the
+/// settings coordinator stores.
 pub(crate) async fn describe(
     request: DescribeClientQuotasRequest,
     cx: TaskContext,
 ) -> DescribeClientQuotasResponse {
     let names_clients =
         request.components.iter().any(|component| component.entity_type == CLIENT_ID);
+    // An empty filter that is not strict selects both kinds.
     let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
     let users = if names_clients { None } else { Some(cx.call(Call::describe_policy())) };
     let clients =
@@ -72,7 +75,7 @@ pub(crate) async fn describe(
         }
     }
 
-    // A client that can see only one kind of entity gets that kind.
+    // If one of the two lookups was denied and the other has succeeded, report no error.
     let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
     if is_denied && response.entries.is_some() {
         response.error_code = 0;
@@ -214,12 +217,12 @@ fn entry_to_change(
     let mut quota = policy.quota_of(&grantee);
     for OpData { key, value, remove } in &entry.ops {
         let known = RATES.iter().find(|(name, _)| *name == &**key);
-        let (_, field) = known.ok_or_else(|| {
+        let (_, rate_field_of) = known.ok_or_else(|| {
             invalid(&format!(
                 "unsupported quota key {key}: expected producer_byte_rate or consumer_byte_rate"
             ))
         })?;
-        *field(&mut quota) = if *remove {
+        *rate_field_of(&mut quota) = if *remove {
             None
         } else {
             Some(rate((*value).into()).ok_or_else(|| invalid("a byte rate must be at least 1"))?)

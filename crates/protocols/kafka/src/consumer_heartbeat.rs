@@ -77,28 +77,30 @@ async fn find_subscribed(
     resolve(&lookup, cx.calls.call_all(requests).await)
 }
 
-/// Combines the replies to the requests of a lookup.
-/// The last reply lists all topics if the lookup has a regular expression.
+/// Converts the broker's replies to the list of topics that the coordinator needs for a heartbeat.
+/// If the member subscribes with a regular expression, the last reply lists all topics.
 fn resolve(
     lookup: &Lookup,
     mut replies: Vec<Result<Vec<StreamStatus>, RequestError>>,
 ) -> Result<Resolution, ErrorCode> {
-    let has_regex = !lookup.regex.is_empty();
-    let mut resolution = Resolution { has_matches: has_regex, ..Default::default() };
-    if has_regex {
+    let mut resolution = Resolution::default();
+    if !lookup.regex.is_empty() {
         let mut pattern = NamePattern::new(&lookup.regex)?;
         let Some(Ok(streams)) = replies.pop() else {
             return Err(ErrorCode::CoordinatorNotAvailable);
         };
-        // Leave out internal streams other than the offsets topic. One of them is the default
-        // stream, whose subjects are listed as topics of their own.
+        // Of the internal streams, only the offsets topic can match. The default stream is
+        // internal, and its subjects are already in the list as topics of their own.
         let listed =
             streams.iter().filter(|topic| !topic.internal || topic.name == crate::OFFSETS_TOPIC);
         let listed = listed.filter(|stream| stream.error.is_none());
         resolution.topics = pattern.select(listed.map(Topic::of), |topic| topic.name.as_bytes())?;
         resolution.matches = resolution.topics.iter().map(|topic| topic.name.clone()).collect();
+        // This makes the coordinator replace the member's earlier matches, even by an empty list.
+        resolution.has_matches = true;
     }
 
+    // Add the topics that this member names, and those of the classic members (`others`).
     let found = FoundTopics::new(replies);
     for (index, name) in lookup.names.iter().chain(&lookup.others).enumerate() {
         let is_of_other_member = index >= lookup.names.len();

@@ -28,7 +28,8 @@ pub(crate) async fn describe(
 ) -> DescribeConfigsResponse {
     let mut results = vec![DescribeConfigsResult::default(); request.resources.len()];
 
-    // Topics and commands need the broker, so their results are filled in afterward.
+    // Topics are looked up in the broker, and groups and brokers in the settings coordinator. Their
+    // results are filled in after this loop.
     let mut topic_indexes = Vec::new();
     let mut streams = Vec::new();
     let mut commands = Vec::new();
@@ -51,12 +52,15 @@ pub(crate) async fn describe(
             TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name".to_owned())),
             // The log level is a setting of the server, and there are no loggers by class.
             BROKER_LOGGER if is_broker => Ok(Vec::new()),
+            GROUP => {
+                let command = Command::new(Verb::Describe, GROUP, name);
+                commands.push((index, cx.call(command.into_request(Operation::Describe))));
+                continue;
+            }
             // An empty name stands for the defaults of all brokers.
-            BROKER | GROUP if kind == GROUP || is_broker || name.is_empty() => {
-                let needs =
-                    if kind == GROUP { Operation::Describe } else { Operation::ReadSettings };
-                let command = Command::new(Verb::Describe, kind, name).into_request(needs);
-                commands.push((index, cx.call(command)));
+            BROKER if is_broker || name.is_empty() => {
+                let command = Command::new(Verb::Describe, BROKER, name);
+                commands.push((index, cx.call(command.into_request(Operation::ReadSettings))));
                 continue;
             }
             BROKER | BROKER_LOGGER => invalid("unknown broker ID"),

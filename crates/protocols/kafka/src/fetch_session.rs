@@ -16,6 +16,8 @@ use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatu
 /// The epoch of a request that starts a session, and of one that has none or closes it.
 const INITIAL_EPOCH: i32 = 0;
 const FINAL_EPOCH: i32 = -1;
+/// The session id of a request or a response without a session.
+const NO_SESSION: i32 = 0;
 /// The first version in which topics are named by id.
 const FIRST_BY_ID: i16 = 13;
 /// Maximum memory of a session in bytes. A client with more partitions sends full requests.
@@ -177,14 +179,13 @@ impl FetchSession {
 /// Handles a Fetch request, with or without a session.
 pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let by_id = cx.version() >= FIRST_BY_ID;
-    // A session id must be a positive `i32`.
-    let new_id = cx.sequence % (1 << 30) + 1;
     let session = &mut *cx.fetch_session;
     let epoch = request.session_epoch;
-    let is_incremental = request.session_id != 0 && epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH;
+    let is_incremental =
+        request.session_id != NO_SESSION && epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH;
 
-    // This is the id for the response, which is 0 without a session.
     let id = if is_incremental {
+        // The request continues the session, which supplies the partitions that it omits.
         if let Err(code) = session.resume(&request, by_id) {
             let error_code = code.number();
             return HandlerResult::respond(FetchResponse { error_code, ..Default::default() });
@@ -192,23 +193,25 @@ pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> H
         request.topics = session.topics();
         session.id
     } else if epoch == INITIAL_EPOCH {
-        let id = i32::try_from(new_id).unwrap_or(1);
+        // The request starts a session. Its number on the connection gives a positive id.
+        let id = i32::try_from(cx.sequence % (1 << 30) + 1).unwrap_or(1);
         *session = FetchSession { id, by_id, ..FetchSession::default() };
-        // A request that is too large ends the session again, and is served without one.
+        // If the request has too many partitions, this resets the id to `NO_SESSION`.
         session.update(&request);
         session.id
     } else {
+        // The request uses no session, and closes the one that it names.
         if request.session_id == session.id {
             *session = FetchSession::default();
         }
-        0
+        NO_SESSION
     };
 
     // The request now lists all its partitions, so execute it like one without a session.
-    request.session_id = 0;
+    request.session_id = NO_SESSION;
     request.session_epoch = FINAL_EPOCH;
     match fetch::begin(request, cx) {
-        result if id == 0 => result,
+        result if id == NO_SESSION => result,
         HandlerResult::Pending(inner) => {
             HandlerResult::pending(SessionFetch { inner, id, is_incremental })
         }

@@ -182,17 +182,18 @@ impl GroupCoordinator {
         let result = work(group, &mut cx);
 
         group.store_membership(&mut cx);
-        let has_sweep = group.schedule_sweep(&mut cx);
-        let is_needed = has_sweep || group.stored.retry_timer.is_set();
-        if !is_needed {
+        // The sweep is the group's periodic cleanup. An unused group gets none, and stays only
+        // while a refused write of its rows must be repeated.
+        let is_in_use = group.schedule_sweep(&mut cx);
+        let is_needed = is_in_use || group.stored.retry_timer.is_set();
+        if is_needed {
+            let old_bytes = group.accounted_bytes;
+            group.accounted_bytes = group.memory_bytes();
+            self.memory_bytes =
+                (self.memory_bytes + group.accounted_bytes).saturating_sub(old_bytes);
+        } else {
             group.close(&mut cx);
-        }
-
-        let memory_bytes = if is_needed { group.memory_bytes() } else { 0 };
-        self.memory_bytes =
-            (self.memory_bytes + memory_bytes).saturating_sub(group.accounted_bytes);
-        group.accounted_bytes = memory_bytes;
-        if !is_needed {
+            self.memory_bytes = self.memory_bytes.saturating_sub(group.accounted_bytes);
             self.groups.remove(id);
         }
         Some(result)
@@ -334,6 +335,8 @@ impl GroupCoordinator {
             } else {
                 let fetched =
                     offset_requests::fetch_response(self.groups.get(&query.group_id), &query);
+                // If the client asks for stable offsets, those that an open transaction is about to
+                // change are replaced by an error (KIP-447).
                 return self.mark_unstable(fetched, request.require_stable);
             };
             let group_id = query.group_id;
@@ -384,8 +387,8 @@ impl GroupCoordinator {
         DescribeGroupsResponse { groups: groups.collect(), ..Default::default() }
     }
 
-    /// Deletes groups without members. Also returns the topics for which the last deleted group has
-    /// shared consumers.
+    /// Deletes groups without members. If the last deleted one is a share group, this also returns
+    /// its topics, so that the session can delete the group's consumers in the broker.
     fn delete(
         &mut self,
         request: DeleteGroupsRequest,
@@ -413,7 +416,7 @@ impl GroupCoordinator {
                             consumed.iter().map(|topic| topic.name.clone()).collect();
                         group.change_consumed(&names, &[], cx);
                         group.close(cx);
-                        // Resetting the generation makes `with_group` remove the group.
+                        // `with_group` removes an unused group at once if its generation is 0.
                         group.generation = 0;
                     });
                     ErrorCode::None
@@ -535,9 +538,10 @@ impl Coordinator for GroupCoordinator {
     /// that value, and a membership row is written again later. Other rows need no action, because
     /// the client repeats the whole change.
     fn revert(&mut self, now: Now, key: &[u8], stored: Option<&[u8]>) {
+        // A `RowId` names a membership row: that of a group or of one of its members.
         if let Some((id, row)) = RowId::parse(key) {
-            // If the row is still stored, create the group again, because the refused change can
-            // have removed it.
+            // The refused change can have removed the group from memory. If the row still exists,
+            // the group must exist too.
             if stored.is_some() {
                 self.groups.entry(id.clone()).or_insert_with_key(|id| Group::new(id, now.unix_ms));
             }
@@ -546,6 +550,7 @@ impl Coordinator for GroupCoordinator {
             return;
         }
 
+        // Otherwise the key can be that of a committed offset.
         let Some(offsets::OffsetKey { group: id, topic, partition }) = offsets::parse_row_key(key)
         else {
             return;

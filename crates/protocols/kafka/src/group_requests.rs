@@ -190,7 +190,8 @@ async fn call_groups(
             Ok(body) => {
                 let decoded =
                     AnyResponse::decode(part.key(), cx.version(), body.clone(), &Limits::default());
-                // The consumers of a share group are in the broker, so the session deletes them.
+                // The reply to the deletion of a share group is followed by its topics. The group
+                // has consumers of them in the broker, which the session must delete.
                 if let Ok(AnyResponse::DeleteGroups(response)) = &decoded
                     && let Some(result) = response.results.first()
                 {

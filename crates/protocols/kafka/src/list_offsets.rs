@@ -53,7 +53,7 @@ fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
 }
 
 pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> ListOffsetsResponse {
-    let is_uncommitted = request.isolation_level != READ_COMMITTED;
+    let reads_uncommitted = request.isolation_level != READ_COMMITTED;
 
     // Each partition starts with a result without an offset, which its lookup fills in.
     let mut topics = Vec::new();
@@ -75,7 +75,9 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match check_epoch(partition.current_leader_epoch, cx.node()).and(number) {
                 Err(code) => result.error_code = code.into(),
-                Ok(number) => match parse_timestamp(partition.timestamp, is_uncommitted) {
+                Ok(number) => match parse_timestamp(partition.timestamp, reads_uncommitted) {
+                    // The offsets of Kafka's tiered storage do not exist here, so the result stays
+                    // -1.
                     OffsetQuery::TieredStorage => {}
                     OffsetQuery::Unknown => {
                         result.error_code = ErrorCode::UnsupportedVersion.into();

@@ -102,23 +102,21 @@ fn requested_streams(
     let mut seen = HashSet::new();
     let mut refs = Vec::with_capacity(topics.len());
     for topic in topics {
-        let stream = match topic.name {
-            // An ID takes precedence, because the Java client sends an empty name beside it.
-            _ if topic.topic_id != Uuid::ZERO => StreamRef::Id(topic.topic_id.0),
-            Some(name) if !is_topic_name(name.as_bytes()) => {
-                if seen.insert(StreamRef::Name(name.bytes().clone())) {
-                    invalid.push(MetadataResponseTopic {
-                        error_code: ErrorCode::InvalidTopicException.into(),
-                        name: Some(name),
-                        ..Default::default()
-                    });
-                }
-                continue;
-            }
-            Some(name) => StreamRef::Name(name.into_bytes()),
+        // An ID takes precedence, because the Java client sends an empty name beside it.
+        let name = if topic.topic_id == Uuid::ZERO { topic.name } else { None };
+        let stream = match &name {
+            Some(name) => StreamRef::Name(name.bytes().clone()),
             None => StreamRef::Id(topic.topic_id.0),
         };
-        if seen.insert(stream.clone()) {
+        let is_duplicate = !seen.insert(stream.clone());
+        if is_duplicate {
+            continue;
+        }
+
+        if name.as_ref().is_some_and(|name| !is_topic_name(name.as_bytes())) {
+            let error_code = ErrorCode::InvalidTopicException.into();
+            invalid.push(MetadataResponseTopic { error_code, name, ..Default::default() });
+        } else {
             refs.push(stream);
         }
     }

@@ -29,7 +29,8 @@ pub(crate) struct NamePattern {
 
 impl NamePattern {
     pub(crate) fn new(pattern: &str) -> Result<Self, ErrorCode> {
-        // The pattern is parsed alone first, so that it cannot close the group that anchors it.
+        // The pattern is wrapped in `^(?:...)$` below. It must also be valid alone, because one
+        // such as `a)|(b` would escape from those anchors.
         let syntax = syntax::Config::new().unicode(false).utf8(false);
         if pattern.len() > TEXT_BYTES_MAX
             || can_enable_unicode(pattern)
@@ -52,6 +53,7 @@ impl NamePattern {
             .build(&format!("^(?:{pattern})$"))
             .map_err(|_| INVALID)?;
 
+        // The budget is a number of transitions, each of which can visit every state of the NFA.
         let budget = WORK_MAX / dfa.get_nfa().states().len().max(1);
         Ok(Self { cache: dfa.create_cache(), dfa, budget })
     }

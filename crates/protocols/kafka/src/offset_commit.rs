@@ -124,15 +124,16 @@ impl OffsetCommit {
             let topic_codes = found.ok().and_then(|found| codes.get(&found.name));
             let code = |partition: i32| match found {
                 Ok(found) if found.has_partition(partition) => {
-                    topic_codes?.get(&partition).copied()
+                    let answered = topic_codes.and_then(|codes| codes.get(&partition));
+                    answered.copied().unwrap_or(fallback.number())
                 }
-                Ok(_) => Some(ErrorCode::UnknownTopicOrPartition.number()),
-                Err(code) => Some(code.number()),
+                Ok(_) => ErrorCode::UnknownTopicOrPartition.number(),
+                Err(code) => code.number(),
             };
             let partitions =
                 topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
                     partition_index: partition.partition_index,
-                    error_code: code(partition.partition_index).unwrap_or(fallback.number()),
+                    error_code: code(partition.partition_index),
                 });
             OffsetCommitResponseTopic {
                 name: topic.name.clone(),

@@ -54,6 +54,7 @@ async fn fetch_groups(
     request: &OffsetFetchRequest,
     cx: &TaskContext,
 ) -> Option<Vec<OffsetFetchResponseGroup>> {
+    // The coordinator knows topics only by name, so it is asked in the last version with names.
     let topics = request.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
     let lookups = look_up(topics.map(|topic| StreamRef::Id(topic.topic_id.0)));
     let mut names = find_names(lookups, cx).await?;

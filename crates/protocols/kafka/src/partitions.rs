@@ -147,8 +147,8 @@ struct EpochLookup {
     epoch: i32,
 }
 
-/// Handles OffsetForLeaderEpoch. No leader lacks a record that a reader has seen, so every known
-/// epoch ends at the end of the log.
+/// Handles OffsetForLeaderEpoch, with which a client detects truncation after a failover. A new
+/// leader has every record that a reader has seen, so each known epoch ends at the end of the log.
 pub(crate) async fn find_epoch_ends(
     request: OffsetForLeaderEpochRequest,
     cx: TaskContext,

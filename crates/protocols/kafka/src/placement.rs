@@ -108,14 +108,13 @@ impl Placement {
 
     /// Returns the nodes that a partition has, or would have, on a shard.
     pub(crate) fn assignment_on(&self, topic: &[u8], partition: u32, id: ShardId) -> Assignment {
-        // Choose the node to advertise as leader. With one shard, this can be any broker, which
-        // forwards to the shard's leader. With several, it depends on the partition's shard.
-        let mut leader = self.broker_for(topic, partition).id;
-        let Some(topology) = &self.topology else { return Assignment::of(leader, 0) };
+        let default_broker = self.broker_for(topic, partition).id;
+        let Some(topology) = &self.topology else { return Assignment::of(default_broker, 0) };
         let shard = topology.shard(id);
-        if topology.shards.len() > 1 {
-            leader = self.leader_of(&shard).id;
-        }
+        // With one shard, any broker can be advertised as the leader, because it forwards to the
+        // real one. With several, the choice depends on the partition's shard.
+        let advertised =
+            if topology.shards.len() > 1 { self.leader_of(&shard).id } else { default_broker };
 
         let epoch = topology.leader_epoch;
         // Report a missing leader only for a shard with known replicas. One without them is so new
@@ -123,14 +122,17 @@ impl Placement {
         let mut assignment = if shard.leader.is_none() && !shard.replicas.is_empty() {
             Assignment { leader: NO_LEADER, epoch, ..Assignment::default() }
         } else {
-            Assignment::of(leader, epoch)
+            Assignment::of(advertised, epoch)
         };
 
-        // Add all replicas but one, because the advertised leader is already in the lists. Skip its
-        // own replica or, if it has none, that of the shard's leader, to which it forwards.
-        let has_replica = shard.replicas.iter().any(|replica| replica.node == assignment.leader);
-        let skipped_node = if has_replica { Some(leader) } else { shard.leader };
-        for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != skipped_node) {
+        // Clients expect the leader among the replicas, so `Assignment::of` has already listed the
+        // advertised leader. That entry stands for the node's own replica or, if it has none, for
+        // the replica of the shard's real leader. Add the other replicas.
+        let advertised_has_replica =
+            shard.replicas.iter().any(|replica| replica.node == assignment.leader);
+        let already_listed = if advertised_has_replica { Some(advertised) } else { shard.leader };
+        for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != already_listed)
+        {
             assignment.replicas.push(replica.node);
             if replica.is_in_sync {
                 assignment.in_sync.push(replica.node);

@@ -4,6 +4,10 @@
 //! and sequence numbers. `acks` never weakens the stream's durability: both 1 and -1 wait for it.
 //! With `acks=0` there is no response. Refused records are counted and logged, and they close the
 //! connection, as in Kafka.
+//!
+//! A *filter view* is a topic without its own log, which shows the subjects that match a filter.
+//! The broker returns the records of a batch for it, and the session publishes each to its subject.
+//! A *ticket* is the place of an idempotent batch in [`crate::producer_order`].
 
 use std::fmt::Display;
 
@@ -37,7 +41,8 @@ struct PendingProduce {
     /// The response, which is filled in as appends complete.
     topics: Vec<TopicProduceResponse>,
     appends: Vec<SubmittedAppend>,
-    remaining: usize,
+    awaited_replies: usize,
+    /// The request has `acks=0`.
     no_response: bool,
     /// Records of a request without a response were refused.
     is_refused: bool,
@@ -99,8 +104,8 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
         });
     }
 
-    pending.remaining = pending.appends.len();
-    if pending.remaining == 0 {
+    pending.awaited_replies = pending.appends.len();
+    if pending.awaited_replies == 0 {
         return HandlerResult::Complete(pending.finish());
     }
     HandlerResult::pending(pending)
@@ -215,6 +220,8 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
 }
 
 impl PendingRequest for PendingProduce {
+    /// Enters the broker's reply to the batch `index` in the result of its partition. The last
+    /// reply completes the request.
     fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
         let Some(submitted) = self.appends.get_mut(index as usize) else {
             return RequestStatus::Pending;
@@ -222,26 +229,46 @@ impl PendingRequest for PendingProduce {
         // Only a transaction's first batch may add the partition to it. A later batch that finds
         // the partition missing has overtaken the first, so report it as out of order.
         let lacks_predecessor = submitted.needs_predecessor && is_outside_transaction(&reply);
-        let reply = if lacks_predecessor { Reply::Error(RequestError::OutOfOrder) } else { reply };
+        let mut reply =
+            if lacks_predecessor { Reply::Error(RequestError::OutOfOrder) } else { reply };
         let ticket = submitted.ticket.take();
 
-        let Some(topic) = self.topics.get_mut(submitted.topic_index as usize) else {
-            return RequestStatus::Pending;
-        };
-        let stream = stream_of(&topic.name, topic.topic_id, cx.version() >= FIRST_BY_ID);
-        let Some(result) = topic.partition_responses.get_mut(submitted.result_index as usize)
-        else {
+        let Some(error_code) = self.enter_result(index, &mut reply, ticket, cx) else {
             return RequestStatus::Pending;
         };
 
+        // Report the result of an idempotent batch, so that those held behind it can continue.
+        if let Some(ticket) = ticket {
+            cx.producers.complete(ticket, error_code, cx.out);
+        }
+        self.awaited_replies -= 1;
+        if self.awaited_replies == 0 { self.finish() } else { RequestStatus::Pending }
+    }
+}
+
+impl PendingProduce {
+    /// Applies a reply to the result of the batch `index`. Returns the error code that the result
+    /// then has, or `None` if there is no such batch. The records of a reply are moved out of it.
+    #[inline]
+    fn enter_result(
+        &mut self,
+        index: u32,
+        reply: &mut Reply,
+        ticket: Option<BatchTicket>,
+        cx: &mut RequestContext<'_>,
+    ) -> Option<i16> {
+        let submitted = self.appends.get_mut(index as usize)?;
+        let topic = self.topics.get_mut(submitted.topic_index as usize)?;
+        let stream = stream_of(&topic.name, topic.topic_id, cx.version() >= FIRST_BY_ID);
+        let result = topic.partition_responses.get_mut(submitted.result_index as usize)?;
+
         if let Reply::Records(found) = reply {
-            // The topic is a filter view, so the broker has returned the records instead of
-            // appending them. Publish each to its own subject.
+            // The topic is a filter view.
             let ack_level = if self.no_response { AckLevel::Routed } else { AckLevel::Stored };
-            for addressed in found.records {
+            for addressed in std::mem::take(&mut found.records) {
                 let publish = Publish::new(Address::shared(addressed.subject), addressed.record);
                 cx.submit(index, Request::Publish(Publish { ack_level, ..publish }));
-                self.remaining += 1;
+                self.awaited_replies += 1;
             }
             // Each further reply with this index is about one of those publishes.
             submitted.records = 1;
@@ -249,7 +276,9 @@ impl PendingRequest for PendingProduce {
             result.log_append_time_ms = appended.append_time_ms.unwrap_or(-1);
             result.base_offset = signed(appended.base_offset);
             result.log_start_offset = signed(appended.log_start);
-        } else if let Reply::Coordinator(code) = reply {
+        } else if let Reply::Published(_) = reply {
+            // One record of a filter view was published. That adds nothing to the result.
+        } else if let Reply::Coordinator(rejection) = reply {
             // The transaction coordinator has rejected the batch with a Kafka error code.
             if self.no_response {
                 let records = submitted.records;
@@ -258,39 +287,42 @@ impl PendingRequest for PendingProduce {
                 self.is_refused = true;
             }
             let invalid = ErrorCode::InvalidTxnState.number();
-            result.error_code = crate::internal::decode(code).map_or(invalid, |(code, _)| code);
-        } else if matches!(reply, Reply::Error(RequestError::OutOfOrder))
-            && ticket.is_some_and(|ticket| ticket.follows_unacknowledged)
-        {
-            // An earlier batch that failed has caused the gap in the sequence. Make the client
-            // retry both, with the code that Kafka gives to the batches in flight at a failover.
-            result.error_code = ErrorCode::NotLeaderOrFollower.into();
-            result.error_message = Some(Text::from_static(
-                "the batch follows one that has failed; send both again in order",
-            ));
-        } else if let Reply::Published(_) = reply {
-            // One record of a filter view was published. That adds nothing to the result.
+            result.error_code = crate::internal::decode(std::mem::take(rejection))
+                .map_or(invalid, |(code, _)| code);
+        } else if follows_failed_batch(reply, ticket) {
+            ask_to_resend_in_order(result);
         } else {
             let rejected = reply.error().clone();
-            // A failover keeps the connection open, because this node forwards to the next leader.
-            let is_failover =
-                matches!(rejected, RequestError::UnknownOutcome | RequestError::ShardUnavailable);
             if self.no_response {
                 let records = submitted.records;
                 report_drop(cx.out, &topic.name, topic.topic_id, result.index, records, &rejected);
-                self.is_refused |= !is_failover;
+                self.is_refused |= is_refusal(&rejected);
             }
             let code = error::code(&rejected, &stream);
             set_error(result, code, rejected);
         }
-
-        // Report the result of an idempotent batch, so that those held behind it can continue.
-        if let Some(ticket) = ticket {
-            cx.producers.complete(ticket, result.error_code, cx.out);
-        }
-        self.remaining -= 1;
-        if self.remaining == 0 { self.finish() } else { RequestStatus::Pending }
+        Some(result.error_code)
     }
+}
+
+/// Returns `true` if a batch is out of order because the producer's previous batch has failed.
+fn follows_failed_batch(reply: &Reply, ticket: Option<BatchTicket>) -> bool {
+    matches!(reply, Reply::Error(RequestError::OutOfOrder))
+        && ticket.is_some_and(|ticket| ticket.follows_unacknowledged)
+}
+
+/// Makes the client retry a batch, with the code that Kafka gives to the batches in flight at a
+/// failover.
+fn ask_to_resend_in_order(result: &mut PartitionProduceResponse) {
+    result.error_code = ErrorCode::NotLeaderOrFollower.into();
+    result.error_message =
+        Some(Text::from_static("the batch follows one that has failed; send both again in order"));
+}
+
+/// Returns `true` if an error closes the connection of a producer with `acks=0`. The errors of a
+/// failover do not, because this node forwards to the next leader.
+fn is_refusal(error: &RequestError) -> bool {
+    !matches!(error, RequestError::UnknownOutcome | RequestError::ShardUnavailable)
 }
 
 /// Describes the broker's rejection of a batch in the result of its partition.
@@ -331,6 +363,7 @@ impl PendingProduce {
         let append = Append { transaction, ..append };
 
         let index = u32::try_from(self.appends.len()).unwrap_or(u32::MAX);
+        // Without a response, refused records are counted as dropped, which needs their number.
         let records = if self.no_response { record_count(&append.batch) } else { 0 };
         let ticket = if self.no_response {
             // Bypass the ordering of retries: the client sees no failure, so it repeats no batch.

@@ -72,11 +72,11 @@ struct Position {
 struct Sequence {
     /// The number of the latest run, and the start of the batch that would continue it.
     run: u64,
-    next: Option<Position>,
+    next_in_run: Option<Position>,
     /// The latest run that has failed.
     failed_run: Option<u64>,
     /// Whether the log has acknowledged a batch since the last retriable error.
-    is_known: bool,
+    log_knows_producer: bool,
     /// The number of batches that were submitted or refused, and have no result yet.
     in_flight: usize,
     /// The batches that wait for those in flight.
@@ -106,7 +106,8 @@ pub(crate) fn begins_sequence(append: &Append) -> bool {
 }
 
 impl ProducerOrder {
-    /// Submits, holds or refuses a batch. Returns `None` if its producer is not idempotent.
+    /// Submits a batch, unless it must wait for an earlier one or fail with it. Returns the ticket
+    /// for [`Self::complete`], or `None` if the producer is not idempotent.
     pub(crate) fn submit(
         &mut self,
         id: RequestId,
@@ -120,14 +121,16 @@ impl ProducerOrder {
 
         self.forget_idle();
         let sequence = self.sequences.entry(key).or_default();
-        let continues_run = sequence.next == Some(first);
-        sequence.next = Some(next);
+
+        // A batch that does not start where the last one ended, such as a retry, begins a new run.
+        let continues_run = sequence.next_in_run == Some(first);
+        sequence.next_in_run = Some(next);
         if !continues_run {
             sequence.run += 1;
         }
         let run = sequence.run;
-        let follows_unacknowledged =
-            continues_run && (sequence.in_flight > 0 || sequence.failed_run == Some(run));
+        let has_unacknowledged = sequence.in_flight > 0 || sequence.failed_run == Some(run);
+        let follows_unacknowledged = continues_run && has_unacknowledged;
 
         let batch = HeldBatch { id, run, append };
         if sequence.held.is_empty() && sequence.can_start(run) {
@@ -144,17 +147,18 @@ impl ProducerOrder {
         sequence.in_flight -= 1;
 
         let is_retriable = RETRIABLE.iter().any(|code| code.number() == error_code);
+        let is_run_active = ticket.run == sequence.run && sequence.failed_run != Some(ticket.run);
         if error_code == ErrorCode::None.number() {
-            sequence.is_known = true;
-        } else if is_retriable || !sequence.is_known {
-            // Fail the rest of this run. Also return to one batch in flight, because the topic can
-            // have been replaced by one whose log does not know the producer.
-            sequence.is_known = false;
+            sequence.log_knows_producer = true;
+        } else if is_retriable || !sequence.log_knows_producer {
+            // The later batches of this run must not overtake the failed one, so they fail too.
+            // The topic can also have been replaced by one that does not know the producer.
+            sequence.log_knows_producer = false;
             sequence.failed_run = sequence.failed_run.max(Some(ticket.run));
-        } else if ticket.run == sequence.run && sequence.failed_run != Some(ticket.run) {
+        } else if is_run_active {
             // The client does not retry this batch. Let the next one start a new run, so that the
             // client gets the log's error about the gap, as with Kafka.
-            sequence.next = None;
+            sequence.next_in_run = None;
         }
 
         while sequence.held.front().is_some_and(|batch| sequence.can_start(batch.run))
@@ -196,7 +200,7 @@ impl ProducerOrder {
 impl Sequence {
     /// Returns `true` if a batch of this run need not wait for those in flight.
     fn can_start(&self, run: u64) -> bool {
-        self.is_known || self.in_flight == 0 || self.failed_run == Some(run)
+        self.log_knows_producer || self.in_flight == 0 || self.failed_run == Some(run)
     }
 
     fn start(&mut self, batch: HeldBatch, refused: &mut VecDeque<RequestId>, out: &mut Outbox) {

@@ -92,8 +92,8 @@ async fn reassign(
     })
 }
 
-/// Returns the shard on these brokers, preferably one that the first of them leads. Returns `None` if
-/// that is the current shard.
+/// Returns the shard to which a partition must move to get the requested `replicas`, or `None` if
+/// it can stay. A partition always has the replicas of its shard.
 fn choose_shard(
     cx: &TaskContext,
     stream: &StreamStatus,
@@ -114,15 +114,18 @@ fn choose_shard(
     let topology = cx.node().topology.get().unwrap_or_default();
     // Try the newest shard first, because the oldest is a home shard (one with the catalogs of
     // tenants) and accepts no moved partition.
-    let others = topology.shards.iter().rev().map(|shard| {
+    let moves = topology.shards.iter().rev().map(|shard| {
         (Some(shard.id), placement.assignment_on(&stream.name, partition, shard.id).replicas)
     });
-    let matching = std::iter::once((None, current)).chain(others).filter(|(_, nodes)| {
+    let stay = (None, current);
+    let matching = std::iter::once(stay).chain(moves).filter(|(_, nodes)| {
         nodes.len() == replicas.len() && nodes.iter().all(|node| replicas.contains(node))
     });
 
-    // This selects the first candidate with the requested leader, or else the first of all.
-    let best = matching.min_by_key(|(_, nodes)| nodes.first() != replicas.first());
+    // The first node of a list is the leader. Take the first candidate that has the requested one,
+    // or else the first of all, so that staying wins a tie.
+    let has_other_leader = |nodes: &[i32]| nodes.first() != replicas.first();
+    let best = matching.min_by_key(|(_, nodes)| has_other_leader(nodes));
     let reason =
         "no data shard is on exactly these brokers; `robust-ctl cluster status` lists them";
     best.map(|(shard, _)| shard)

@@ -202,9 +202,10 @@ impl KafkaSession {
         };
 
         self.check_authenticated(api)?;
-        // The first request beyond the handshake establishes the connection. The handshake's
-        // requests are those that the initial SASL state allows.
-        self.is_established = self.is_established || !SaslState::Initial.allows(api);
+        let is_handshake_request = SaslState::Initial.allows(api);
+        if !is_handshake_request {
+            self.is_established = true;
+        }
 
         // The copy lets the read buffer be freed while the request waits.
         let body = if api != ApiKey::Produce && body.len() <= DETACHED_MAX {
@@ -246,7 +247,8 @@ impl KafkaSession {
             }
             HandlerResult::Complete(status) => {
                 if matches!(status, RequestStatus::Refused) {
-                    // A refused Produce with `acks=0` has no response, so close by this deadline.
+                    // A Produce with `acks=0` was refused. It has no response, so the client is
+                    // told by closing the connection, at this time at the latest.
                     self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
                 }
                 encode_response(&header, api, status, self.throttle_ms(now))?
@@ -322,6 +324,7 @@ impl KafkaSession {
         };
         let status = handler.on_reply(index, reply, &mut cx);
         if matches!(status, RequestStatus::Refused) {
+            // A Produce with `acks=0` was refused, so the connection closes by this time.
             self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
         }
 
@@ -420,7 +423,9 @@ impl KafkaSession {
             // A TLS client that skips SASL logs in with its certificate.
             if self.sasl == SaslState::Initial && self.peer.auth_required && self.peer.encrypted {
                 let Some((key, client)) = peek_header(buffer) else { return Ok(()) };
-                if ApiKey::from_number(key).is_some_and(|api| !self.sasl.allows(api)) {
+                let needs_login =
+                    ApiKey::from_number(key).is_some_and(|api| !self.sasl.allows(api));
+                if needs_login {
                     // The request stays in the buffer until the broker has replied.
                     self.sasl = SaslState::VerifyingCertificate;
                     let login =
@@ -519,6 +524,8 @@ fn encode_response(
 
 impl Session for KafkaSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
+        // A shutdown keeps the connection open briefly after a Metadata response. End that delay
+        // once its time has passed.
         self.linger_until.take_if(|until| *until <= now.instant);
         match input {
             Input::Bytes(buffer) => {
@@ -563,6 +570,7 @@ impl Session for KafkaSession {
                 | Notice::LameDuck
                 | Notice::BrokersChanged
                 | Notice::ReportClient
+                | Notice::ShareSuspended
                 | Notice::Shard(_)
                 | Notice::PublishingBlocked(_)
                 | Notice::PermissionsReduced(_)

@@ -1,10 +1,13 @@
 //! DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets (KIP-932), which
 //! operate on the shared consumers of a group.
+//!
+//! A *shared consumer* is the broker's delivery state of one group in one partition. It is
+//! *foreign* if another protocol has created it under the group's name.
 
 use broker_api::{
     Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerStart, ConsumerState,
-    ConsumerStatus, Isolation, Located, Operation, Position, PutMode, Request, RequestError,
-    StreamRef,
+    ConsumerStatus, Isolation, Located, Operation, Position, PutMode, ReplyFuture, Request,
+    RequestError, StreamRef,
 };
 use bytes::Bytes;
 use kafka_codec::messages::alter_share_group_offsets_response::{
@@ -62,42 +65,64 @@ pub(crate) fn delete_consumers(group: &Text, topics: &[Topic], cx: &TaskContext)
     requests.for_each(|request| cx.calls.send_oneway(request));
 }
 
+/// Returns the start offset and the lag of each group in its partitions, from the status of the
+/// group's consumer in each of them.
 pub(crate) async fn describe(
     request: DescribeShareGroupOffsetsRequest,
     cx: TaskContext,
 ) -> DescribeShareGroupOffsetsResponse {
     // Without a list of topics, the partitions without a position are left out.
-    let lists_all: Vec<_> = request.groups.iter().map(|group| group.topics.is_none()).collect();
+    let wants_all_topics: Vec<_> =
+        request.groups.iter().map(|group| group.topics.is_none()).collect();
     let mut groups = list_partitions(request, &cx).await;
     let requests = consumer_lookups(&mut groups, &cx).await;
     let replies = cx.calls.call_all(requests).await;
-    // A consumer that reads uncommitted records needs the end of its log to compute the lag. Both
-    // lists have one element per partition, in the order of the loops below.
+
+    // A consumer that reads uncommitted records needs the end of its log to compute the lag, so it
+    // gets a second call. `replies` and `log_end_replies` each have one element per partition, in
+    // the order of the loops below.
     let log_end_replies: Vec<_> =
         replies.iter().map(|reply| end_request(reply).map(|request| cx.call(request))).collect();
     let mut replies = replies.into_iter().zip(log_end_replies);
 
-    for (group, lists_all) in groups.iter_mut().zip(lists_all) {
+    for (group, wants_all_topics) in groups.iter_mut().zip(wants_all_topics) {
         for topic in &mut group.topics {
-            for (partition, (reply, end)) in topic.partitions.iter_mut().zip(&mut replies) {
-                if let Some(status) = share_consumer_status(&reply) {
-                    let mut backlog = status.backlog;
-                    if let Some(end_reply) = end
-                        && let Ok(Some(located)) = end_reply.await
-                    {
-                        backlog = located.offset.saturating_sub(status.delivered.offset);
-                    }
-                    set_position(partition, status, backlog);
-                } else if !matches!(reply, Err(RequestError::NotFound)) {
-                    partition.error_code = code_of(&reply, &topic.topic_name);
-                }
+            for (partition, (reply, log_end_reply)) in topic.partitions.iter_mut().zip(&mut replies)
+            {
+                describe_partition(partition, &topic.topic_name, reply, log_end_reply).await;
             }
         }
-        if lists_all {
+        if wants_all_topics {
             remove_without_position(group);
         }
     }
     DescribeShareGroupOffsetsResponse { groups, ..Default::default() }
+}
+
+/// Fills in the position or the error of a partition from the description of its consumer.
+/// `log_end_reply` answers the [`end_request`], if the consumer needs one.
+async fn describe_partition(
+    partition: &mut DescribeShareGroupOffsetsResponsePartition,
+    topic: &Text,
+    description: Result<ConsumerStatus, RequestError>,
+    log_end_reply: Option<ReplyFuture<'_, Option<Located>>>,
+) {
+    let Some(status) = share_consumer_status(&description) else {
+        // A missing consumer is no error: the group has no position in the partition.
+        if !matches!(description, Err(RequestError::NotFound)) {
+            partition.error_code = code_of(&description, topic);
+        }
+        return;
+    };
+
+    let backlog = if let Some(log_end_reply) = log_end_reply
+        && let Ok(Some(log_end)) = log_end_reply.await
+    {
+        log_end.offset.saturating_sub(status.delivered.offset)
+    } else {
+        status.backlog
+    };
+    set_position(partition, status, backlog);
 }
 
 /// Fills in the topic IDs, and returns for each partition the call that describes its consumer.
@@ -273,6 +298,7 @@ pub(crate) async fn alter(
 ) -> AlterShareGroupOffsetsResponse {
     let names: Vec<_> = request.topics.iter().map(|topic| by_name(&topic.topic_name)).collect();
     let found = FoundTopics::new(cx.calls.call_all(look_up(names.iter().cloned())).await);
+    // The coordinator adds the topics to the group, and fails if the group has members.
     let added = names.iter().filter_map(|name| found.get(name).ok()).cloned().collect();
     let command = ShareCommand { added, must_be_empty: true, ..Default::default() };
     let reply = cx.call(share_request(&request.group_id, Operation::Use, &command)).await;
@@ -284,24 +310,35 @@ pub(crate) async fn alter(
     };
 
     // Create the missing consumers. Ignore the replies: an existing consumer rejects the creation,
-    // and the import below moves it.
+    // and is moved in the next step.
     let creations = for_partitions(&request, &found, |consumer, offset| {
         let config = consumer_config(&state, ConsumerStart::Offset(offset));
         Call::put_consumer(consumer, config, PutMode::Create)
     });
     cx.calls.call_all(creations).await;
-    let descriptions =
-        for_partitions(&request, &found, |consumer, _| Call::describe_consumer(consumer));
-    let mut described = cx.calls.call_all(descriptions).await.into_iter();
 
-    // The consumer of another protocol gets no import.
-    let imports = for_partitions(&request, &found, |consumer, next| {
-        if described.next().is_some_and(|reply| is_foreign(&reply)) {
+    move_consumers(&request, &found, &cx).await
+}
+
+/// Moves the group's consumers to the requested offsets, except for the foreign ones.
+async fn move_consumers(
+    request: &AlterShareGroupOffsetsRequest,
+    found: &FoundTopics,
+    cx: &TaskContext,
+) -> AlterShareGroupOffsetsResponse {
+    let lookups = for_partitions(request, found, |consumer, _| Call::describe_consumer(consumer));
+    let mut descriptions = cx.calls.call_all(lookups).await.into_iter();
+
+    // This visits the partitions in the order of their descriptions.
+    let imports = for_partitions(request, found, |consumer, offset| {
+        let description = descriptions.next();
+        if description.is_some_and(|description| is_foreign(&description)) {
             return None;
         }
-        let state = ConsumerState { next, floor_offset: next, ..Default::default() };
+        let state = ConsumerState { next: offset, floor_offset: offset, ..Default::default() };
         Some(cx.call(operate(&consumer, ConsumerOperation::Import(Box::new(state)))))
     });
+
     let mut replies = Vec::with_capacity(imports.len());
     for import in imports {
         replies.push(match import {
@@ -309,7 +346,7 @@ pub(crate) async fn alter(
             None => None,
         });
     }
-    alter_response(&request, &found, replies)
+    alter_response(request, found, replies)
 }
 
 /// Builds the response of [`alter`]. `replies` has an element for each existing partition, which is
@@ -379,7 +416,7 @@ pub(crate) async fn delete(
 
     // The reply has the topics that the group had before, sorted by name.
     let reply = cx.call(share_request(&request.group_id, Operation::Delete, &command)).await;
-    let known = match internal::share_state(reply) {
+    let former_topics = match internal::share_state(reply) {
         Ok(state) => state.topics,
         Err(error_code) => {
             return DeleteShareGroupOffsetsResponse { error_code, ..Default::default() };
@@ -391,11 +428,12 @@ pub(crate) async fn delete(
         if result.error_code != 0 {
             continue;
         }
-        let Ok(index) = known.binary_search_by(|topic| topic.name.cmp(&result.topic_name)) else {
+        let Ok(index) = former_topics.binary_search_by(|topic| topic.name.cmp(&result.topic_name))
+        else {
             result.error_code = ErrorCode::UnknownTopicOrPartition.number();
             continue;
         };
-        for deletion in delete_requests(&request.group_id, &known[index]) {
+        for deletion in delete_requests(&request.group_id, &former_topics[index]) {
             deletions.push((result_index, cx.call(deletion)));
         }
     }

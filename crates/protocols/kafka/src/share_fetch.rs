@@ -5,6 +5,10 @@
 //! new partitions: look up topics -> add them to the group -> describe consumers -> create or update
 //! every request:  settle, and acquire from one partition after another -> if none: wait, acquire
 //! ```
+//!
+//! A client *holds* the records that it has acquired, until it acknowledges them. To *settle* them
+//! is to tell the broker their outcomes. To *open* a partition is to create or update the group's
+//! consumer in it.
 
 use std::collections::BTreeMap;
 
@@ -120,13 +124,15 @@ pub(crate) async fn acknowledge(
     }
 }
 
-/// Applies a fetch request to its session.
+/// Applies a fetch request to its session: queues its acknowledgements, and updates the set of
+/// fetched partitions. Returns the work that remains for the broker.
 fn begin_fetch(
     request: &ShareFetchRequest,
     shares: &ShareSessionsHandle,
 ) -> Result<ShareFetch, ErrorCode> {
     let epoch = request.share_session_epoch;
     let mut fetch = ShareFetch {
+        // A request that renews the locks of held records acquires no new ones.
         remaining_records: if request.is_renew_ack {
             0
         } else {
@@ -183,13 +189,15 @@ fn begin_fetch(
     Ok(fetch)
 }
 
-/// Applies an acknowledge request to its session.
+/// Applies an acknowledge request to its session. Returns it as a fetch of no records, which only
+/// settles.
 fn begin_acknowledge(
     request: &ShareAcknowledgeRequest,
     shares: &ShareSessionsHandle,
 ) -> Result<ShareFetch, ErrorCode> {
     let mut fetch = ShareFetch::default();
     let epoch = request.share_session_epoch;
+    // Only a fetch can open a session.
     if epoch == INITIAL_EPOCH {
         return Err(ErrorCode::InvalidShareSessionEpoch);
     }
@@ -239,7 +247,8 @@ impl ShareFetch {
         self.results.entry(key).or_insert_with(new)
     }
 
-    /// Turns the acknowledgements of one partition into a settlement.
+    /// Checks the acknowledgements of one partition, and queues their settlement. An error goes
+    /// into the partition's result.
     fn acknowledge<'a>(
         &mut self,
         session: &mut ShareSession,
@@ -260,18 +269,31 @@ impl ShareFetch {
         }
         self.renews |= renews;
 
+        self.queue_settlement(session, key, runs);
+    }
+
+    /// Removes acknowledged records from those that the client holds, and queues the request that
+    /// settles them.
+    #[inline]
+    fn queue_settlement(
+        &mut self,
+        session: &mut ShareSession,
+        key: PartitionKey,
+        runs: Vec<AckRun>,
+    ) {
         let mut outcomes = Vec::new();
         let mut are_all_held = true;
         for AckRun { first, last, outcome, is_gap } in runs {
-            let taken = session.take(key, first, last);
-            let held: u64 = taken.iter().map(|range| range.last - range.first + 1).sum();
-            let acknowledged = last - first + 1;
+            let held_ranges = session.take(key, first, last);
+            let held_count: u64 =
+                held_ranges.iter().map(|range| range.last - range.first + 1).sum();
+            let acknowledged_count = last - first + 1;
             // The client may acknowledge only records that it holds. Gaps are exempt, because they
             // can be transaction markers that the session has already settled.
-            are_all_held &= is_gap || held >= acknowledged;
+            are_all_held &= is_gap || held_count >= acknowledged_count;
 
             // `take` returns descending ranges. The client continues to hold those that it renews.
-            for range in taken.into_iter().rev() {
+            for range in held_ranges.into_iter().rev() {
                 if outcome == AckOutcome::InProgress {
                     session.hold(key, range);
                 }
@@ -300,7 +322,8 @@ impl ShareFetch {
         shares: &ShareSessionsHandle,
         cx: &TaskContext,
     ) -> Result<ShareFetchResponse, i16> {
-        if self.takes_locks() {
+        // Acquiring and renewing depend on the group's settings, so refresh them first.
+        if self.can_acquire_or_renew() {
             let query = ShareCommand { needs_only_settings: true, ..Default::default() };
             let reply =
                 cx.call(internal::share_request(&self.key.group, Operation::Use, &query)).await;
@@ -310,29 +333,12 @@ impl ShareFetch {
             }
         }
 
-        let (to_read, to_open) = self.rotate_partitions(shares);
+        let (to_read, to_open) = self.partitions_to_read_and_open(shares);
         self.open_partitions(to_open, shares, cx).await?;
+        self.settle_and_acquire(&to_read, shares, cx).await;
+        self.wait_and_acquire(shares, cx).await;
 
-        // The settlements and the first acquisition share one round trip to the broker.
-        let settlements: Vec<_> =
-            self.settlements.drain(..).map(|(key, request)| (key, cx.call(request))).collect();
-        let (first, others) = to_read.split_at(to_read.len().min(1));
-        self.acquire(first, shares, cx).await;
-        for (key, reply) in settlements {
-            if let Err(error) = reply.await {
-                self.result_entry(key).acknowledge_error_code = code_of(&error, key).number();
-            }
-        }
-        self.acquire(others, shares, cx).await;
-
-        // If the fetch is still empty and may wait, wait until any partition has records, and read
-        // that one first. Otherwise `waits` is empty.
-        let (mut keys, waits) = self.waits(shares);
-        if let Some(available) = cx.calls.call_any(waits).await {
-            keys.rotate_left(available);
-            self.acquire(&keys, shares, cx).await;
-        }
-
+        // The last request of a session releases the records that the client still holds.
         if self.is_final {
             let releases = shares.lock().close(&self.key);
             releases.into_iter().for_each(|request| cx.calls.send_oneway(request));
@@ -340,8 +346,41 @@ impl ShareFetch {
         Ok(self.into_response())
     }
 
+    /// Submits the queued settlements, and acquires the records that are available at once.
+    #[inline]
+    async fn settle_and_acquire(
+        &mut self,
+        to_read: &[PartitionKey],
+        shares: &ShareSessionsHandle,
+        cx: &TaskContext,
+    ) {
+        // The settlements and the first acquisition share one round trip to the broker.
+        let settlements: Vec<_> =
+            self.settlements.drain(..).map(|(key, request)| (key, cx.call(request))).collect();
+        let (first_partition, other_partitions) = to_read.split_at(to_read.len().min(1));
+        self.acquire(first_partition, shares, cx).await;
+        for (key, reply) in settlements {
+            if let Err(error) = reply.await {
+                self.result_entry(key).acknowledge_error_code = code_of(&error, key).number();
+            }
+        }
+
+        self.acquire(other_partitions, shares, cx).await;
+    }
+
+    /// If the fetch is still empty and may wait, waits until a partition has records, and acquires
+    /// again, starting with that partition.
+    #[inline]
+    async fn wait_and_acquire(&mut self, shares: &ShareSessionsHandle, cx: &TaskContext) {
+        let (mut keys, waits) = self.waits(shares);
+        // There are no waits if the response is already due.
+        let Some(ready_index) = cx.calls.call_any(waits).await else { return };
+        keys.rotate_left(ready_index);
+        self.acquire(&keys, shares, cx).await;
+    }
+
     /// Returns `true` if the request can acquire or renew records.
-    fn takes_locks(&self) -> bool {
+    fn can_acquire_or_renew(&self) -> bool {
         (self.remaining_records > 0 || self.renews) && !self.is_final
     }
 
@@ -354,13 +393,13 @@ impl ShareFetch {
 
     /// Returns the partitions to read, and those whose consumer is missing or has outdated settings.
     /// Each fetch starts one partition later, so that all of them get to be read first.
-    fn rotate_partitions(
+    fn partitions_to_read_and_open(
         &self,
         shares: &ShareSessionsHandle,
     ) -> (Vec<PartitionKey>, Vec<PartitionKey>) {
         let mut sessions = shares.lock();
         let Some(session) = sessions.get_mut(&self.key) else { return Default::default() };
-        if !self.takes_locks() {
+        if !self.can_acquire_or_renew() {
             return Default::default();
         }
 
@@ -375,15 +414,16 @@ impl ShareFetch {
 
         session.fetches = session.fetches.wrapping_add(1);
         let fetched = session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
-        let mut keys: Vec<_> = fetched.clone().map(|(key, _)| *key).collect();
-        let turn = session.fetches.checked_rem(keys.len()).unwrap_or(0);
-        keys.rotate_left(turn);
-        let new =
+        let mut to_read: Vec<_> = fetched.clone().map(|(key, _)| *key).collect();
+        let first_index = session.fetches.checked_rem(to_read.len()).unwrap_or(0);
+        to_read.rotate_left(first_index);
+        let to_open =
             fetched.filter(|(_, partition)| partition.consumer.is_none() || partition.is_outdated);
-        (keys, new.map(|(key, _)| *key).collect())
+        (to_read, to_open.map(|(key, _)| *key).collect())
     }
 
-    /// Gives partitions their consumers.
+    /// Creates or updates the group's consumer in each of these partitions, and notes it in the
+    /// session. An unknown partition gets an error in its result.
     async fn open_partitions(
         &mut self,
         keys: Vec<PartitionKey>,
@@ -392,20 +432,20 @@ impl ShareFetch {
     ) -> Result<(), i16> {
         let lookups = look_up(keys.iter().map(|(topic, _)| StreamRef::Id(topic.0)));
         let found = FoundTopics::new(cx.calls.call_all(lookups).await);
-        let mut new = Vec::new();
+        let mut consumers = Vec::new();
         let mut command = ShareCommand::default();
         for key in keys {
             let (topic_id, partition) = key;
             match found.partition(&StreamRef::Id(topic_id.0), partition) {
                 Ok(topic) => {
-                    new.push((key, consumer_name(&self.key.group, &topic.name, partition)));
+                    consumers.push((key, consumer_name(&self.key.group, &topic.name, partition)));
                     command.added.push(topic.clone());
                 }
                 Err(code) => self.result_entry(key).error_code = code.number(),
             }
         }
         command.added.dedup();
-        if new.is_empty() {
+        if consumers.is_empty() {
             return Ok(());
         }
 
@@ -415,13 +455,15 @@ impl ShareFetch {
         let state = internal::share_state(reply)?;
         self.apply_settings(&state, shares);
 
-        let descriptions = new.iter().map(|(_, name)| Call::describe_consumer(name.clone()));
+        let descriptions = consumers.iter().map(|(_, name)| Call::describe_consumer(name.clone()));
         let replies = cx.calls.call_all(descriptions.collect()).await;
-        let puts =
-            new.iter().zip(replies).map(|((_, name), reply)| put_consumer(name, &state, reply));
+        let puts = consumers
+            .iter()
+            .zip(replies)
+            .map(|((_, name), reply)| put_consumer(name, &state, reply));
         let replies = cx.calls.call_all(puts.collect()).await;
 
-        for ((key, consumer), reply) in new.into_iter().zip(replies) {
+        for ((key, consumer), reply) in consumers.into_iter().zip(replies) {
             self.on_consumer_put(key, consumer, &reply, shares);
         }
         Ok(())
@@ -609,14 +651,15 @@ fn put_consumer(
 /// Splits acknowledgement batches into ranges with one outcome. Returns `None` if they are invalid.
 fn runs_of<'a>(batches: impl Iterator<Item = AckBatch<'a>>) -> Option<Vec<AckRun>> {
     let mut runs = Vec::new();
-    let mut end = 0;
+    let mut previous_end = 0;
     for AckBatch { first, last, types } in batches {
         let mut first = u64::try_from(first).ok()?;
         let last = u64::try_from(last).ok()?;
         // The batches must ascend without overlapping.
-        if first < end || last < first {
+        if first < previous_end || last < first {
             return None;
         }
+        // A batch has either one type for all its offsets, or one type for each offset.
         let has_single_type = types.len() == 1;
         if !has_single_type && types.len() as u64 != last - first + 1 {
             return None;
@@ -631,9 +674,10 @@ fn runs_of<'a>(batches: impl Iterator<Item = AckBatch<'a>>) -> Option<Vec<AckRun
                 RENEW => AckOutcome::InProgress,
                 _ => return None,
             };
-            end = if has_single_type { last + 1 } else { first + run.len() as u64 };
-            runs.push(AckRun { first, last: end - 1, outcome, is_gap: ack_type == GAP });
-            first = end;
+            let run_end = if has_single_type { last + 1 } else { first + run.len() as u64 };
+            runs.push(AckRun { first, last: run_end - 1, outcome, is_gap: ack_type == GAP });
+            first = run_end;
+            previous_end = run_end;
         }
     }
     Some(runs)

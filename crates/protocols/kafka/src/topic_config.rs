@@ -55,31 +55,40 @@ impl TopicConfig {
         let mut config = Self { retention: retention.clone(), rules, texts };
 
         if config.keeps_everything() {
-            if retention.max_age_ms.is_some() || retention.max_bytes.is_some() {
-                // Another protocol has set a limit, so the empty policy no longer applies.
-                config.texts.remove("cleanup.policy");
-            } else {
-                // An empty policy suspends the limits, so they are stored only as texts. Apply
-                // them, so that the loop below does not mistake them for changed settings.
-                for name in ["retention.ms", "retention.bytes"] {
-                    let text = config.texts.get(name).map(|(value, _)| value.clone());
-                    config.apply(name, text.as_deref());
-                }
-            }
+            config.reconcile_empty_policy();
+        }
+        config.replace_outdated_texts();
+        config
+    }
+
+    /// Handles a stored empty `cleanup.policy`, under which the stream should have no limits.
+    fn reconcile_empty_policy(&mut self) {
+        if self.retention.max_age_ms.is_some() || self.retention.max_bytes.is_some() {
+            // Another protocol has set a limit, so the empty policy no longer applies.
+            self.texts.remove("cleanup.policy");
+            return;
         }
 
-        // Replace each text that disagrees with the stream's setting, which another protocol has
-        // then changed. `expected` has the setting that the text alone would give.
+        // The suspended limits are stored only as texts. Apply them, so that these texts do not
+        // look outdated.
+        for name in ["retention.ms", "retention.bytes"] {
+            let text = self.texts.get(name).map(|(value, _)| value.clone());
+            self.apply(name, text.as_deref());
+        }
+    }
+
+    /// Another protocol can change a setting without its text. This replaces each text that no
+    /// longer gives the stream's actual setting.
+    fn replace_outdated_texts(&mut self) {
         for key in TOPIC_KEYS {
-            let mut expected = Self::default();
-            expected.apply(key.name, config.texts.get(key.name).map(|(value, _)| value.as_str()));
-            let actual = config.effective(key.name);
-            if actual != expected.effective(key.name) {
+            let mut from_text = Self::default();
+            from_text.apply(key.name, self.texts.get(key.name).map(|(value, _)| value.as_str()));
+            let actual = self.effective(key.name);
+            if actual != from_text.effective(key.name) {
                 let default = Some(key.default.to_owned()).filter(|value| !value.is_empty());
-                config.put(key, actual.or(default).map(|value| (value, SOURCE_TOPIC)));
+                self.put(key, actual.or(default).map(|value| (value, SOURCE_TOPIC)));
             }
         }
-        config
     }
 
     /// Returns `true` if the cleanup policy is empty, which suspends the limits (KIP-1161).
@@ -313,6 +322,7 @@ pub fn with_remote_configs(
         }
     }
 
+    // Of the current settings, only those without a Kafka name remain.
     let mut config = TopicConfig::of(current);
     config.clear();
     config.change(&changes, node).map_err(|(_, reason)| reason)?;

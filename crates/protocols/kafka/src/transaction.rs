@@ -144,28 +144,34 @@ pub(crate) fn commit_response(
     TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
+/// Adds a group's offsets to a transaction. Only the partitions that exist and that the client can
+/// read reach the coordinator. The others get their own errors.
 pub(crate) async fn commit_offsets(
     request: TxnOffsetCommitRequest,
     cx: TaskContext,
 ) -> TxnOffsetCommitResponse {
     // A command is authorized for one name, and the commit below uses the group's. So first send an
     // empty command for the transactional id, which authorizes it and loads it if it is archived.
-    let nothing = internal::versioned_command(&DescribeTransactionsRequest::default(), 0, &cx);
-    let check = cx.call(coordinate(&request.transactional_id, Operation::Transact, nothing));
+    let empty_command =
+        internal::versioned_command(&DescribeTransactionsRequest::default(), 0, &cx);
+    let id_authorization =
+        cx.call(coordinate(&request.transactional_id, Operation::Transact, empty_command));
     let topics = request.topics.iter().map(|topic| by_name(&topic.name)).collect();
     let found = FoundTopics::readable(topics, &cx).await;
-    if let Err(code) = internal::body(check.await, DENIED) {
+    if let Err(code) = internal::body(id_authorization.await, DENIED) {
         return commit_response(&request, |_, _| code.number());
     }
 
-    let mut known = request.clone();
-    for topic in &mut known.topics {
+    let mut valid_part = request.clone();
+    for topic in &mut valid_part.topics {
         let name = by_name(&topic.name);
         topic
             .partitions
             .retain(|partition| found.partition(&name, partition.partition_index).is_ok());
     }
-    let reply = cx.call(coordinate(&known.group_id, Operation::Use, command_of(&known, &cx))).await;
+    let reply = cx
+        .call(coordinate(&valid_part.group_id, Operation::Use, command_of(&valid_part, &cx)))
+        .await;
     let response: Result<TxnOffsetCommitResponse, _> =
         internal::response(reply, cx.version(), ErrorCode::GroupAuthorizationFailed);
 

@@ -104,8 +104,9 @@ pub(crate) fn write(plain: &[u8], out: &mut BytesMut) {
     }
 }
 
-/// Moves one chunk from `wire` to `plain`. Returns the number of bytes that it has processed, or
-/// `None` if the chunk is incomplete. Only a metered link has a `dictionary`.
+/// Decodes one chunk from `wire` into `plain`, or returns `None` if it is incomplete. The result
+/// measures the work in bytes: the decoded size, plus the size of the dictionary for DEFLATE. Only
+/// a metered link has a `dictionary`.
 ///
 /// # Errors
 ///

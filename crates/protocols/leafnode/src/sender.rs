@@ -233,18 +233,19 @@ impl Sender {
             let paced_size = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
             let size = self.free_window_bytes().min(self.window / 8).min(paced_size);
             let block = self.take_block(size);
-            let before = self.sent;
+            let sent_before = self.sent;
             self.write(&block, out);
 
             if let Some(pacer) = &mut self.pacer {
-                pacer.charge(now, self.sent - before);
+                pacer.charge(now, self.sent - sent_before);
             }
 
             // Send PINGs, because their PONGs confirm the sent bytes and open the window. To save
             // traffic, a metered link (one with a dictionary) sends fewer while nothing waits.
-            let is_sparing = self.dictionary.is_some() && self.queued_bytes() == 0;
-            let pings_per_window = if is_sparing { 2 } else { 8 };
-            if self.sent - self.probed >= self.window / pings_per_window {
+            let saves_pings = self.dictionary.is_some() && self.queued_bytes() == 0;
+            let pings_per_window = if saves_pings { 2 } else { 8 };
+            let bytes_since_ping = self.sent - self.probed;
+            if bytes_since_ping >= self.window / pings_per_window {
                 self.ping(now, out);
             }
         }

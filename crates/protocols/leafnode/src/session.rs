@@ -7,6 +7,9 @@
 //! outbound   the broker's interest and deliveries
 //! sync       the requests of edge synchronization
 //! ```
+//!
+//! The connecting side has *dialed*, and is the leaf node. A *metered* link saves traffic with
+//! fewer pings. Only such a link has a [`Keepalive`].
 
 mod handshake;
 mod inbound;
@@ -241,6 +244,9 @@ impl LeafLinkSession {
     }
 
     /// Executes the operations in the input, until it is used up or reading must pause.
+    ///
+    /// A small compressed input can expand to much work. After a fixed number of decompressed bytes
+    /// or operations, `is_yielding` therefore pauses reading until the next `on_timeout`.
     fn read(&mut self, now: Now, wire: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let mut decompressed_bytes = 0;
         let mut decompressed_operations = 0;
@@ -317,6 +323,7 @@ impl LeafLinkSession {
             (LeafOp::Subscribe(interest, weight), Stage::Open) if weight > 0 => {
                 self.on_subscribe(&interest, weight, out)?;
             }
+            // A subscription with the weight 0 has no members left, and so is removed too.
             (LeafOp::Subscribe(interest, _) | LeafOp::Unsubscribe(interest), Stage::Open) => {
                 self.withdraw_returned_marker(&interest);
                 for request in self.subscriptions.remove(&interest) {
@@ -412,6 +419,7 @@ impl LeafLinkSession {
             | Notice::LameDuck
             | Notice::BrokersChanged
             | Notice::ReportClient
+            | Notice::ShareSuspended
             | Notice::Shard(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
@@ -420,6 +428,8 @@ impl LeafLinkSession {
         Ok(())
     }
 
+    /// Resumes reading and sends the delayed publish acknowledgements that are due. Once per ping
+    /// interval, it also closes a silent link or else pings the peer.
     fn on_timeout(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
         self.is_yielding = false;
         while let Some(ack) = self.held_acks.take_due(now.instant) {
@@ -430,17 +440,9 @@ impl LeafLinkSession {
         }
 
         let interval = self.links.settings().ping_interval;
-        let max_silence = interval * SILENT_INTERVALS + self.sender.drain_time();
-
-        // A metered link may be silent for as long as this server expects no answer.
-        let since = match &self.keepalive {
-            Some(keepalive) => keepalive.waiting_since,
-            None => Some(self.heard_at),
-        };
-        let is_stale =
-            since.is_some_and(|since| now.instant >= since.max(self.heard_at) + max_silence);
         // Until the link is open, `tick_at` is the deadline of the handshake.
-        if self.stage != Stage::Open || is_stale {
+        let is_handshake_overdue = self.stage != Stage::Open;
+        if is_handshake_overdue || self.is_stale(now.instant, interval) {
             encode::err(&mut self.sender.control, "Stale Connection");
             return Err(Close::Timeout);
         }
@@ -455,6 +457,51 @@ impl LeafLinkSession {
             self.sender.ping(now.instant, out);
         }
         Ok(())
+    }
+
+    /// Returns `true` if the peer has been silent for too long.
+    fn is_stale(&self, now: Instant, ping_interval: Duration) -> bool {
+        let silent_since = match &self.keepalive {
+            // On a metered link, silence counts only while this server waits for an answer.
+            Some(keepalive) => {
+                let Some(waiting_since) = keepalive.waiting_since else { return false };
+                waiting_since.max(self.heard_at)
+            }
+            None => self.heard_at,
+        };
+        let max_silence = ping_interval * SILENT_INTERVALS + self.sender.drain_time();
+        now >= silent_since + max_silence
+    }
+
+    /// Fails if the peer has left too many pings, or too many bytes before them, unanswered.
+    #[inline]
+    fn check_unanswered_pings(&self) -> Result<(), Close> {
+        let limits = &self.peer.node.limits;
+        if self.sender.is_overrun(limits.slow_consumer_bytes + limits.max_message_bytes) {
+            return Err(Close::Rejected("it does not answer pings".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Writes the queued messages that can be sent now.
+    #[inline]
+    fn send_queued_messages(&mut self, now: Now, out: &mut Outbox) {
+        // When the leaf node of a metered link has messages to send, start the time within which
+        // the hub must answer.
+        let is_leaf_node = self.dialed.is_some();
+        if let Some(keepalive) = &mut self.keepalive
+            && is_leaf_node
+            && self.sender.queued_bytes() > 0
+        {
+            keepalive.waiting_since.get_or_insert(now.instant);
+        }
+
+        // The broker's changes of interest can arrive out of order. While one is missing, send no
+        // messages, because a request must not overtake the announcement of its inbox.
+        if !self.announcements.has_gap() {
+            self.apply_uplink_rate(now);
+            self.sender.flush_messages(now.instant, out);
+        }
     }
 
     /// Applies the bandwidth limit that was set at run time, if this link is the uplink.
@@ -525,35 +572,15 @@ impl Drop for LeafLinkSession {
 
 impl Session for LeafLinkSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
-        let mut result = self.step(now, input, out);
+        let result = self.step(now, input, out);
         // This precedes the check of the result, so that the peer gets the -ERR of a failure.
         self.sender.flush_control(out);
-        let limits = &self.peer.node.limits;
-        if result.is_ok()
-            && self.sender.is_overrun(limits.slow_consumer_bytes + limits.max_message_bytes)
-        {
-            result = Err(Close::Rejected("it does not answer pings".to_owned()));
-        }
-        if let Err(close) = &result {
-            self.close_reason_and_delay.get_or_insert_with(|| (describe(close), Duration::ZERO));
-            return result;
+        if let Err(close) = result.and_then(|()| self.check_unanswered_pings()) {
+            self.close_reason_and_delay.get_or_insert_with(|| (describe(&close), Duration::ZERO));
+            return Err(close);
         }
 
-        // Only a metered link has a `keepalive`. When its leaf node has messages to send, start the
-        // time within which the hub must answer.
-        if let Some(keepalive) = &mut self.keepalive
-            && self.dialed.is_some()
-            && self.sender.queued_bytes() > 0
-        {
-            keepalive.waiting_since.get_or_insert(now.instant);
-        }
-
-        // Hold the messages back while a change of interest is missing, because a request must not
-        // overtake the announcement of its inbox.
-        if !self.announcements.has_gap() {
-            self.apply_uplink_rate(now);
-            self.sender.flush_messages(now.instant, out);
-        }
+        self.send_queued_messages(now, out);
 
         if self.is_blocked() {
             out.pause();

@@ -256,7 +256,10 @@ impl MessageSection {
                 id::WILL_DELAY if kind == MessageKind::Will => {
                     set_once(&mut section.will_delay_secs, rest.u32()?)?;
                 }
-                other => section.message.get_or_insert_default().take(other, &mut rest, limits)?,
+                other => section
+                    .message
+                    .get_or_insert_default()
+                    .read_property(other, &mut rest, limits)?,
             }
         }
         Ok(section)
@@ -302,13 +305,18 @@ impl MessageProperties {
         let mut rest = Reader::new(bytes);
         while !rest.is_empty() {
             let id = rest.u8()?;
-            properties.take(id, &mut rest, limits)?;
+            properties.read_property(id, &mut rest, limits)?;
         }
         Ok(properties)
     }
 
     /// Reads the value of the property `id` into its field.
-    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
+    fn read_property(
+        &mut self,
+        id: u8,
+        rest: &mut Reader,
+        limits: &Limits,
+    ) -> Result<(), DecodeError> {
         match id {
             id::PAYLOAD_FORMAT => set_once(&mut self.payload_is_utf8, rest.flag()?),
             id::MESSAGE_EXPIRY => set_once(&mut self.message_expiry_secs, rest.u32()?),
@@ -346,7 +354,7 @@ impl Properties {
             if id >= 64 || allowed & (1 << id) == 0 {
                 return Err(NOT_ALLOWED);
             }
-            properties.take(id, &mut rest, limits)?;
+            properties.read_property(id, &mut rest, limits)?;
         }
 
         // MQTT 5.0 §3.1.2.11.10.
@@ -357,7 +365,12 @@ impl Properties {
     }
 
     /// Reads the value of the property `id` into its field.
-    fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
+    fn read_property(
+        &mut self,
+        id: u8,
+        rest: &mut Reader,
+        limits: &Limits,
+    ) -> Result<(), DecodeError> {
         match id {
             id::SESSION_EXPIRY => set_once(&mut self.session_expiry_secs, rest.u32()?),
             id::ASSIGNED_CLIENT_ID => set_once(&mut self.assigned_client_id, rest.text()?),

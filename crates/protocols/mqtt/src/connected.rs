@@ -1,12 +1,15 @@
 //! An established connection: dispatches packets, replies and deliveries, and detaches the session
 //! when the connection ends.
+//!
+//! A persistent session stores its protocol state in the broker as *state rows*. A *stream
+//! subscription* (`$stream/NAME`) reads a log in batches, with one *tail* request for each.
 
 use std::time::Instant;
 
 use broker_api::{
-    Close, Delivery, DetachSession, DurableSubscription, Expiry, Limit, Matched, Outbox, Published,
-    PutSessionState, Reply, Request, RequestError, RequestId, SessionAttached, SessionRequest,
-    TailBatch,
+    Close, Delivery, DetachSession, DurableSubscription, Expiry, Limit, Matched, Outbox,
+    PartitionOffset, Published, PutSessionState, Reply, Request, RequestError, RequestId,
+    SessionAttached, SessionRequest, TailBatch,
 };
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
@@ -162,7 +165,7 @@ impl Connected {
 
         // `handover` comes from the memory of the previous connection, and `state` from storage.
         let mut takeover = handover.and_then(TakeoverState::decode).unwrap_or_default();
-        let mut streams = std::mem::take(&mut takeover.streams);
+        let mut stream_offsets = std::mem::take(&mut takeover.streams);
         let mut outbound_rows = Vec::new();
         for (key, value) in state {
             match StateRow::read(&key, &value) {
@@ -176,26 +179,31 @@ impl Connected {
                 Some(StateRow::Offsets { number, offsets }) => {
                     // Use stored offsets only if the previous connection has passed on none,
                     // because its offsets are more recent.
-                    if streams.iter().all(|(known, _)| *known != number) {
-                        streams.push((number, offsets));
+                    if stream_offsets.iter().all(|(known, _)| *known != number) {
+                        stream_offsets.push((number, offsets));
                     }
                 }
                 None => cx.delete_row(key),
             }
         }
 
-        for (number, offsets) in streams {
+        self.resume_streams(stream_offsets);
+
+        if !takeover.is_empty() || !outbound_rows.is_empty() {
+            let writer = self.writer;
+            self.outbound().resume(takeover, outbound_rows, writer, cx);
+        }
+    }
+
+    /// Continues the restored stream subscriptions, given by their numbers, at their offsets.
+    fn resume_streams(&mut self, stream_offsets: Vec<(u32, Vec<PartitionOffset>)>) {
+        for (number, offsets) in stream_offsets {
             if let Some((text, granted)) = self.subscription(number)
                 && let Some(stream) =
                     StreamSubscription::at(number, text, granted.all_partitions, offsets)
             {
                 self.streams.push(stream);
             }
-        }
-
-        if !takeover.is_empty() || !outbound_rows.is_empty() {
-            let writer = self.writer;
-            self.outbound().resume(takeover, outbound_rows, writer, cx);
         }
     }
 
@@ -372,41 +380,34 @@ impl Connected {
     ) -> Result<(), DisconnectCause> {
         let writer = self.writer;
         let Some((kind, number)) = RequestKind::of(token) else { return Ok(()) };
-        if kind == RequestKind::Auth {
-            return self.on_auth_reply(reply, cx);
-        }
-        if kind == RequestKind::Reread {
-            return self.on_reread(reply, cx);
-        }
 
-        if let Reply::TailBatch(batch) = reply {
-            // The first request of a stream subscription is an item of its SUBSCRIBE.
-            if kind == RequestKind::Item {
-                self.on_tail_started(number, batch, limits, cx);
-                return Ok(());
-            }
-            return self.on_tail_batch(batch, limits, cx);
-        }
-
-        let reply = &reply;
         match kind {
-            RequestKind::Publish => return self.inbound().on_reply(number, reply, writer, cx),
+            RequestKind::Publish => return self.inbound().on_reply(number, &reply, writer, cx),
+            RequestKind::Auth => return self.on_auth_reply(reply, cx),
+            RequestKind::Reread => return self.on_reread(reply, cx),
+            RequestKind::Released | RequestKind::Sending | RequestKind::Received => {
+                return self.on_qos2_row_reply(kind, number, &reply, cx);
+            }
+            // An item is one filter of a SUBSCRIBE or UNSUBSCRIBE. For a new stream subscription,
+            // the reply is a batch that gives the start offsets.
+            RequestKind::Item => {
+                if let Reply::TailBatch(batch) = reply {
+                    self.on_tail_started(number, batch, limits, cx);
+                } else {
+                    self.on_subscribe_reply(number, kind, &reply, cx);
+                }
+            }
+            RequestKind::Rows => self.on_subscribe_reply(number, kind, &reply, cx),
             RequestKind::Tail => {
+                if let Reply::TailBatch(batch) = reply {
+                    return self.on_tail_batch(batch, limits, cx);
+                }
                 if let Reply::Error(_) = reply {
-                    // A read for a stream subscription has failed. The low 32 bits identify it.
                     let subscription = (number & u64::from(u32::MAX)) as u32;
                     self.remove_stream_subscription(subscription, cx);
                 }
             }
-            RequestKind::Item | RequestKind::Rows => {
-                self.on_subscribe_reply(number, kind, reply, cx);
-            }
-            RequestKind::Released | RequestKind::Sending | RequestKind::Received => {
-                return self.on_qos2_row_reply(kind, number, reply, cx);
-            }
-            RequestKind::Attach | RequestKind::Auth | RequestKind::Reread => {
-                debug_assert!(false, "reply to an unknown request");
-            }
+            RequestKind::Attach => debug_assert!(false, "reply to an unknown request"),
         }
         Ok(())
     }
@@ -489,37 +490,38 @@ impl Connected {
         cx: &mut Context<'_>,
     ) {
         let TailBatch { number, next_offsets: offsets, .. } = batch;
-        let reply = match self.subscription(number) {
-            Some(_) if self.streams.as_slice().len() >= limits.max_stream_subscriptions => {
-                let limit = Limit::StreamSubscriptionsPerConnection;
-                model::reached_limits::report(limit.name());
-                Reply::Error(RequestError::Limit(limit))
-            }
-            Some((text, granted)) => {
-                let rows = vec![
-                    resume::subscription_row(number, granted, text),
-                    stream_subscription::offsets_row(number, &offsets),
-                ];
-                if let Some(stream) =
-                    StreamSubscription::at(number, text, granted.all_partitions, offsets)
-                {
-                    self.streams.push(stream);
-                }
-
-                if self.durable() {
-                    // The reply to this write completes the filter's entry in the SUBACK.
-                    cx.out.send_request(
-                        RequestKind::Item.request_id(item),
-                        SessionRequest::PutState(PutSessionState::new(rows)),
-                    );
-                    return;
-                }
-                Reply::Subscribed
-            }
-            None => Reply::Done, // The client has unsubscribed already.
+        let Some((filter, granted)) = self.subscription(number) else {
+            // The client has unsubscribed already.
+            self.on_subscribe_reply(item, RequestKind::Item, &Reply::Done, cx);
+            return;
         };
+        if self.streams.as_slice().len() >= limits.max_stream_subscriptions {
+            let limit = Limit::StreamSubscriptionsPerConnection;
+            model::reached_limits::report(limit.name());
+            let rejection = Reply::Error(RequestError::Limit(limit));
+            self.on_subscribe_reply(item, RequestKind::Item, &rejection, cx);
+            return;
+        }
 
-        self.on_subscribe_reply(item, RequestKind::Item, &reply, cx);
+        let rows = vec![
+            resume::subscription_row(number, granted, filter),
+            stream_subscription::offsets_row(number, &offsets),
+        ];
+        if let Some(stream) =
+            StreamSubscription::at(number, filter, granted.all_partitions, offsets)
+        {
+            self.streams.push(stream);
+        }
+
+        if self.durable() {
+            // The reply to this write completes the filter's entry in the SUBACK.
+            cx.out.send_request(
+                RequestKind::Item.request_id(item),
+                SessionRequest::PutState(PutSessionState::new(rows)),
+            );
+        } else {
+            self.on_subscribe_reply(item, RequestKind::Item, &Reply::Subscribed, cx);
+        }
     }
 
     /// Delivers a batch of messages for a stream subscription.

@@ -230,7 +230,7 @@ impl<'a> Context<'a> {
     /// because a crash between the two would send the message again.
     pub(crate) fn finish(self) {
         let Self { out, settled, unsubscribed, deleted_rows, .. } = self;
-        // If rows are deleted, the tags go into both requests: `Settle`, and the atomic write.
+        // `Settle` always gets the tags. If rows are deleted, their write gets the tags too.
         let settled_with_rows = if deleted_rows.is_empty() { Vec::new() } else { settled.clone() };
 
         if !settled.is_empty() {

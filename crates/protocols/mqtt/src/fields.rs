@@ -78,7 +78,8 @@ pub(crate) fn record(
     record
 }
 
-/// Sets the neutral fields from message properties.
+/// Sets the neutral fields and the headers of a record from message properties. If they lose
+/// information, the original encoding is stored too.
 fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
     let mut neutral = Properties {
         content_type: from.content_type.clone().map(MqttString::into_bytes),
@@ -149,29 +150,31 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageP
         return None;
     }
 
-    let mut to = Box::<MessageProperties>::default();
+    let mut delivered = Box::<MessageProperties>::default();
     let neutral = record.properties.as_deref();
     if let Some(neutral) = neutral {
-        to.content_type = neutral.content_type.clone().and_then(text);
-        to.response_topic = reply_topic(message, neutral);
-        to.correlation_data = neutral.correlation.clone().and_then(|bytes| Binary::new(bytes).ok());
-        to.message_expiry_secs = neutral.expires_at_ms.map(|at| seconds_left(at, unix_ms));
-        to.payload_is_utf8 = neutral.text.then_some(true);
+        delivered.content_type = neutral.content_type.clone().and_then(text);
+        delivered.response_topic = reply_topic(message, neutral);
+        delivered.correlation_data =
+            neutral.correlation.clone().and_then(|bytes| Binary::new(bytes).ok());
+        delivered.message_expiry_secs = neutral.expires_at_ms.map(|at| seconds_left(at, unix_ms));
+        delivered.payload_is_utf8 = neutral.text.then_some(true);
     }
 
     // The original encoding is stored only if the neutral fields have lost information.
     let raw = neutral.and_then(|neutral| neutral.raw.as_ref()).and_then(decode_raw);
     if let Some(raw) = raw {
-        to.payload_is_utf8 = raw.payload_is_utf8;
-        to.user_properties = raw.user_properties;
+        delivered.payload_is_utf8 = raw.payload_is_utf8;
+        delivered.user_properties = raw.user_properties;
+        // A response topic that is not a valid address exists only in the original encoding.
         if neutral.is_some_and(|neutral| neutral.reply_to.is_none()) {
-            to.response_topic = raw.response_topic;
+            delivered.response_topic = raw.response_topic;
         }
     } else {
-        push_user_properties(&mut to, record);
+        push_user_properties(&mut delivered, record);
     }
 
-    (!to.is_empty()).then_some(to)
+    (!delivered.is_empty()).then_some(delivered)
 }
 
 /// Appends the headers of a record, and the neutral fields that have no MQTT property.

@@ -153,7 +153,8 @@ impl Inbound {
                         return Ok(());
                     }
                 }
-                // The receipt is written atomically with the message.
+                // A persistent session must recognize a repetition even after a crash, so the
+                // packet identifier is stored atomically with the message.
                 if durable {
                     extras.to_mut().session_state = Some(resume::inbound_row(id, content));
                 }

@@ -261,29 +261,32 @@ impl Outbound {
     ) -> Result<(), DisconnectCause> {
         let outgoing = Outgoing::new(delivery, options);
         let is_qos0 = outgoing.options.is_unacknowledged();
-        // Retained messages are exempt from the limits because the broker paces them.
+        // The limits apply only to messages that arrive without flow control (live ones). The
+        // broker paces the others, and retained messages too.
         if !outgoing.is_live() || delivery.retained {
             self.pending.push(outgoing);
             return Ok(());
         }
 
-        // A stored message can be read again by its offset. A persistent session cannot use that,
+        // A delivery that arrives `settled` needs no acknowledgement to the broker. If its message
+        // is stored, the offset is enough to read it again. A persistent session cannot use that,
         // because it passes its queue to the next connection, which takes no offsets.
-        // `settled` means that the broker does not track the delivery, and will not repeat it.
         let can_reread = delivery.settled && !is_qos0 && !self.durable;
         let stored_position = if can_reread { delivery.message.position.get() } else { None };
-        let is_queued = match stored_position {
-            Some(position) if !self.pending.has_capacity(&outgoing, limits) => {
-                self.pending.push_offset(*position, limits)
-            }
-            Some(_) => {
+        if let Some(position) = stored_position {
+            if self.pending.has_capacity(&outgoing, limits) {
                 self.pending.push(outgoing);
-                true
+                return Ok(());
             }
-            None => self.enqueue_transient(outgoing, limits),
-        };
-        if is_queued {
-            return Ok(());
+            let is_offset_queued = self.pending.push_offset(*position, limits);
+            if is_offset_queued {
+                return Ok(());
+            }
+        } else {
+            let is_queued = self.enqueue_transient(outgoing, limits);
+            if is_queued {
+                return Ok(());
+            }
         }
 
         cx.out.dropped.push((Arc::clone(&delivery.message), "its send queue is full"));
@@ -456,7 +459,8 @@ impl Outbound {
         self.publish_stored(writer, cx);
     }
 
-    /// Sends messages in order until one of them has to wait.
+    /// Sends messages in order until one of them has to wait: first those that a previous
+    /// connection left unacknowledged, and then the queued ones.
     fn send_waiting(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         while let Some(index) = self.next_resend() {
             // Also wait for the rows being written, to keep the order: after a crash, an earlier
@@ -469,25 +473,32 @@ impl Outbound {
         }
 
         while let Some(outgoing) = self.take_sendable() {
-            if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
-                // The message may have expired while it was queued [MQTT-3.3.2-5].
-                drop_unsendable(&outgoing.message, cx);
-            } else if outgoing.options.is_unacknowledged() {
-                let aliases = self.aliases.as_deref_mut();
-                write(&outgoing, Transmission::AT_MOST_ONCE, aliases, writer, cx);
-            } else {
-                self.start(outgoing, writer, cx);
-                continue;
-            }
-
-            // The client acknowledges neither a dropped message nor one with QoS 0.
-            if let Some(tag) = outgoing.tag {
-                cx.settle(tag);
-            }
+            self.send_dequeued(outgoing, writer, cx);
         }
 
+        // If the next messages are queued only as offsets, ask the broker for their content.
         if let Some(reread) = self.pending.next_reread() {
             cx.out.send_request(RequestKind::Reread.request_id(0), ReadRequest::Reread(reread));
+        }
+    }
+
+    /// Sends a message that has waited in the queue, unless it has expired there.
+    #[inline(always)]
+    fn send_dequeued(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
+        // Expiry applies only until the delivery has started [MQTT-3.3.2-5].
+        if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
+            drop_unsendable(&outgoing.message, cx);
+        } else if outgoing.options.is_unacknowledged() {
+            let aliases = self.aliases.as_deref_mut();
+            write(&outgoing, Transmission::AT_MOST_ONCE, aliases, writer, cx);
+        } else {
+            self.start(outgoing, writer, cx);
+            return;
+        }
+
+        // The client acknowledges neither a dropped message nor one with QoS 0.
+        if let Some(tag) = outgoing.tag {
+            cx.settle(tag);
         }
     }
 
@@ -504,6 +515,9 @@ impl Outbound {
     }
 
     /// Allocates an unused packet identifier [MQTT-2.2.1-4].
+    ///
+    /// `unused_ids` counts the identifiers after `last_id` that are known to be free, so the
+    /// messages in flight are searched only when it reaches 0.
     fn allocate_id(&mut self, cx: &mut Context<'_>) -> PacketId {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             self.forget_expected(cx);
@@ -702,7 +716,8 @@ impl Outbound {
         Ok(())
     }
 
-    /// Handles a PUBREC.
+    /// Handles a PUBREC, with which the client confirms or rejects a QoS 2 message. A confirmation
+    /// leads to PUBREL, and a rejection ends the exchange.
     pub(crate) fn on_pubrec(&mut self, ack: &Ack, writer: PacketWriter, cx: &mut Context<'_>) {
         let id = ack.packet_id;
         let Some(index) = self.find(id) else {
@@ -954,6 +969,7 @@ impl InFlight {
 
         self.inherited = true;
         self.delivery_seen = false;
+        // The entry has not been counted in the next connection's `window_bytes`.
         self.bytes = 0;
         self.row = RowState::Idle;
         Some(self)

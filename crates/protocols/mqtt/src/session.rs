@@ -197,7 +197,8 @@ impl Session {
         }
     }
 
-    /// Does the work that follows every input.
+    /// Does the work that follows every input, and sends the batched broker requests. `result` is
+    /// the outcome of the input. Returns an error if the connection must close now.
     fn finish_input(
         &mut self,
         result: Result<(), DisconnectCause>,
@@ -238,16 +239,17 @@ impl Session {
         buffer: &mut BytesMut,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let wire = self.wire_limits();
+        let wire_limits = self.wire_limits();
         if let State::Detaching(_) = self.state {
+            // The client has sent DISCONNECT, so any further input is discarded.
             buffer.clear();
         }
 
         // An accepted CONNECT changes the state to `Attaching`, so the next block runs too.
         if let State::AwaitingConnect(awaiting) = &self.state {
             let awaiting = **awaiting;
-            let level = level_of(buffer);
-            match decode_connect(buffer, &wire) {
+            let protocol_level = level_of(buffer);
+            match decode_connect(buffer, &wire_limits) {
                 Ok(None) => return Ok(()),
                 Ok(Some(mut connect)) => {
                     if let Some(rewriter) = &mut self.rewriter {
@@ -255,16 +257,16 @@ impl Session {
                     }
                     self.connect(&connect, awaiting, cx)?;
                 }
-                Err(error) => return Err(reject_malformed(error, level, cx)),
+                Err(error) => return Err(reject_malformed(error, protocol_level, cx)),
             }
         }
 
         if let State::Attaching(attaching) = &mut self.state {
             let packet_bytes_max = UNAUTHENTICATED_FRAME_BYTES_MAX as u32;
-            return attaching.bytes(buffer, &Limits { packet_bytes_max, ..wire }, cx);
+            return attaching.bytes(buffer, &Limits { packet_bytes_max, ..wire_limits }, cx);
         }
 
-        self.read_packets(buffer, &wire, cx)
+        self.read_packets(buffer, &wire_limits, cx)
     }
 
     /// Handles all complete packets in the buffer, if the connection is established.
@@ -536,7 +538,7 @@ impl Session {
                 }
                 return Ok(());
             }
-            Notice::Interrupted | Notice::ConsumerCancelled(_) => {
+            Notice::Interrupted | Notice::ConsumerCancelled(_) | Notice::ShareSuspended => {
                 if let State::Connected(connected) = &mut self.state {
                     connected.return_unsent_shared(cx);
                 }

@@ -1,5 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE. Each filter becomes one broker request, and the acknowledgement is
 //! sent when all replies have arrived.
+//!
+//! The *table* has the connection's subscriptions. A persistent (`durable`) session keeps those
+//! that the broker does not store in *state rows*, which one more request per packet writes.
 
 use std::collections::BTreeMap;
 
@@ -144,7 +147,7 @@ impl PendingSubAcks {
         scope: SubscribeContext<'_>,
         cx: &mut Context<'_>,
     ) {
-        let number = self.next;
+        let ack_number = self.next;
         self.next = self.next.wrapping_add(1);
 
         let mut items = Vec::new();
@@ -158,7 +161,7 @@ impl PendingSubAcks {
             };
             let item = match result {
                 Ok((request, item)) => {
-                    let token = RequestKind::Item.request_id(Self::token(number, items.len()));
+                    let token = RequestKind::Item.request_id(Self::token(ack_number, items.len()));
                     cx.out.send_request(token, request);
                     outstanding += 1;
                     item
@@ -174,7 +177,7 @@ impl PendingSubAcks {
         }
 
         let suback = PendingSubAck {
-            number,
+            number: ack_number,
             packet_id,
             subscribe: true,
             items,
@@ -193,7 +196,7 @@ impl PendingSubAcks {
         scope: SubscribeContext<'_>,
         cx: &mut Context<'_>,
     ) {
-        let number = self.next;
+        let ack_number = self.next;
         self.next = self.next.wrapping_add(1);
 
         let mut items = Vec::new();
@@ -205,9 +208,10 @@ impl PendingSubAcks {
             let code = match table.remove(filter.as_bytes()) {
                 Some((subscription, grant)) => {
                     let is_shared = subscriptions::is_shared(filter.as_bytes());
+                    // Its messages are still delivered until the UNSUBACK, which needs its options.
                     ending.insert(subscription, (grant, is_shared));
 
-                    // Only QoS 0 and stream subscriptions have rows. The broker stores the others.
+                    // Delete its rows. Only QoS 0 and stream subscriptions have any.
                     if scope.durable && (grant.qos == Qos::AtMostOnce || is_stream) {
                         rows.push((resume::subscription_key(subscription), None));
                     }
@@ -215,7 +219,7 @@ impl PendingSubAcks {
                         rows.push((stream_subscription::offsets_key(subscription), None));
                     }
 
-                    let token = RequestKind::Item.request_id(Self::token(number, items.len()));
+                    let token = RequestKind::Item.request_id(Self::token(ack_number, items.len()));
                     cx.out.send_request(token, SessionRequest::Unsubscribe(subscription));
                     outstanding += 1;
                     ReasonCode::Success
@@ -229,8 +233,8 @@ impl PendingSubAcks {
         }
 
         let packet_id = Some(packet.packet_id);
-        let suback = PendingSubAck {
-            number,
+        let unsuback = PendingSubAck {
+            number: ack_number,
             packet_id,
             subscribe: false,
             items,
@@ -238,7 +242,7 @@ impl PendingSubAcks {
             reason: None,
             ending,
         };
-        self.write_rows_and_queue_ack(suback, rows, scope.writer, cx);
+        self.write_rows_and_queue_ack(unsuback, rows, scope.writer, cx);
     }
 
     /// Writes the rows, and keeps the acknowledgement until no request for it is in flight.
@@ -272,9 +276,9 @@ impl PendingSubAcks {
         cx: &mut Context<'_>,
     ) {
         // This reverses `Self::token`.
-        let number = token >> 16;
+        let ack_number = token >> 16;
         let filter_index = (token & 0xFFFF) as usize;
-        let index = self.pending.iter().position(|suback| u64::from(suback.number) == number);
+        let index = self.pending.iter().position(|suback| u64::from(suback.number) == ack_number);
         let Some(index) = index else {
             debug_assert!(false, "reply to an unknown request: {reply:?}");
             return;
@@ -285,19 +289,8 @@ impl PendingSubAcks {
         if suback.subscribe
             && kind == RequestKind::Item
             && let Reply::Error(error) = reply
-            && let Some(item) = suback.items.get_mut(filter_index)
         {
-            item.code = reason_code(error);
-            suback.reason.get_or_insert_with(|| reason_string(error));
-            // The subscription was added to the table before the broker rejected it.
-            if let Some(subscription) = item.number.take()
-                && item.is_new
-            {
-                table.remove_number(subscription);
-                if item.has_row {
-                    cx.delete_row(resume::subscription_key(subscription));
-                }
-            }
+            suback.reject_filter(filter_index, error, table, cx);
         }
 
         if suback.outstanding == 0 {
@@ -307,6 +300,28 @@ impl PendingSubAcks {
 }
 
 impl PendingSubAck {
+    /// Records that the broker has rejected a filter of the SUBSCRIBE.
+    fn reject_filter(
+        &mut self,
+        index: usize,
+        error: &RequestError,
+        table: &mut Subscriptions,
+        cx: &mut Context<'_>,
+    ) {
+        let Some(item) = self.items.get_mut(index) else { return };
+        item.code = reason_code(error);
+        self.reason.get_or_insert_with(|| reason_string(error));
+
+        // A new subscription was added to the table before the broker answered, so undo that.
+        let Some(subscription) = item.number.take() else { return };
+        if item.is_new {
+            table.remove_number(subscription);
+            if item.has_row {
+                cx.delete_row(resume::subscription_key(subscription));
+            }
+        }
+    }
+
     fn send(self, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(packet_id) = self.packet_id else { return };
         let codes: Vec<_> = self.items.into_iter().map(|item| item.code).collect();
@@ -415,8 +430,8 @@ fn request(
 
     // The broker stores the subscriptions that stay in effect while the client is offline.
     // A persistent session keeps the others in state rows.
-    let durable = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
-    let has_row = scope.durable && !durable;
+    let is_stored_by_broker = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
+    let has_row = scope.durable && !is_stored_by_broker;
     if has_row {
         rows.push(resume::subscription_row(number, grant, text));
     } else if scope.durable && !is_new {
@@ -432,7 +447,7 @@ fn request(
         RetainHandling::DoNotSend => SendRetained::Never,
     };
     let request = Request::Session(SessionRequest::Subscribe(broker_api::Subscribe {
-        durable,
+        durable: is_stored_by_broker,
         send_retained,
         ..subscribe(number, parsed, grant)
     }));

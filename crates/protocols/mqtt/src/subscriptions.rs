@@ -417,28 +417,34 @@ impl Subscriptions {
     }
 
     /// Merges the options of all subscriptions that match a delivery. For one that a pending
-    /// UNSUBSCRIBE has removed from the table, `ending` returns its options and whether it is shared.
+    /// UNSUBSCRIBE has removed from the table, `find_unsubscribed` returns its options and whether
+    /// it is shared.
     #[inline(always)]
     pub(crate) fn delivery_options_with(
         &self,
         delivery: &Delivery,
-        ending: impl Fn(u32) -> Option<(GrantedOptions, bool)>,
+        find_unsubscribed: impl Fn(u32) -> Option<(GrantedOptions, bool)>,
     ) -> Option<DeliveryOptions> {
         let record: &Record = &delivery.message.record;
         let mut highest_qos = None;
         let mut retain = delivery.retained;
         let mut ids = Vec::new();
+        // `shared` means that the message can be returned to the group of a shared subscription.
+        // That needs a tag, by which the broker identifies an unsettled delivery.
+        let has_tag = delivery.tag.is_some();
         let mut shared = false;
 
         for &number in delivery.matched.as_slice() {
-            // Only a delivery with a tag can be returned to its group.
-            let is_tagged = delivery.tag.is_some();
-            let active = self.get(number).map(|subscription| {
-                (subscription.grant, is_tagged && is_shared(&subscription.text))
-            });
-            let Some((grant, is_member)) = active.or_else(|| ending(number)) else { continue };
+            let grant = if let Some(subscription) = self.get(number) {
+                shared |= has_tag && is_shared(&subscription.text);
+                subscription.grant
+            } else if let Some((grant, was_shared)) = find_unsubscribed(number) {
+                shared |= has_tag && was_shared;
+                grant
+            } else {
+                continue;
+            };
 
-            shared |= is_tagged && is_member;
             highest_qos = highest_qos.max(Some(grant.qos));
             retain |= grant.retain_as_published && record.retain;
             if let Some(id) = grant.id {

@@ -55,8 +55,9 @@ impl Receiver<'_> {
     ) {
         let mut subjects = SubjectCache::default();
         let is_batch = deliveries.len() > 1;
-        // Track the last message, because `admit` counts each further copy against the output
-        // limit. Copies can span deliveries, since each queue group has its own.
+        // A message is written once for each matching subscription, and `admit` counts all copies
+        // but the first against the client's output limit. Each queue group has its own delivery,
+        // so the last message is remembered across deliveries.
         let mut last_written: Option<&Message> = None;
         for delivery in deliveries {
             let message = &*delivery.message;
@@ -68,20 +69,20 @@ impl Receiver<'_> {
                 (self.headers && may_have_headers(message)).then(|| header_block(message, now));
             let block = block.as_deref().unwrap_or_default();
             let original = original_subject(message);
-            let name = original.as_deref().or_else(|| subjects.name(message, is_batch));
+            let subject = original.as_deref().or_else(|| subjects.name(message, is_batch));
 
             for number in delivery.matched.as_slice() {
                 // The subscription can have ended while the delivery was in flight.
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
-                let is_first = last_written.is_none_or(|last| !ptr::eq(last, message));
+                let is_first_copy = last_written.is_none_or(|last| !ptr::eq(last, message));
                 last_written = Some(message);
                 let bytes = block.len() + message.record.value.as_ref().map_or(0, Bytes::len);
-                if !admit(is_first, subscription.sid().len(), bytes, out) {
+                if !admit(is_first_copy, subscription.sid().len(), bytes, out) {
                     return;
                 }
 
                 let has_reached_max = subscription.count();
-                self.write(message, name, subscription.sid(), block, out);
+                self.write(message, subject, subscription.sid(), block, out);
                 if has_reached_max && let Some(ids) = subscriptions.remove(*number) {
                     unsubscribe(ids, out);
                 }
@@ -89,17 +90,18 @@ impl Receiver<'_> {
         }
     }
 
-    /// Writes one MSG or HMSG. `name` is the subject, if it is already formatted.
+    /// Writes one MSG, or an HMSG if there is a header block. Without a `formatted_subject`, the
+    /// subject is formatted from the message.
     fn write(
         &self,
         message: &Message,
-        name: Option<&[u8]>,
+        formatted_subject: Option<&[u8]>,
         sid: &[u8],
-        block: &[u8],
+        header_block: &[u8],
         out: &mut Outbox,
     ) {
-        let write_subject = |out: &mut BytesMut| match name {
-            Some(name) => out.extend_from_slice(name),
+        let write_subject = |out: &mut BytesMut| match formatted_subject {
+            Some(formatted_subject) => out.extend_from_slice(formatted_subject),
             None => write_subject(message, out),
         };
         let write_reply = |out: &mut BytesMut| {
@@ -111,11 +113,18 @@ impl Receiver<'_> {
         };
 
         let payload = message.record.value.as_ref();
-        let body = block.len() + payload.map_or(0, Bytes::len);
-        encode::message_head(out.buffer(), write_subject, sid, write_reply, block.len(), body);
+        let body_bytes = header_block.len() + payload.map_or(0, Bytes::len);
+        encode::message_head(
+            out.buffer(),
+            write_subject,
+            sid,
+            write_reply,
+            header_block.len(),
+            body_bytes,
+        );
 
-        if !block.is_empty() {
-            out.buffer().extend_from_slice(block);
+        if !header_block.is_empty() {
+            out.buffer().extend_from_slice(header_block);
         }
         if let Some(payload) = payload {
             out.frame(payload);

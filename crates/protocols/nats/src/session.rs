@@ -249,15 +249,7 @@ impl NatsSession {
                 Ok(())
             }
             ClientOp::Unsubscribe(op) => {
-                // `end` returns the IDs if the subscription ends now, and otherwise stores `max`.
-                if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
-                    self.unsubscribe(ids, out);
-                } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
-                    // The broker chooses the member of a queue group, so it must know the limit.
-                    for number in ids.iter() {
-                        out.send_oneway(SessionRequest::LimitSubscription { number, remaining });
-                    }
-                }
+                self.on_unsub(&op, out);
                 self.ok_if_verbose(out);
                 Ok(())
             }
@@ -283,6 +275,20 @@ impl NatsSession {
         }
     }
 
+    /// Handles UNSUB, which ends a subscription now or after a number of messages.
+    fn on_unsub(&mut self, op: &nats_codec::Unsubscribe, out: &mut Outbox) {
+        // `end` returns the IDs if the subscription ends now, and otherwise stores `max`.
+        if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
+            self.unsubscribe(ids, out);
+        } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
+            // The broker chooses the member of a queue group, so it must know the limit.
+            for number in ids.iter() {
+                out.send_oneway(SessionRequest::LimitSubscription { number, remaining });
+            }
+        }
+    }
+
+    /// Handles CONNECT, which a client can repeat: applies its options, and starts the login.
     fn connect(&mut self, connect: &Connect, out: &mut Outbox) -> Result<(), Close> {
         if !(0..=1).contains(&connect.protocol) {
             return Err(close_with_error("invalid client protocol", out));
@@ -398,6 +404,7 @@ impl NatsSession {
         };
         self.submit(pending, request(number, exchange, filter.clone()), out);
 
+        // Only a subscription to both exchanges has a second ID.
         if let Some(private_number) = ids.second() {
             let filter = filter.with_scope(WildcardScope::All);
             out.send_oneway(request(private_number, self.private.clone(), filter));
@@ -683,6 +690,12 @@ impl NatsSession {
         Ok(())
     }
 
+    /// Returns `true` if the connection stays open when the broker cannot tell whether a request
+    /// took effect. That is possible only after a failover. The client's request then times out.
+    fn survives_unknown_outcome(&self, id: RequestId) -> bool {
+        self.was_interrupted && self.can_abandon(id)
+    }
+
     /// Returns `true` if the connection can continue without the result of a request.
     fn can_abandon(&self, id: RequestId) -> bool {
         #[cfg(feature = "jetstream")]
@@ -717,12 +730,21 @@ impl NatsSession {
                 Ok(())
             }
             Notice::Draining => {
+                #[cfg(feature = "jetstream")]
+                if self.jetstream.is_some() {
+                    self.with_jetstream(now, out, JetStream::on_shutdown);
+                }
                 self.announce_lame_duck(out);
                 Err(Close::Draining)
             }
             Notice::BrokerClosed => Err(Close::Draining),
-            Notice::ReportClient => Ok(()),
+            Notice::ReportClient | Notice::ShareSuspended => Ok(()),
+            // The leader is gone, and the connection continues with the next one.
             Notice::Interrupted => {
+                #[cfg(feature = "jetstream")]
+                if self.jetstream.is_some() {
+                    self.with_jetstream(now, out, JetStream::on_interrupted);
+                }
                 self.was_interrupted = true;
                 #[cfg(feature = "mq9")]
                 if let Some(calls) = &mut self.mq9 {
@@ -778,12 +800,10 @@ impl Session for NatsSession {
             Input::Opened => encode::info(out.buffer(), &info::initial(&self.peer)),
             Input::Bytes(buffer) => self.bytes(now, buffer, out)?,
 
-            // An unknown outcome closes the connection, without -ERR, because clients do not
-            // reconnect after one. After a failover it stays open if only the response is missing,
-            // and the client's request times out.
             Input::Reply(id, Reply::Error(error @ RequestError::UnknownOutcome))
-                if !self.was_interrupted || !self.can_abandon(id) =>
+                if !self.survives_unknown_outcome(id) =>
             {
+                // Send no -ERR, because clients do not reconnect after one.
                 return Err(Close::Rejected(error.to_string()));
             }
             #[cfg(feature = "jetstream")]
@@ -797,17 +817,7 @@ impl Session for NatsSession {
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
 
             Input::Deliveries(deliveries) => self.on_deliveries(now, deliveries, out),
-            Input::Notice(notice) => {
-                #[cfg(feature = "jetstream")]
-                if matches!(notice, Notice::Draining) && self.jetstream.is_some() {
-                    self.with_jetstream(now, out, JetStream::on_shutdown);
-                }
-                #[cfg(feature = "jetstream")]
-                if matches!(notice, Notice::Interrupted) && self.jetstream.is_some() {
-                    self.with_jetstream(now, out, JetStream::on_interrupted);
-                }
-                self.notice(now, &notice, out)?;
-            }
+            Input::Notice(notice) => self.notice(now, &notice, out)?,
             Input::Timeout => self.timeout(now, out)?,
             #[cfg(feature = "jetstream")]
             Input::End if self.jetstream.is_some() => {

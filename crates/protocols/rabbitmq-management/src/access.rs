@@ -191,17 +191,13 @@ pub(crate) async fn put_user(admin: Admin<'_>, name: &str, body: &Value) -> ApiR
         .put(GLOBAL, path.clone(), json!({ "roles": roles, "grants": grants, "enabled": enabled }))
         .await?;
 
-    match (text(body, "password"), hash) {
-        ("", None) if !is_new && body["password_hash"] == "" => {
-            admin.put(GLOBAL, path + "/password-hash", json!({ "hash": "" })).await?
-        }
-        ("", None) => {}
-        ("", Some(hash)) => {
-            admin.put(GLOBAL, path + "/password-hash", json!({ "hash": hash })).await?
-        }
-        (password, _) => {
-            admin.put(GLOBAL, path + "/password", json!({ "password": password })).await?
-        }
+    let password = text(body, "password");
+    if !password.is_empty() {
+        admin.put(GLOBAL, path + "/password", json!({ "password": password })).await?;
+    } else if let Some(hash) = hash {
+        admin.put(GLOBAL, path + "/password-hash", json!({ "hash": hash })).await?;
+    } else if !is_new && body["password_hash"] == "" {
+        admin.put(GLOBAL, path + "/password-hash", json!({ "hash": "" })).await?;
     }
     Ok(Response::stored(is_new))
 }

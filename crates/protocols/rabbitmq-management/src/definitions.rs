@@ -106,9 +106,9 @@ pub(crate) async fn import(
     let mut report = ImportReport::default();
     let mut skipped = Problems::default();
     let mut failed = Problems::default();
-    // The virtual hosts whose settings failed with a server error, so that a later import can store
-    // them. A queue that is declared before then would keep the wrong default type.
-    let mut postponed = BTreeSet::new();
+    // If a server error keeps the settings of a virtual host from being stored, its queues must
+    // wait for a later import too. Declared now, they would keep the wrong default type.
+    let mut failed_vhosts = BTreeSet::new();
     for section in section_names(file) {
         for item in file[section].as_array().into_iter().flatten() {
             // Other requests share this thread.
@@ -116,13 +116,13 @@ pub(crate) async fn import(
 
             let vhost = into.or(item["vhost"].as_str());
             let target = vhost.unwrap_or(DEFAULT_TENANT);
-            let outcome = if section == "queues" && postponed.contains(target) {
+            let outcome = if section == "queues" && failed_vhosts.contains(target) {
                 Err(ApiError::invalid("the settings of its virtual host were not imported"))
             } else {
                 import.item(section, target, item).await
             };
             if section == "vhosts" && outcome.as_ref().is_err_and(|error| error.status >= 500) {
-                postponed.insert(text(item, "name"));
+                failed_vhosts.insert(text(item, "name"));
             }
 
             let vhost = vhost.unwrap_or_default();
@@ -205,6 +205,8 @@ impl Import<'_> {
         match (section, text(item, "component")) {
             ("vhosts", _) => drop(access::put_vhost(admin, name, item).await?),
             ("users", _) => return self.user(name, item).await,
+            // `Self::user` skips a guest with the default password, so its permissions are skipped
+            // too.
             ("permissions" | "topic_permissions", _)
                 if user == "guest" && access::user(admin, user).await.is_err() =>
             {
@@ -268,7 +270,8 @@ impl Import<'_> {
 
     /// Imports a user with its limits. Returns `false` if it was skipped.
     async fn user(&mut self, name: &str, item: &Value) -> ApiResult<bool> {
-        if self.caller.is_empty() {
+        let is_anonymous = self.caller.is_empty();
+        if is_anonymous {
             return Err(ApiError::invalid(
                 "create an administrator with `robust-ctl setup`, and import again",
             ));
@@ -282,24 +285,29 @@ impl Import<'_> {
         if item["password_hash"] == "" {
             item["password_hash"] = Value::Null;
         }
-        match access::password_hash(&item) {
-            Ok(hash) => {
-                let credential = hash.and_then(|hash| Credential::imported(&hash));
-                let is_default = item["password"] == "guest"
-                    || credential.is_some_and(|credential| credential.is_password(b"guest"));
-                // Skip the default login, which RabbitMQ accepts only from localhost.
-                if name == "guest" && is_default {
-                    return Ok(self.skip("guest has the default password, which everybody knows"));
-                }
-            }
+        let hash = match access::password_hash(&item) {
+            Ok(hash) => hash,
             Err(error) => {
                 // The user is still imported, without the unusable hash.
                 item["password_hash"] = Value::Null;
                 self.skip_reasons.push(format!("the password: {}", error.reason));
+                None
             }
-        }
+        };
 
-        access::put_user(self.admin, name, &item).await?;
+        // Skip the default login, which RabbitMQ accepts only from localhost.
+        let credential = hash.and_then(|hash| Credential::imported(&hash));
+        let has_default_password = item["password"] == "guest"
+            || credential.is_some_and(|credential| credential.is_password(b"guest"));
+        if name == "guest" && has_default_password {
+            return Ok(self.skip("guest has the default password, which everybody knows"));
+        }
+        self.store_user(name, &item).await
+    }
+
+    /// Stores a user and its limits, and reports it as imported.
+    async fn store_user(&mut self, name: &str, item: &Value) -> ApiResult<bool> {
+        access::put_user(self.admin, name, item).await?;
         self.limits(Owner::User, name, &item["limits"]).await;
         Ok(true)
     }

@@ -1,5 +1,8 @@
 //! Serves the lists that can be long without holding all their items as JSON values.
 //! The admin API filters, sorts and counts them.
+//!
+//! A list consists of one or more [`Part`]s, such as the default exchange and the other exchanges.
+//! A *source* is one part in one virtual host. A *window* has the positions of the requested page.
 
 use std::ops::Range;
 
@@ -130,25 +133,12 @@ pub(crate) async fn get(
     path: &[&str],
     query: Query<'_>,
 ) -> ApiResult<Option<Response>> {
-    let is_unfiltered_page = query.get("page").is_some() && query.get("name").is_none();
-    let parts: &[Part] = match path {
-        ["queues"] | ["queues", _] => &[Part::Queues],
-        ["exchanges"] | ["exchanges", _] => &[Part::DefaultExchange, Part::Exchanges],
-        ["bindings"] | ["bindings", _] if query.get("name").is_none() => {
-            &[Part::DefaultBindings, Part::Bindings]
-        }
-        ["users"] => &[Part::Users],
-        ["connections"] if is_unfiltered_page => &[Part::Connections],
-        ["channels"] if is_unfiltered_page => &[Part::Channels],
-        ["consumers"] if is_unfiltered_page => &[Part::Consumers],
-        _ => return Ok(None),
-    };
-
+    let Some(parts) = parts_of(path, query) else { return Ok(None) };
     let window = query.window()?;
     let Some(sort) = sort_parameter(path[0], query, window.as_ref()) else { return Ok(None) };
 
-    // A source is one part of the list in one virtual host.
     let vhosts = match path {
+        // Here the second segment names a variant of the list, and not a virtual host.
         ["queues", "detailed"] => admin.vhosts(None).await?,
         ["queues" | "exchanges" | "bindings", ..] => admin.vhosts(path.get(1).copied()).await?,
         _ => vec![GLOBAL.to_owned()],
@@ -162,6 +152,23 @@ pub(crate) async fn get(
         Some(window) => page(admin, &sources, query, &sort, window).await?.into(),
         None => whole(admin, &sources, query).await?,
     }))
+}
+
+/// Returns the parts of the list at a path, or `None` if this module does not serve the request.
+fn parts_of(path: &[&str], query: Query<'_>) -> Option<&'static [Part]> {
+    let is_unfiltered = query.get("name").is_none();
+    let is_unfiltered_page = is_unfiltered && query.get("page").is_some();
+    let parts: &[Part] = match path {
+        ["queues"] | ["queues", _] => &[Part::Queues],
+        ["exchanges"] | ["exchanges", _] => &[Part::DefaultExchange, Part::Exchanges],
+        ["bindings"] | ["bindings", _] if is_unfiltered => &[Part::DefaultBindings, Part::Bindings],
+        ["users"] => &[Part::Users],
+        ["connections"] if is_unfiltered_page => &[Part::Connections],
+        ["channels"] if is_unfiltered_page => &[Part::Channels],
+        ["consumers"] if is_unfiltered_page => &[Part::Consumers],
+        _ => return None,
+    };
+    Some(parts)
 }
 
 /// Returns all items of the sources as one JSON array, which is written one item at a time.
@@ -276,18 +283,18 @@ async fn read(
     let filter = regex.map(|regex| format!("&regex={}", encode(&regex))).unwrap_or_default();
     let list = format!("{}sort={}{filter}", part.path(), encode(sort));
 
-    let mut after = wanted.start;
+    let mut position = wanted.start;
     loop {
-        let missing = wanted.end - after;
+        let items_needed = wanted.end - position;
         // Even if no item is wanted, one call is needed for the counts.
-        let path = format!("{list}&after={after}&limit={}", missing.clamp(1, STEP));
+        let path = format!("{list}&after={position}&limit={}", items_needed.clamp(1, STEP));
         let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?)?;
-        items.extend(page.items.into_iter().take(missing));
+        items.extend(page.items.into_iter().take(items_needed));
         check_count(items.len())?;
 
         // The cursor of a sorted list is a position. The last page has none.
-        after = page.next.as_ref().and_then(|next| next.parse().ok()).unwrap_or(wanted.end);
-        if after >= wanted.end {
+        position = page.next.as_ref().and_then(|next| next.parse().ok()).unwrap_or(wanted.end);
+        if position >= wanted.end {
             return Ok(SortedPage { items, ..page });
         }
     }

@@ -26,7 +26,7 @@ pub(crate) async fn whoami(admin: Admin<'_>) -> ApiResult<Value> {
     })
 }
 
-/// The totals cover what the caller can see.
+/// Builds the response of `/overview`. Its totals cover the objects that the caller can see.
 pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     let ServerState { node, listeners, .. } = admin.0.state();
     let name = node_name(&node.name);
@@ -43,14 +43,14 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
         stats::add(&mut sum, totals.of(&vhost).await?);
     }
 
-    let open = match admin.can_describe("connections").await? {
+    let connections = match admin.can_describe("connections").await? {
         true => open_connections(admin, None).await?,
         false => Vec::new(),
     };
-    let channels = || open.iter().filter_map(|connection| connection.channels.as_ref());
+    let channels = || connections.iter().filter_map(|connection| connection.channels.as_ref());
     let object_totals = json!({
         "queues": sum.queues, "exchanges": topology::exchanges(admin, None).await?.len(),
-        "connections": open.len(), "channels": channels().map(|details| details.count).sum::<u64>(),
+        "connections": connections.len(), "channels": channels().map(|details| details.count).sum::<u64>(),
         "consumers": channels().map(|details| details.consumers).sum::<u64>(),
     });
 
@@ -70,13 +70,13 @@ pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
     let ServerState { node: local, not_ready, .. } = admin.0.state();
     let topology = local.topology.get().unwrap_or_default();
 
-    let view = |name: &String, is_online: bool| {
-        let base = json!({
+    let node_view = |name: &String, is_online: bool| {
+        let basic_fields = json!({
             "name": node_name(name), "type": "disc", "running": is_online, "partitions": [],
         });
         let reported =
             overview.nodes.iter().find(|node| node.name == *name && node.error.is_none());
-        let Some(node) = reported else { return base };
+        let Some(node) = reported else { return basic_fields };
 
         let blocked_by = if *name == local.name { not_ready } else { None };
         let has_alarm = |resource: &str, reasons: &[BlockedReason]| {
@@ -98,12 +98,12 @@ pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
             "rabbitmq_version": RABBITMQ_VERSION, "enabled_plugins": [], "run_queue": 0,
             "proc_total": 0,
         });
-        extended(base, figures)
+        extended(basic_fields, figures)
     };
 
-    let mut views = vec![view(&local.name, true)];
+    let mut views = vec![node_view(&local.name, true)];
     for other in topology.nodes.iter().filter(|other| other.name != local.name) {
-        views.push(view(&other.name, other.is_online));
+        views.push(node_view(&other.name, other.is_online));
     }
     Ok(views)
 }

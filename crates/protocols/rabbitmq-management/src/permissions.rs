@@ -175,7 +175,8 @@ pub(crate) async fn list(admin: Admin<'_>, selection: Selection<'_>) -> ApiResul
     Ok(users.iter().flat_map(|user| views(user, selection.is_topic, selection.vhost)).collect())
 }
 
-/// Replaces the selected grants of a user in a virtual host. Returns `true` if there were none.
+/// Replaces the selected grants of a user in a virtual host by `add`. Returns `true` if there were
+/// none. With an empty `add` this is a deletion, which fails if no grant is selected.
 async fn replace(
     target: Target<'_>,
     selects: impl Fn(&Grant) -> bool,

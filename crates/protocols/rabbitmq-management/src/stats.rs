@@ -47,7 +47,7 @@ pub(crate) fn view(stats: &MessageStats, subject: Subject) -> Value {
         insert("confirm", count("confirm"));
         insert("return_unroutable", count("return_unroutable"));
     }
-    // These events appear only once they have been counted.
+    // Apart from a channel's `return_unroutable` above, these appear only once they are counted.
     for event in ["drop_unroutable", "return_unroutable"] {
         if let Some(count) = stats.get(event) {
             insert(event, *count);

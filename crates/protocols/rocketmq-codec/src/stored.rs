@@ -50,6 +50,8 @@ impl PulledMessage<'_> {
     /// Appends the message.
     pub fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
+        // Java reads the one-byte length as signed. A longer topic needs two bytes, and the magic
+        // number says which form follows.
         let short_topic_length = i8::try_from(self.topic.len()).ok();
         let mut crc = flate2::Crc::new();
         crc.update(self.body);
@@ -70,6 +72,7 @@ impl PulledMessage<'_> {
             out.put_u32(address.port().into());
         }
         out.put_u32(self.retries);
+        // The offset of a prepared transaction is not used.
         out.put_u64(0);
 
         out.put_u32(length(self.body.len()));

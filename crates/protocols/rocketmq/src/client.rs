@@ -95,6 +95,21 @@ struct Login {
     verified: VecDeque<Signature>,
 }
 
+impl Login {
+    /// Returns `true` if the broker has already accepted these credentials on this connection.
+    /// Fails if it has accepted another key.
+    #[inline]
+    fn has_verified(&self, key: &Bytes, signature: Option<&Signature>) -> Result<bool> {
+        let Some(current_key) = &self.key else { return Ok(false) };
+        if current_key != key {
+            let message = "the connection has authenticated with other credentials; use one \
+                           connection for each access key";
+            return Err(Error::new(ErrorKind::Unauthenticated, message));
+        }
+        Ok(signature.is_none_or(|signature| self.verified.contains(signature)))
+    }
+}
+
 /// The state that the tasks of one connection share.
 #[derive(derive_more::Deref)]
 pub(crate) struct Client {
@@ -170,20 +185,12 @@ impl Client {
         signature: Option<Signature>,
         client_id: &[u8],
     ) -> Result<()> {
+        // Later requests must not overtake one that waits for its verification.
         let _order = self.login_order.lock().await;
         let key = signature.as_ref().map(|signature| signature.key.clone()).unwrap_or_default();
-        {
-            let login = lock(&self.login);
-            if login.key.as_ref().is_some_and(|current| *current != key) {
-                let message = "the connection has authenticated with other credentials; use one \
-                               connection for each access key";
-                return Err(Error::new(ErrorKind::Unauthenticated, message));
-            }
-            let is_verified = login.key.is_some()
-                && signature.as_ref().is_none_or(|signature| login.verified.contains(signature));
-            if is_verified {
-                return Ok(());
-            }
+        let is_verified = lock(&self.login).has_verified(&key, signature.as_ref())?;
+        if is_verified {
+            return Ok(());
         }
 
         // A signature travels in the form of an NKey login, with the signed content as the nonce.

@@ -1,5 +1,9 @@
 //! The coordinator: the settings, members, locks and committed offsets of consumer groups, the
 //! settings of topics, the index of open transactions, and the replies that connections wait for.
+//!
+//! Its durable state consists of key-value *rows*. A *classic* member divides the queues with the
+//! other members by itself. With *POP*, members share the queues and acknowledge single messages,
+//! which a *shared consumer* in the broker tracks.
 
 mod clients;
 mod locks;
@@ -409,6 +413,37 @@ impl GroupCoordinator {
         ok(&())
     }
 
+    /// Commits an offset, and notes the connection as the one that reads the queue.
+    fn commit_as_reader(&mut self, conn: ConnId, group: &str, queue: Queue, offset: u64) -> Answer {
+        let answer = self.commit(group, &queue, offset)?;
+        // The queue can still lack an offset, if the commit was ignored because of a reset.
+        if self.offset(group, &queue).is_some() {
+            self.clients.set_reader(conn, group, queue);
+        }
+        Ok(answer)
+    }
+
+    /// Answers whether the offset of a queue was reset, and clears that mark.
+    fn take_reset(&mut self, group: &str, queue: &Queue) -> Answer {
+        let was_reset = self.first_ignored_offset(group, queue).is_some();
+        self.rows.set(queue_key(RESET, group, queue), None);
+        ok(&was_reset)
+    }
+
+    /// Stores whether a group uses POP in a stream. An empty row means that it does.
+    fn set_pop(&mut self, group: &str, stream: &str, is_pop: bool) -> Answer {
+        self.ensure_group(group)?;
+        self.put_or_remove(stream_key(POP, group, stream), is_pop.then(Bytes::new))
+    }
+
+    /// Passes a frame to the connection that waits for `token`. Answers whether there is one.
+    fn relay_answer(&mut self, token: u128, frame: Frame, out: &mut Effects) -> Answer {
+        let Some(receiver) = self.replies.receiver(token) else { return ok(&false) };
+        self.forward(receiver, frame, |frame| Event::Answer { token, frame }, out)?;
+        self.replies.remove(token);
+        ok(&true)
+    }
+
     /// Executes a command. An arm that does not return its own answer gives the empty one.
     fn execute(
         &mut self,
@@ -418,6 +453,7 @@ impl GroupCoordinator {
         command: Command,
         out: &mut Effects,
     ) -> Answer {
+        // An answer that depends on stored rows must wait for the earlier writes.
         out.reads_rows = reads_rows(&command);
         match command {
             Command::Open { stream } => return self.open(group, stream),
@@ -431,31 +467,19 @@ impl GroupCoordinator {
             Command::Producers => return ok(&self.clients.producers(&format!("group:{group} "))),
 
             Command::Commit(queue, offset) => {
-                let answer = self.commit(group, &queue, offset)?;
-                if self.offset(group, &queue).is_some() {
-                    self.clients.set_reader(conn, group, queue);
-                }
-                return Ok(answer);
+                return self.commit_as_reader(conn, group, queue, offset);
             }
             Command::Offset(queue) => return ok(&self.offset(group, &queue)),
             Command::Reset(offsets) => return self.reset(group, &offsets, out),
-            // Answers whether the offset was reset, and clears that mark.
-            Command::TakeReset(queue) => {
-                let was_reset = self.first_ignored_offset(group, &queue).is_some();
-                self.rows.set(queue_key(RESET, group, &queue), None);
-                return ok(&was_reset);
-            }
+            Command::TakeReset(queue) => return self.take_reset(group, &queue),
             Command::Release(queue, offset) => self.release(group, &queue, offset),
 
-            Command::SetPop { stream, is_pop } => {
-                self.ensure_group(group)?;
-                let row = is_pop.then(Bytes::new);
-                return self.put_or_remove(stream_key(POP, group, &stream), row);
-            }
+            Command::SetPop { stream, is_pop } => return self.set_pop(group, &stream, is_pop),
             Command::IsPop { stream } => {
                 return ok(&self.rows.get(&stream_key(POP, group, &stream)).is_some());
             }
 
+            // These record and report the numbers of delivered messages.
             Command::Count { stream, messages } => {
                 self.settings(group).ok_or(Rejection::NotFound)?;
                 self.check_memory_for(RATE_ENTRIES)?;
@@ -473,6 +497,8 @@ impl GroupCoordinator {
             }
             Command::Topics { stream } => return self.topics(stream.as_deref()),
 
+            // These relay a frame between two connections. `token` pairs an answer with the
+            // connection that waits for it, and `false` means that the receiver is missing.
             Command::Expect { token, wait_ms } => self.expect_answer(now, conn, token, wait_ms)?,
             Command::Ask { client, token, wait_ms, frame } => {
                 let member = self.clients.classic(group).find(|(id, _)| *id == client);
@@ -480,12 +506,7 @@ impl GroupCoordinator {
                 self.expect_answer(now, conn, token, wait_ms)?;
                 return self.forward(member, frame, |frame| Event::Question { token, frame }, out);
             }
-            Command::Answer { token, frame } => {
-                let Some(receiver) = self.replies.receiver(token) else { return ok(&false) };
-                self.forward(receiver, frame, |frame| Event::Answer { token, frame }, out)?;
-                self.replies.remove(token);
-                return ok(&true);
-            }
+            Command::Answer { token, frame } => return self.relay_answer(token, frame, out),
 
             Command::Lock { client, queues } => {
                 self.check_memory_for(self.locks.unlocked(group, &queues))?;
@@ -497,6 +518,7 @@ impl GroupCoordinator {
             Command::Describe => return ok(&self.state(group)?),
             Command::Delete => return self.delete(group),
 
+            // These track the open transactions, and the producers that can tell their outcomes.
             Command::Produce { owner, is_active: true, details } => {
                 return self.add_producer(conn, owner, details);
             }
@@ -564,6 +586,8 @@ impl Coordinator for GroupCoordinator {
         self.replies.expire(conn, i64::MAX);
     }
 
+    /// Removes the rates, the readers and the rows of deleted streams, including their open
+    /// transactions.
     fn on_streams_deleted(&mut self, _: Now, streams: &[Bytes], out: &mut Effects) {
         let is_deleted = |stream: &[u8]| streams.iter().any(|deleted| deleted == stream);
         self.rates.remove(|_, stream| is_deleted(stream.as_bytes()));
@@ -615,6 +639,7 @@ impl Coordinator for GroupCoordinator {
                 debug_assert!(false, "only open transactions are due");
                 continue;
             };
+            // The number of checks selects the producer, so that each check asks the next one.
             let Some((conn, has_room)) = self.clients.producer(&transaction.owner, *checks) else {
                 // No producer is connected. Set the transaction aside until `add_producer` makes it
                 // due again.
@@ -679,301 +704,4 @@ impl Coordinator for GroupCoordinator {
 }
 
 #[cfg(test)]
-mod tests {
-    use broker_api::RequestId;
-
-    use super::*;
-
-    struct Fixture(GroupCoordinator, Now);
-
-    impl Fixture {
-        fn new() -> Self {
-            Self(GroupCoordinator::default(), Now { instant: Instant::now(), unix_ms: 0 })
-        }
-
-        /// Returns the answers that a command of a connection causes.
-        fn send(&mut self, slot: u32, command: &Command) -> Vec<Bytes> {
-            let conn = ConnId { worker: 0, slot, generation: 0 };
-            let from = Requester { conn, request_id: RequestId(0) };
-            let mut out = Effects::default();
-            self.0.on_command(self.1, from, "g".into(), json(command), &mut out);
-            out.replies.into_iter().map(|(_, answer)| answer).collect()
-        }
-
-        fn advance(&mut self, ms: u32) -> usize {
-            self.1 = Now {
-                instant: self.1.instant + Duration::from_millis(ms.into()),
-                unix_ms: self.1.unix_ms + i64::from(ms),
-            };
-            let mut out = Effects::default();
-            self.0.on_timeout(self.1, &mut out);
-            out.replies.len()
-        }
-    }
-
-    #[test]
-    fn offset_is_restored_when_its_write_is_refused() {
-        let mut fixture = Fixture::new();
-        let queue = Queue::new(b"s", 0);
-        fixture.send(0, &Command::Commit(queue.clone(), 2));
-        fixture.0.revert(fixture.1, &offset_key("g", &queue), Some(&1_u64.to_be_bytes()[..]));
-        assert_eq!(fixture.send(0, &Command::Offset(queue)), [r#"{"Ok":1}"#]);
-    }
-
-    #[test]
-    fn old_commit_is_ignored_for_a_while_after_a_shared_consumer_has_taken_a_reset() {
-        let mut fixture = Fixture::new();
-        let queue = Queue::new(b"s", 0);
-        let commit = Command::Commit(queue.clone(), 8);
-        fixture.send(0, &commit);
-        fixture.send(0, &Command::Reset(vec![(queue.clone(), 0)]));
-        fixture.send(0, &Command::Release(queue, 0));
-        assert_eq!(fixture.send(0, &commit), [r#"{"Ok":false}"#]);
-        fixture.advance(u32::try_from(RECONNECT_MS).unwrap());
-        assert_eq!(fixture.send(0, &commit), [r#"{"Ok":true}"#]);
-    }
-
-    #[test]
-    fn memory_is_released_when_connections_with_details_and_frames_end() {
-        let mut fixture = Fixture::new();
-        fixture.send(0, &Command::Open { stream: None });
-        let before = fixture.0.memory_bytes();
-        let client = "a".to_owned();
-        let details = Some(ClientDetails::default());
-        let (remark, fields, body) = Default::default();
-        let frame = Frame { code: 307, remark, fields, body };
-        let owner = client.clone();
-        fixture.send(0, &Command::Produce { owner, is_active: true, details: details.clone() });
-        fixture.send(0, &Command::Join { client: client.clone(), rebalances: true, details });
-        let ask = Command::Ask { client, token: u128::MAX, wait_ms: 1, frame };
-        assert_eq!(fixture.send(1, &ask), [r#"{"Ok":true}"#]);
-        for slot in [0, 1] {
-            let conn = ConnId { worker: 0, slot, generation: 0 };
-            fixture.0.on_disconnect(fixture.1, conn, &mut Effects::default());
-        }
-        assert_eq!(fixture.0.memory_bytes(), before);
-    }
-
-    #[test]
-    fn lock_excludes_other_clients_until_it_expires() {
-        let mut fixture = Fixture::new();
-        let lock = |client: &str| Command::Lock {
-            client: client.to_owned(),
-            queues: vec![Queue::new(b"s", 0)],
-        };
-        let granted = fixture.send(0, &lock("a"));
-        assert_eq!(fixture.send(1, &lock("b")), [r#"{"Ok":[]}"#]);
-        fixture.advance(60_000);
-        assert_eq!(fixture.send(1, &lock("b")), granted);
-    }
-
-    #[test]
-    fn lock_is_restored_from_its_row_and_survives_a_refused_write() {
-        let lock = |client: &str| Command::Lock {
-            client: client.to_owned(),
-            queues: vec![Queue::new(b"s", 0)],
-        };
-        let mut old = Fixture::new();
-        let mut new = Fixture::new();
-        let mut out = Effects::default();
-        let conn = ConnId { worker: 0, slot: 0, generation: 0 };
-        old.0.execute(old.1, conn, "g", lock("a"), &mut out).unwrap();
-        for (key, row) in out.best_effort_rows {
-            old.0.revert(old.1, &key, None);
-            new.0.restore(&key, &row.unwrap());
-        }
-        for fixture in [&mut old, &mut new] {
-            assert_eq!(fixture.send(1, &lock("b")), [r#"{"Ok":[]}"#]);
-        }
-    }
-
-    #[test]
-    fn owner_with_many_open_transactions_does_not_block_another() {
-        let mut fixture = Fixture::new();
-        fixture.0.set_available_memory(TRANSACTION_BYTES);
-        for (id, owner, is_accepted) in
-            [(1, "a", true), (2, "a", true), (3, "a", false), (4, "b", true)]
-        {
-            let topic = "t".to_owned();
-            let queue = Queue::new(b"t", 0);
-            let owner = owner.to_owned();
-            let begin = Command::Begin(
-                id,
-                Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
-            );
-            assert_eq!(fixture.send(0, &begin) == [r#"{"Ok":null}"#], is_accepted, "{id}");
-        }
-    }
-
-    #[test]
-    fn transaction_is_checked_only_by_its_owner() {
-        let mut fixture = Fixture::new();
-        let topic = "t".to_owned();
-        let queue = Queue::new(b"t", 0);
-        let owner = "ada".to_owned();
-        fixture.send(
-            0,
-            &Command::Begin(
-                7,
-                Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
-            ),
-        );
-        for (slot, owner, checks) in [(1, "eve", 0), (2, "ada", 1)] {
-            fixture.send(
-                slot,
-                &Command::Produce { owner: owner.to_owned(), is_active: true, details: None },
-            );
-            assert!(fixture.send(slot, &Command::Poll).is_empty());
-            assert_eq!(fixture.advance(10), checks, "{owner}");
-        }
-        fixture.send(0, &Command::Forget(7));
-        assert_eq!(fixture.0.deadline(), None);
-    }
-
-    fn queue() -> Queue {
-        Queue::new(b"s", 0)
-    }
-
-    fn join(client: &str) -> Command {
-        Command::Join { client: client.to_owned(), rebalances: true, details: None }
-    }
-
-    fn produce() -> Command {
-        Command::Produce { owner: "a".to_owned(), is_active: true, details: None }
-    }
-
-    fn begin(id: u64) -> Command {
-        let open = Transaction {
-            topic: "s".to_owned(),
-            queue: queue(),
-            owner: "a".to_owned(),
-            due_ms: 10,
-            is_committed: false,
-        };
-        Command::Begin(id, open)
-    }
-
-    /// Returns a command for each kind of state that a group has in a stream.
-    fn uses_of_a_stream() -> [Command; 5] {
-        [
-            Command::Open { stream: Some("s".to_owned()) },
-            Command::Commit(queue(), 2),
-            Command::Reset(vec![(queue(), 1)]),
-            Command::SetPop { stream: "s".to_owned(), is_pop: true },
-            Command::Count { stream: "s".to_owned(), messages: 1 },
-        ]
-    }
-
-    #[test]
-    fn new_state_is_refused_when_no_memory_is_left() {
-        let mut fixture = Fixture::new();
-        let lock = |queue| Command::Lock { client: "a".to_owned(), queues: vec![queue] };
-        let existing =
-            [join("a"), lock(Queue::new(b"t", 0)), Command::Commit(Queue::new(b"t", 0), 1)];
-        let answers = existing.each_ref().map(|command| fixture.send(0, command));
-
-        fixture.0.set_available_memory(0);
-        assert_eq!(existing.map(|command| fixture.send(0, &command)), answers);
-        let new = [
-            join("b"),
-            produce(),
-            begin(1),
-            lock(queue()),
-            Command::Expect { token: 1, wait_ms: 1 },
-        ];
-        for command in new.iter().chain(&uses_of_a_stream()) {
-            assert_eq!(fixture.send(0, command), [r#"{"Err":"Limit"}"#], "{command:?}");
-        }
-    }
-
-    #[test]
-    fn deleted_group_leaves_no_state() {
-        let mut fixture = Fixture::new();
-        for command in uses_of_a_stream().iter().chain(&[Command::Delete]) {
-            fixture.send(0, command);
-        }
-        assert_eq!(fixture.0.memory_bytes(), 0);
-    }
-
-    #[test]
-    fn deleted_stream_leaves_no_state() {
-        let mut fixture = Fixture::new();
-        fixture.send(0, &join("a"));
-        fixture.send(0, &Command::Poll);
-        let before = fixture.0.memory_bytes();
-        for command in uses_of_a_stream().iter().chain(&[begin(1), Command::Poll]) {
-            fixture.send(0, command);
-        }
-
-        fixture.0.on_streams_deleted(fixture.1, &["s".into()], &mut Effects::default());
-        assert_eq!(fixture.0.memory_bytes(), before);
-        assert!(fixture.0.deadline().is_none() && fixture.0.open_counts.is_empty());
-    }
-
-    #[test]
-    fn offset_is_released_unless_it_has_changed_or_members_still_commit() {
-        for (is_pop, released, rest) in [(true, 2, 0), (true, 1, 1), (false, 2, 1)] {
-            let mut fixture = Fixture::new();
-            fixture.send(0, &join("a"));
-            fixture.send(0, &Command::SetPop { stream: "s".to_owned(), is_pop });
-            fixture.send(0, &Command::Commit(queue(), 2));
-            fixture.send(0, &Command::Release(queue(), released));
-            assert_eq!(fixture.0.group_offsets().count(), rest);
-        }
-    }
-
-    #[test]
-    fn queue_is_shown_for_the_member_that_has_committed_last() {
-        let mut fixture = Fixture::new();
-        fixture.send(0, &join("a"));
-        fixture.send(1, &join("b"));
-        // The third connection is a tool, which is not a member.
-        for slot in 0..3 {
-            fixture.send(slot, &Command::Commit(queue(), 1));
-        }
-
-        let members = fixture.0.members(MemberFilter::Group(b"g"));
-        let shown = members.iter().map(|(_, member)| (&*member.client, member.assignment.len()));
-        assert_eq!(shown.collect::<Vec<_>>(), [("a", 0), ("b", 1)]);
-    }
-
-    #[test]
-    fn check_is_postponed_by_a_second_while_its_producer_has_256_waiting() {
-        let mut fixture = Fixture::new();
-        fixture.send(0, &produce());
-        for id in 0..=256 {
-            fixture.send(0, &begin(id));
-        }
-        fixture.advance(10);
-        fixture.advance(0);
-
-        assert_eq!(fixture.send(0, &Command::Poll).len(), 1);
-        assert!(fixture.send(0, &Command::Poll).is_empty());
-        assert_eq!([fixture.advance(999), fixture.advance(1)], [0, 1]);
-    }
-
-    #[test]
-    fn expired_locks_are_removed() {
-        let mut fixture = Fixture::new();
-        fixture.send(0, &Command::Lock { client: "a".to_owned(), queues: vec![queue()] });
-        fixture.advance(60_000);
-        fixture.send(0, &Command::Lock { client: "a".to_owned(), queues: Vec::new() });
-        assert_eq!(fixture.0.memory_bytes(), 0);
-    }
-
-    #[test]
-    fn only_settings_and_resets_are_audited() {
-        let settings = TopicSettings::default();
-        for (command, action) in [
-            (Command::Configure(RocketMqGroupSpec::default(), None), Some("alter group g")),
-            (Command::Reset(Vec::new()), Some("reset group g")),
-            (Command::ConfigureTopic { stream: "s".to_owned(), settings }, Some("alter stream s")),
-            (Command::Commit(queue(), 1), None),
-        ] {
-            assert_eq!(
-                audited_change("g", &command).map(|change| change.action).as_deref(),
-                action
-            );
-        }
-    }
-}
+mod tests;

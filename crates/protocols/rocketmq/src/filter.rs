@@ -148,33 +148,47 @@ impl MessageFilter {
 /// property can have a name such as `order` or `date`.
 fn tokenize(expression: &str) -> Result<Vec<Token>> {
     let tokens = Tokenizer::new(&AnsiDialect {}, expression).tokenize().map_err(invalid)?;
-    let mut accepted = Vec::new();
-    let mut operators = 0;
-    let mut depth = 0_usize;
     let mut tokens =
         tokens.into_iter().filter(|token| !matches!(token, Token::Whitespace(_))).peekable();
 
-    while let Some(mut token) = tokens.next() {
-        // A text search is passed to the parser as `LIKE`, with its initial before the argument.
-        // For example, `CONTAINS 'abc'` becomes `LIKE 'Cabc'`, which `Condition::search` reads.
-        if let Token::Word(word) = &token
-            && let Some(search) = SEARCHES.iter().find(|name| word.value.eq_ignore_ascii_case(name))
-            && let Some(Token::SingleQuotedString(text)) = tokens.peek_mut()
-        {
-            text.insert_str(0, &search[..1]);
-            accepted.push(Token::make_keyword("LIKE"));
-            token = tokens.next().unwrap_or(Token::EOF);
-            operators += 1;
-        }
+    let mut rewritten = Vec::new();
+    while let Some(token) = tokens.next() {
+        let Token::Word(word) = &token else {
+            rewritten.push(token);
+            continue;
+        };
 
+        if let Some(search) = SEARCHES.iter().find(|name| word.value.eq_ignore_ascii_case(name))
+            && let Some(Token::SingleQuotedString(argument)) = tokens.peek_mut()
+        {
+            // A text search is passed to the parser as `LIKE`, with its initial before the
+            // argument: `CONTAINS 'abc'` becomes `LIKE 'Cabc'`, which `Condition::search` reads.
+            argument.insert_str(0, &search[..1]);
+            rewritten.push(Token::make_keyword("LIKE"));
+        } else if is_keyword(&word.value) {
+            rewritten.push(token);
+        } else {
+            rewritten.push(Token::make_word(&word.value, Some('"')));
+        }
+    }
+
+    check_tokens(&rewritten)?;
+    Ok(rewritten)
+}
+
+fn is_keyword(word: &str) -> bool {
+    KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword))
+}
+
+/// Rejects an expression with an unsupported token, too many operators or too deep a nesting.
+fn check_tokens(tokens: &[Token]) -> Result<()> {
+    let mut operators = 0;
+    let mut depth = 0_usize;
+    for token in tokens {
         #[expect(clippy::wildcard_enum_match_arm, reason = "SQL has many other tokens")]
-        match &token {
-            Token::Word(word)
-                if !KEYWORDS.iter().any(|keyword| word.value.eq_ignore_ascii_case(keyword)) =>
-            {
-                accepted.push(Token::make_word(&word.value, Some('"')));
-                continue;
-            }
+        match token {
+            // This is the name of a property, which `tokenize` has quoted.
+            Token::Word(word) if word.quote_style.is_some() && !is_keyword(&word.value) => {}
             Token::Number(..) | Token::SingleQuotedString(_) | Token::Comma => {}
             Token::LParen => depth += 1,
             Token::RParen => depth = depth.saturating_sub(1),
@@ -194,9 +208,8 @@ fn tokenize(expression: &str) -> Result<Vec<Token>> {
                 "it has more than {OPERATORS_MAX} operators or {PARENTHESES_MAX} levels of parentheses"
             )));
         }
-        accepted.push(token);
     }
-    Ok(accepted)
+    Ok(())
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "SQL has many other expressions")]
@@ -321,6 +334,7 @@ impl Condition {
             return Err(expected());
         };
 
+        // A property is compared as the type of the constant, so each type has its own sorted list.
         let mut by_type = BTreeMap::<&str, Vec<Operand>>::new();
         for item in list {
             let item = Operand::of(item)?;
@@ -361,24 +375,30 @@ impl Condition {
             Self::IsNull(operand) => {
                 Some(matches!(operand, Operand::Property(_)) && operand.text(message).is_none())
             }
-            Self::In(property, lists) => {
-                let order = |item: &Operand| item.compare(property, message);
-                let search = |items: &Vec<Operand>| {
-                    // The result is unknown if the property does not have the type of this list.
-                    order(items.first()?)?;
-                    let found =
-                        items.binary_search_by(|item| order(item).unwrap_or(Ordering::Less));
-                    Some(found.is_ok())
-                };
-                // The maximum is `true` if any list has the value, and `None` if all are unknown.
-                lists.iter().filter_map(search).max()
-            }
+            Self::In(property, lists) => Self::is_in_lists(property, lists, message),
             // As in Apache RocketMQ, a missing property or an empty argument gives `false`.
             Self::Search(operand, test, part) => {
                 Some(!part.is_empty() && operand.text(message).is_some_and(|text| test(text, part)))
             }
             Self::Compare(left, test, right) => left.compare(right, message).map(test),
         }
+    }
+
+    /// Evaluates `IN`. `lists` has one sorted list of constants for each type. The result is
+    /// unknown if the property is comparable with none of these types.
+    #[inline]
+    fn is_in_lists(property: &Operand, lists: &[Vec<Operand>], message: &Message) -> Option<bool> {
+        let order = |item: &Operand| item.compare(property, message);
+        let mut is_comparable = false;
+        let mut is_found = false;
+        for items in lists {
+            if items.first().and_then(order).is_some() {
+                is_comparable = true;
+                is_found |=
+                    items.binary_search_by(|item| order(item).unwrap_or(Ordering::Less)).is_ok();
+            }
+        }
+        is_comparable.then_some(is_found)
     }
 }
 

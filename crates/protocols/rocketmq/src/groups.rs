@@ -261,8 +261,8 @@ pub async fn delete(broker: &impl BrokerConnection, group: &str) -> Result<(), E
     Ok(())
 }
 
-/// Applies an operation to a group's consumer in each queue. Returns the replies and the error that
-/// has ended the loop, which is `NotFound` after the last queue.
+/// Applies an operation to a group's consumer in queue 0, 1 and so on, until one fails. Returns the
+/// replies and that error. `NotFound` is the normal end: the stream has no further queue.
 async fn in_each_queue<T>(
     broker: &impl BrokerConnection,
     group: &str,

@@ -1,5 +1,8 @@
 //! Consumption with an invisibility time and individual acknowledgements, which RocketMQ calls POP.
 //! A group has one shared consumer in each queue of a topic.
+//!
+//! A *shared consumer* is the broker's record of the delivered and acknowledged messages. It
+//! delivers a message again after its *acknowledgement wait*, which acts as the invisibility time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -168,7 +171,6 @@ async fn put_consumer(
     is_fifo: bool,
 ) -> Result<u64> {
     let name = consumer(pop.group, topic, queue);
-    let max_pending = is_fifo.then_some(FIFO_PENDING_MAX);
     let mut last_error = RequestError::Exists;
 
     // Try twice, because another client can create the consumer between the lookup and the
@@ -177,6 +179,7 @@ async fn put_consumer(
         let status = find_consumer(client, pop, topic, &name).await?;
         let group_queue = GroupQueue { client, group: pop.group, topic, queue };
         let committed = group_queue.committed().await?;
+        // Members that pull commit offsets instead. If theirs is ahead, move the consumer there.
         if let Some(status) = &status
             && let Some(committed) = committed
         {
@@ -184,31 +187,20 @@ async fn put_consumer(
         }
 
         // An existing consumer keeps its start and its acknowledgement wait.
-        let old = status.map(|status| status.config);
-        let start = match (&old, committed) {
-            (Some(old), _) => old.start,
+        let existing = status.map(|status| status.config);
+        let start = match (&existing, committed) {
+            (Some(existing), _) => existing.start,
             (None, Some(offset)) => ConsumerStart::Offset(offset),
             (None, None) => ConsumerStart::First,
         };
-        let old_wait_ms = old.as_ref().and_then(|old| old.ack_wait_ms.first().copied());
-        let wait_ms = old_wait_ms.or(pop.invisible_ms).unwrap_or(LEASE_MS);
-        let config = ConsumerConfig {
-            start,
-            ack_wait_ms: vec![wait_ms],
-            max_pending,
-            is_ordered_by_key: is_fifo,
-            mode: DeliveryMode::Pull(PullConfig {
-                max_waiting: WAITING_PULLS_MAX,
-                ..PullConfig::default()
-            }),
-            is_stored: true,
-            metadata: METADATA.into(),
-            ..ConsumerConfig::default()
-        };
+        let existing_wait_ms =
+            existing.as_ref().and_then(|existing| existing.ack_wait_ms.first().copied());
+        let wait_ms = existing_wait_ms.or(pop.invisible_ms).unwrap_or(LEASE_MS);
+        let config = consumer_config(start, wait_ms, is_fifo);
 
         // Only a change of the group's FIFO setting, which `max_pending` shows, needs an update.
-        let mode = match old {
-            Some(old) if old.max_pending == max_pending => return Ok(wait_ms),
+        let mode = match existing {
+            Some(existing) if existing.max_pending == config.max_pending => return Ok(wait_ms),
             Some(_) => PutMode::Update,
             None => PutMode::Create,
         };
@@ -218,6 +210,23 @@ async fn put_consumer(
         }
     }
     Err(failed(client, pop.group, topic, &last_error))
+}
+
+/// Returns the settings of a group's shared consumer.
+fn consumer_config(start: ConsumerStart, ack_wait_ms: u64, is_fifo: bool) -> ConsumerConfig {
+    ConsumerConfig {
+        start,
+        ack_wait_ms: vec![ack_wait_ms],
+        max_pending: is_fifo.then_some(FIFO_PENDING_MAX),
+        is_ordered_by_key: is_fifo,
+        mode: DeliveryMode::Pull(PullConfig {
+            max_waiting: WAITING_PULLS_MAX,
+            ..PullConfig::default()
+        }),
+        is_stored: true,
+        metadata: METADATA.into(),
+        ..ConsumerConfig::default()
+    }
 }
 
 /// Returns the status of the group's consumer if it exists. Fails if another protocol owns it.
@@ -250,10 +259,12 @@ pub(crate) async fn pop(client: &Arc<Client>, pop: &Pop<'_>) -> Result<Vec<Poppe
     let mut scan_start = pop.queue % queues;
 
     loop {
-        let taken = if !pop.reads_other_queues || queues == 1 {
-            let queue = if pop.reads_other_queues { scan_start } else { pop.queue };
-            let queue = group.topic.queue(queue.into())?;
+        let taken = if !pop.reads_other_queues {
+            let queue = group.topic.queue(pop.queue.into())?;
             take(client, pop, &group, queue, remaining()).await?
+        } else if queues == 1 {
+            let only_queue = group.topic.queue(0)?;
+            take(client, pop, &group, only_queue, remaining()).await?
         } else {
             // After a wait, the next scan starts at the queue that has messages.
             scan_or_wait(client, pop, &group, &mut scan_start).await?
@@ -308,6 +319,9 @@ async fn scan(client: &Arc<Client>, pop: &Pop<'_>, group: &PopGroup, first: u32)
 }
 
 /// Takes messages from one queue, and waits up to `wait` for the first one.
+///
+/// Messages that fail the filter are acknowledged, and those without retries left become dead
+/// letters. Both count as skipped. The others are returned, and become invisible to the group.
 async fn take(
     client: &Arc<Client>,
     pop: &Pop<'_>,
@@ -320,35 +334,27 @@ async fn take(
     let deliveries_max = group.settings.max_retries + 1;
 
     // The reply only accepts the pull. The records arrive separately, in the connection's inbox.
-    let mut output = client.inbox.open(client).await?;
-    let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).ok().filter(|ms| *ms > 0);
-    let request = PullRequest {
-        wait_ms,
-        bytes: pop.bytes_max,
-        // The pull waits only for its first record, and not for a full batch.
-        no_wait: true,
-        delivery_limit: Some(deliveries_max),
-        ..PullRequest::new(output.to.clone(), pop.messages_max.into())
-    };
+    let mut inbox = client.inbox.open(client).await?;
+    let request = pull_request(pop, inbox.to.clone(), wait, deliveries_max);
     let accepted =
         client.call(consumer_request(name.clone(), ConsumerOperation::Pull(request))).await;
     accepted.map_err(|error| failed(client, &group.name, topic, &error))?;
-    output.set_accepted();
+    inbox.set_accepted();
 
     let mut receive_deadline = client.now().instant + wait + END_GRACE;
     let mut taken = Taken::default();
     let mut out_of_retries = Vec::new();
-    let settle = |offset, outcome| settle_oneway(client, name.clone(), offset, outcome);
     let mut is_next_too_large = false;
     for _ in 0..pop.messages_max {
-        let Some(Some(message)) = client.until(receive_deadline, output.messages.recv()).await
-        else {
+        let received = client.until(receive_deadline, inbox.messages.recv()).await;
+        let Some(message) = received.flatten() else { break };
+        let event = message.envelope.as_ref().map(|envelope| &envelope.output);
+        let Some(ConsumerOutput::Record(record)) = event else {
+            // The pull has ended before the batch is full.
+            is_next_too_large =
+                matches!(event, Some(ConsumerOutput::PullEnded { reason: PullEnd::TooLarge, .. }));
             break;
         };
-        let event = message.envelope.as_ref().map(|envelope| &envelope.output);
-        is_next_too_large =
-            matches!(event, Some(ConsumerOutput::PullEnded { reason: PullEnd::TooLarge, .. }));
-        let Some(ConsumerOutput::Record(record)) = event else { break };
 
         let now = client.now();
         let offset = record.offset;
@@ -358,10 +364,11 @@ async fn take(
         let stored = StoredMessage::of(&topic.stream, queue, offset, &message.record);
         if !pop.filter.matches(&stored.message) {
             client.shared.count(Counter::Filtered);
-            settle(offset, AckOutcome::Processed);
+            settle_oneway(client, name.clone(), offset, AckOutcome::Processed);
             taken.has_skipped = true;
         } else if record.deliveries > deliveries_max {
             out_of_retries.push(stored);
+            taken.has_skipped = true;
         } else {
             let expires_ms = start_invisibility(client, pop, group, &name, offset, now.unix_ms);
             if record.deliveries > 1 {
@@ -372,8 +379,7 @@ async fn take(
             taken.messages.push(Popped { stored, attempt: record.deliveries, receipt, _charge });
         }
     }
-    drop(output);
-    taken.has_skipped |= !out_of_retries.is_empty();
+    drop(inbox);
 
     // A message above the size limit would block the queue, so it is taken alone.
     if is_next_too_large && taken.messages.is_empty() && !taken.has_skipped {
@@ -383,11 +389,29 @@ async fn take(
 
     move_to_dead_letters(client, group, &name, out_of_retries).await;
 
-    let lasts_while_connected = pop.invisible_ms.is_none();
-    if lasts_while_connected {
+    // A request without an invisibility time hides its messages while the client is connected.
+    if pop.invisible_ms.is_none() {
         keep_invisible(client, &name, &taken.messages);
     }
     Ok(taken)
+}
+
+/// Returns the pull that sends the messages for a request to an inbox.
+#[inline]
+fn pull_request(
+    pop: &Pop<'_>,
+    inbox: broker_api::Inbox,
+    wait: Duration,
+    deliveries_max: u32,
+) -> PullRequest {
+    PullRequest {
+        wait_ms: u64::try_from(wait.as_micros().div_ceil(1000)).ok().filter(|ms| *ms > 0),
+        bytes: pop.bytes_max,
+        // The pull waits only for its first record, and not for a full batch.
+        no_wait: true,
+        delivery_limit: Some(deliveries_max),
+        ..PullRequest::new(inbox, pop.messages_max.into())
+    }
 }
 
 /// Applies the requested invisibility time to a delivered message. Returns the Unix time in

@@ -133,14 +133,30 @@ impl<B: BrokerConnection> GroupQueue<'_, B> {
 }
 
 impl GroupQueue<'_> {
-    /// Stores the offset of the group. The client must be able to read the whole topic. A member
-    /// repeats its offset every few seconds, which does not move the other consumers back.
+    /// Stores the offset of the group, and moves its shared consumer there if necessary. The client
+    /// must be able to read the whole topic.
     pub(crate) async fn commit(&self, offset: u64, committer: Committer) -> Result<()> {
-        let Self { client, group, topic, queue } = *self;
+        self.check_commit(offset).await?;
+        let moves_shared = self.should_move_shared(offset, committer).await?;
+
+        // The coordinator ignores commits until a consumer has learned of a reset.
+        let commit = Command::Commit(self.key(), offset);
+        let is_stored: bool =
+            commands::for_group(self.client.broker(), self.group, &commit).await?;
+        if is_stored && moves_shared {
+            self.move_shared_after_commit(offset).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the client can read the whole topic, and that the queue reaches `offset`.
+    async fn check_commit(&self, offset: u64) -> Result<()> {
+        let Self { client, topic, queue, .. } = *self;
         let ((), tail) = tokio::try_join!(
             pull::authorize_all_messages(client, topic),
             pull::tail(client, topic, StartPosition::Next),
         )?;
+
         let ends = tail.next_offsets;
         let end = ends.iter().find(|end| end.partition == queue).map_or(0, |end| end.offset);
         if offset > end {
@@ -150,28 +166,12 @@ impl GroupQueue<'_> {
             );
             return Err(Error::invalid(Argument::Other, message));
         }
+        Ok(())
+    }
 
-        // The shared consumer follows a commit in both directions, except that a member's
-        // repetition of the stored offset does not move it back.
-        let shared = self.shared().await?;
-        let moves_shared = match &shared {
-            Some(status) if offset < first_unsettled(status) => {
-                let is_repeated =
-                    committer == Committer::Member && self.committed().await? == Some(offset);
-                !is_repeated
-            }
-            Some(status) => is_passed(status, offset),
-            None => false,
-        };
-
-        let commit = Command::Commit(self.key(), offset);
-        let is_stored: bool = commands::for_group(client.broker(), group, &commit).await?;
-        // Leave the shared consumer alone if the coordinator has ignored the commit, which it does
-        // until a consumer has learned of a reset.
-        if !is_stored || !moves_shared {
-            return Ok(());
-        }
-        // Also leave it alone if another request has stored a different offset in the meantime.
+    /// Moves the shared consumer to an offset that was just committed, unless another request has
+    /// stored a different one since.
+    async fn move_shared_after_commit(&self, offset: u64) -> Result<()> {
         let is_superseded = self.committed().await?.is_some_and(|stored| stored != offset);
         if is_superseded {
             return Ok(());
@@ -184,6 +184,19 @@ impl GroupQueue<'_> {
             Some(stored) if stored < offset => self.move_shared(stored).await,
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Returns `true` if the group has a shared consumer that must follow a commit of `offset`.
+    async fn should_move_shared(&self, offset: u64, committer: Committer) -> Result<bool> {
+        let Some(status) = self.shared().await? else { return Ok(false) };
+        if offset >= first_unsettled(&status) {
+            return Ok(is_passed(&status, offset));
+        }
+
+        // The commit is behind the consumer. A member repeats its stored offset every few seconds,
+        // and such a repetition must not move the consumer back.
+        let is_repeated = committer == Committer::Member && self.committed().await? == Some(offset);
+        Ok(!is_repeated)
     }
 }
 
@@ -210,6 +223,7 @@ pub(crate) async fn reset(
         }
     }
 
+    // Store and announce the offsets, and then move every shared consumer, in either direction.
     let rows = offsets.iter().map(|(queue, offset)| (group_queue(*queue).key(), *offset)).collect();
     commands::for_group::<()>(client, group, &Command::Reset(rows)).await?;
 

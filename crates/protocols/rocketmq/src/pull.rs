@@ -110,25 +110,27 @@ pub(crate) async fn tail(
 pub(crate) async fn pull(client: &Client, pull: &Pull<'_>) -> Result<(Vec<StoredMessage>, u64)> {
     let Pull { group, topic, queue, mut offset, .. } = *pull;
     let key = (group.to_owned(), topic.name.clone(), queue);
-    // The rest of the last read is useful only if this pull continues where the last one ended.
-    let ahead = lock(&client.cache).read_ahead.remove(client.now(), &key);
-    let mut ahead = ahead.filter(|ahead| ahead.from == offset).unwrap_or_default();
+    // A read can return more messages than a pull takes, and the rest is cached. Use it if this
+    // pull continues where the last one ended.
+    let read_ahead = lock(&client.cache).read_ahead.remove(client.now(), &key);
+    let mut read_ahead =
+        read_ahead.filter(|read_ahead| read_ahead.from == offset).unwrap_or_default();
 
     let mut found = Vec::new();
     while found.is_empty() {
-        if ahead.messages.is_empty() {
+        if read_ahead.messages.is_empty() {
             let from = StartPosition::Offsets(vec![PartitionOffset { partition: queue, offset }]);
             let Some(batch) =
                 client.until(pull.deadline, tail(client, topic, from)).await.transpose()?
             else {
                 break;
             };
-            ahead.end = batch.next_offsets.first().ok_or_else(Error::internal)?.offset;
-            ahead.messages = batch.messages.into();
+            read_ahead.end = batch.next_offsets.first().ok_or_else(Error::internal)?.offset;
+            read_ahead.messages = batch.messages.into();
         }
 
         while found.len() < pull.messages_max
-            && let Some((position, message)) = ahead.messages.pop_front()
+            && let Some((position, message)) = read_ahead.messages.pop_front()
         {
             let stored = StoredMessage::of(&topic.stream, queue, position.offset, &message.record);
             match pull.filter.matches(&stored.message) {
@@ -136,13 +138,14 @@ pub(crate) async fn pull(client: &Client, pull: &Pull<'_>) -> Result<(Vec<Stored
                 false => client.shared.count(Counter::Filtered),
             }
         }
-        offset = ahead.messages.front().map_or(ahead.end, |(position, _)| position.offset);
+        offset =
+            read_ahead.messages.front().map_or(read_ahead.end, |(position, _)| position.offset);
     }
 
-    if !ahead.messages.is_empty() && client.memory() < READ_AHEAD_BYTES_MAX {
-        let bytes = ahead.messages.iter().map(|(_, message)| message.memory()).sum();
-        ahead.from = offset;
-        lock(&client.cache).read_ahead.insert(client, key, ahead, bytes);
+    if !read_ahead.messages.is_empty() && client.memory() < READ_AHEAD_BYTES_MAX {
+        let bytes = read_ahead.messages.iter().map(|(_, message)| message.memory()).sum();
+        read_ahead.from = offset;
+        lock(&client.cache).read_ahead.insert(client, key, read_ahead, bytes);
     }
     Ok((found, offset))
 }

@@ -110,7 +110,8 @@ struct Caller {
 struct Frames(Arc<Caller>);
 
 impl FrontEnd for Frames {
-    /// Returns `false` if the rest of the input must wait for running requests to end.
+    /// Starts a task for each complete request, and relays the client's responses. Returns `false`
+    /// if the rest of the input must wait for running requests to end.
     fn on_bytes(
         &mut self,
         input: &mut BytesMut,
@@ -171,6 +172,8 @@ fn write(client: &Client, command: Command) {
     }
 }
 
+/// Authenticates and executes a request, and responds unless it is one-way. Too many failed logins
+/// close the connection.
 async fn answer(caller: &Arc<Caller>, request: Command) {
     let result = match authenticate(&caller.client, &request).await {
         Ok(()) => dispatch(caller, &request).await,

@@ -87,14 +87,15 @@ impl Search<'_> {
             for (queue, offsets) in &mut unsearched {
                 // Cut the next step off the front or the back of the unsearched offsets.
                 let length = offsets.end.saturating_sub(offsets.start).min(STEP_OFFSETS.into());
-                let start = if is_forward {
-                    offsets.start += length;
-                    offsets.start - length
+                let step_offsets;
+                if is_forward {
+                    step_offsets = offsets.start..offsets.start + length;
+                    offsets.start = step_offsets.end;
                 } else {
-                    offsets.end -= length;
-                    offsets.end
-                };
-                self.step(client, *queue, start..start + length, found).await?;
+                    step_offsets = offsets.end - length..offsets.end;
+                    offsets.end = step_offsets.start;
+                }
+                self.step(client, *queue, step_offsets, found).await?;
             }
             unsearched.retain(|(_, offsets)| !offsets.is_empty());
         }

@@ -155,6 +155,7 @@ impl<F: FrontEnd> TaskSession<F> {
             | Notice::Interest(_)
             | Notice::BrokersChanged
             | Notice::ReportClient
+            | Notice::ShareSuspended
             | Notice::Shard(_) => Ok(()),
         }
     }

@@ -144,7 +144,8 @@ async fn resolve(
 ) -> Result<()> {
     let messages =
         if matches!(outcome, Counter::Committed) { vec![stored.message] } else { Vec::new() };
-    // The write deletes the bookmark of `begin`, and fails if another request has done that.
+    // The write also deletes the half message. `begin` has stored it once, as version 1 of a
+    // bookmark, so the write fails if another request has already deleted it.
     let bookmark = Bookmark {
         key: bookmark_key(id),
         value: None,
@@ -188,9 +189,9 @@ pub(crate) async fn end(client: &Client, id: u64, commits: bool) -> Result<()> {
     committed
 }
 
-/// Returns the half message to ask a producer about, unless the transaction has ended, has an outcome
-/// or has had its last check.
-/// In those cases, it forgets, commits or discards the transaction, respectively.
+/// Handles a transaction whose check is due. Returns its half message if a producer must be asked
+/// for the outcome. Otherwise it completes a decided commit, discards a message that has had all
+/// its checks, or forgets a transaction that has no message.
 pub(crate) async fn check(
     client: &Client,
     id: u64,

@@ -22,7 +22,7 @@ const WAITS_MAX: usize = 256;
 /// The interval at which a request looks at the consumers for which it cannot wait.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The approximate memory of one request's share in a wait, in bytes.
-const SHARE_BYTES: usize = 256;
+const WAITER_BYTES: usize = 256;
 
 /// The waits of a connection. Each channel closes when its wait ends.
 #[derive(Default)]
@@ -43,11 +43,12 @@ pub(crate) async fn any_available(
                 let _ = wait.changed().await;
                 queue
             })),
-            // This consumer has no wait, so the caller must look again after `POLL_INTERVAL`.
+            // The connection has too many waits, so the caller must look at this consumer again
+            // after `POLL_INTERVAL`.
             None => must_poll = true,
         }
     }
-    let _charge = client.charge(waits.len() * SHARE_BYTES);
+    let _charge = client.charge(waits.len() * WAITER_BYTES);
 
     if waits.is_empty() {
         client.sleep(POLL_INTERVAL).await;

@@ -1,6 +1,11 @@
 //! The REST API of Confluent Schema Registry, version 1, as a function of a request and a state.
+//!
+//! A *context* is a separate set of subjects and schema ids, and prefixes the names of its
+//! subjects. The default context has the empty prefix. An *import* copies the versions of another
+//! registry with their ids.
 
 mod messages;
+mod registration;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +22,7 @@ use crate::context::{self, ALL_CONTEXTS, DEFAULT_CONTEXT, context_of};
 use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX};
 use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
 use crate::registry::write_request;
-use crate::state::{
-    Definition, Deleted, FIRST_CONTEXT_KEY, Reference, Row, State, Subject, SubjectVersion, Version,
-};
+use crate::state::{Definition, Deleted, Reference, Row, State, Subject, SubjectVersion, Version};
 
 /// Maximum length of a subject's name in bytes.
 const NAME_BYTES_MAX: usize = 255;
@@ -116,12 +119,12 @@ pub fn execute(
     }
 
     // The handlers get the subject of the path with its context.
-    let subject_index = match path.first().map(String::as_str) {
-        Some("subjects" | "config" | "mode") => 1,
-        Some("compatibility") => 2,
-        Some(_) | None => path.len(),
+    let subject_segment = match path.first().map(String::as_str) {
+        Some("subjects" | "config" | "mode") => path.get_mut(1),
+        Some("compatibility") => path.get_mut(2),
+        Some(_) | None => None,
     };
-    if let Some(name) = path.get_mut(subject_index) {
+    if let Some(name) = subject_segment {
         *name = api.qualify(&api.context, name);
     }
 
@@ -374,27 +377,37 @@ impl<'a> Api<'a> {
         respond(listed)
     }
 
-    /// Finds an id in the context of the parameter `subject`. If that names no context, a subject of
-    /// the same name in any context comes before the other subjects of the default context, provided
-    /// that the caller can describe it and the version is not confined to its context.
-    /// A version is confined if its author could not alter that name in the default context.
+    /// Finds the version with a schema id. Each context (a namespace of subjects) has its own ids,
+    /// so the parameter `subject` selects among them, in this order:
+    ///
+    /// 1. That subject itself.
+    /// 2. If it names no context, a subject of the same name in any context. The caller must be
+    ///    able to describe it, and its author must have been able to alter that name in the
+    ///    default context (otherwise the version `is_confined`).
+    /// 3. Any other subject of its context.
     fn resolve_id(&self, id: u32) -> Option<Version> {
         let wanted_subject =
             self.qualify(&self.context, &self.parameter("subject").unwrap_or_default());
         let context = context_of(&wanted_subject);
 
-        // The lowest rank wins, and `None` excludes a version. The default context has the empty
-        // name, and its versions are those whose `key` is `None`.
-        let rank = |name: &str, version: Version| match context {
-            _ if name == wanted_subject => Some(0),
-            "" if context::split(name).1 == wanted_subject
-                && !version.is_confined
-                && (self.access)(Action::Describe, name) =>
-            {
-                Some(1)
+        let rank = |name: &str, version: Version| {
+            if name == wanted_subject {
+                return Some(1);
             }
-            "" => version.key.is_none().then_some(2),
-            _ => (context_of(name) == context).then_some(2),
+            let names_context = !context.is_empty();
+            if names_context {
+                return (context_of(name) == context).then_some(3);
+            }
+
+            let (_, unqualified_name) = context::split(name);
+            if unqualified_name == wanted_subject
+                && !version.is_confined
+                && (self.access)(Action::Describe, name)
+            {
+                return Some(2);
+            }
+            let is_in_default_context = version.key.is_none();
+            is_in_default_context.then_some(3)
         };
 
         let uses = self.state.versions(Deleted::Included).filter(|entry| entry.version.id == id);
@@ -464,21 +477,7 @@ impl<'a> Api<'a> {
 
         let mut references = Vec::new();
         for reference in given {
-            let mut subject = self.qualify(context_of(name), &reference.subject);
-            self.require(Action::Describe, &subject)?;
-            // Let an import refer to soft-deleted versions, because a soft-deleted version of the
-            // other registry can do so.
-            let deleted = Deleted::from(self.flag("import"));
-            let found = self.version(&subject, &reference.version.to_string(), deleted);
-            let (number, version) = found
-                .or_else(|cause| error(42201, format!("Invalid reference: {}", cause.message)))?;
-            // Name the default context explicitly, because a client resolves a name without a
-            // context in the context of the referring schema.
-            if context_of(&subject).is_empty() && !context_of(name).is_empty() {
-                subject.insert_str(0, DEFAULT_CONTEXT);
-            }
-            let reference = Reference { subject, version: number.into(), ..reference };
-            references.push((reference, version.key()));
+            references.push(self.resolve_reference(name, reference)?);
         }
 
         let definition = Definition {
@@ -496,6 +495,27 @@ impl<'a> Api<'a> {
             wanted_id: positive(body.id),
             wanted_version: positive(body.version),
         })
+    }
+
+    /// Resolves a reference in a schema of the subject `referrer`. Returns it with a qualified
+    /// subject and a version number, and the key under which its target is stored.
+    fn resolve_reference(&self, referrer: &str, reference: Reference) -> Result<(Reference, u32)> {
+        let mut subject = self.qualify(context_of(referrer), &reference.subject);
+        self.require(Action::Describe, &subject)?;
+
+        // Let an import refer to soft-deleted versions, because a soft-deleted version of the
+        // other registry can do so.
+        let deleted = Deleted::from(self.flag("import"));
+        let found = self.version(&subject, &reference.version.to_string(), deleted);
+        let (number, version) =
+            found.or_else(|cause| error(42201, format!("Invalid reference: {}", cause.message)))?;
+
+        // Name the default context explicitly, because a client resolves a name without a context
+        // in the context of the referring schema.
+        if context_of(&subject).is_empty() && !context_of(referrer).is_empty() {
+            subject.insert_str(0, DEFAULT_CONTEXT);
+        }
+        Ok((Reference { subject, version: number.into(), ..reference }, version.key()))
     }
 
     fn normalizes(&self, name: &str) -> bool {
@@ -653,184 +673,6 @@ impl<'a> Api<'a> {
         })
     }
 
-    /// Adds the schema of the body to a subject unless it is there already, and answers with its
-    /// id.
-    fn register(&self, name: &str) -> Result<Outcome> {
-        let mut subject = self.editable(Action::Alter, name)?;
-        let context = context_of(name);
-        if context == name {
-            return error(42208, "invalid subject: the name of a context must be followed by one");
-        }
-        let GivenSchema { mut definition, wanted_id, wanted_version } =
-            self.parse_given_schema(name)?;
-
-        // An import with an unused version number adds a version even if the subject has the
-        // schema. The other registry has two such versions after a deletion and a new registration.
-        let is_new_version = self.flag("import")
-            && wanted_version.is_some_and(|number| !subject.versions.contains_key(&number));
-        let existing_id = |definition: &Definition| -> Result<Option<u32>> {
-            let found =
-                self.find(name, definition, Deleted::Excluded)?.map(|(_, version)| version.id);
-            Ok(found.filter(|id| !is_new_version && wanted_id.is_none_or(|wanted| wanted == *id)))
-        };
-        // Look for the same text before the costly analysis, because serializers register it at
-        // every start.
-        if let Some(id) = existing_id(&definition)? {
-            return respond(json!({ "id": id }));
-        }
-
-        // Skip the compatibility check if an id is given, which only an import may do.
-        let compared = if wanted_id.is_some() { Vec::new() } else { self.compared(name, None) };
-        let incompatibility = self.analyze(name, &mut definition, &compared)?;
-        // After the analysis, other spellings of the schema are found too.
-        if let Some(id) = existing_id(&definition)? {
-            return respond(json!({ "id": id }));
-        }
-
-        self.check_registration(name, wanted_id, incompatibility)?;
-        let is_import = wanted_id.is_some();
-        let (version, mut rows) = self.assign_id(name, &definition, wanted_id)?;
-        let number = self.assign_number(&subject, if is_import { wanted_version } else { None })?;
-
-        // A version can stand in for the subject of the same name in the default context, but only
-        // if its author could alter that subject too.
-        let (_, unqualified_name) = context::split(name);
-        let is_confined = !(self.access)(Action::Alter, unqualified_name);
-        subject.versions.insert(number, Version { is_confined, ..version });
-        rows.push(subject.row(name));
-        self.write(name, Operation::AlterSchema, &rows, &json!({ "id": version.id }))
-    }
-
-    /// Checks that a subject may get a new version. An import must give an id. Any other
-    /// registration must give none, and its schema must be compatible.
-    fn check_registration(
-        &self,
-        name: &str,
-        wanted_id: Option<u32>,
-        incompatibility: Option<String>,
-    ) -> Result<()> {
-        self.check_writable(name)?;
-        let is_import = self.mode(name) == "IMPORT" || self.flag("import");
-        if is_import != wanted_id.is_some() {
-            return error(42205, "an id must be given in the mode IMPORT, and in no other");
-        }
-        if is_import {
-            // Choosing an id needs access to the whole context, because its subjects share the ids.
-            self.require_with_subjects(Action::Alter, context_of(name))?;
-        } else if let Some(reason) = incompatibility {
-            let level = self.state.level(name);
-            return error(
-                409,
-                format!(
-                    "Schema being registered is incompatible with an earlier schema for subject \"{name}\" ({level}): {reason}"
-                ),
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns the number for a new version of a subject, which is the wanted or the next one.
-    fn assign_number(&self, subject: &Subject, wanted: Option<u32>) -> Result<u32> {
-        let next = subject.versions.keys().next_back().map_or(1, |last| last + 1);
-        let number = wanted.unwrap_or(next);
-        if subject.versions.contains_key(&number) {
-            return error(42205, format!("version {number} belongs to another schema"));
-        } else if i32::try_from(number).is_err() {
-            return error(42205, format!("version {number} exceeds 2,147,483,647"));
-        }
-
-        let max = self.request.limits.max_schema_versions;
-        check_limit("versions per schema subject", subject.versions.len(), max)?;
-        Ok(number)
-    }
-
-    /// Returns the ids that a context uses, each with a new version for its schema.
-    fn assigned_ids(&self, context: &str) -> BTreeMap<u32, Version> {
-        if context.is_empty() {
-            let schemas = self.state.schemas.range(..FIRST_CONTEXT_KEY);
-            return schemas.map(|(id, _)| (*id, new_version(*id, *id))).collect();
-        }
-        let subjects = self.state.in_context(context);
-        let versions = subjects.flat_map(|(_, subject)| subject.list(Deleted::Included));
-        versions.map(|(_, version)| (version.id, new_version(version.id, version.key()))).collect()
-    }
-
-    /// Returns the version for a definition in the context of a subject, and the rows that store the
-    /// definition if the context does not have it yet.
-    fn assign_id(
-        &self,
-        name: &str,
-        new: &Definition,
-        wanted_id: Option<u32>,
-    ) -> Result<(Version, Vec<Row>)> {
-        let state = self.state;
-        let context = context_of(name);
-        let normalize = self.normalizes(name);
-        let assigned = self.assigned_ids(context);
-
-        if let Some(taken) = wanted_id.and_then(|id| assigned.get(&id)) {
-            let stored = self.definition(*taken)?;
-            return match stored.likeness(new, normalize) {
-                Some(_) => Ok((*taken, Vec::new())),
-                None => error(42205, format!("id {} belongs to another schema", taken.id)),
-            };
-        }
-
-        // The closest equal schema is reused. The reverse order makes the lowest id win a tie.
-        let equal = assigned.values().rev().filter_map(|known| {
-            let stored = state.schemas.get(&known.key())?;
-            Some((stored.likeness(new, normalize)?, *known))
-        });
-        if wanted_id.is_none()
-            && let Some((_, known)) = equal.max_by_key(|(likeness, _)| *likeness)
-        {
-            return Ok((known, Vec::new()));
-        }
-
-        let highest_in_use = assigned.keys().next_back().copied().unwrap_or(0);
-        self.add_definition(name, new, wanted_id, highest_in_use)
-    }
-
-    /// Gives a new definition the wanted id, or else the next one of the subject's context. Returns
-    /// its version and the rows that store it. The default context has the empty name.
-    fn add_definition(
-        &self,
-        name: &str,
-        new: &Definition,
-        wanted_id: Option<u32>,
-        highest_in_use: u32,
-    ) -> Result<(Version, Vec<Row>)> {
-        let state = self.state;
-        let context = context_of(name);
-        check_limit("schemas per tenant", state.schemas.len(), self.request.limits.max_schemas)?;
-
-        // The counter of a named context is stored like a subject with the name of the context.
-        let mut entry =
-            state.subjects.get(context).map(|entry| Subject::clone(entry)).unwrap_or_default();
-        let counter = if context.is_empty() { state.last_id } else { entry.last_id.unwrap_or(0) };
-        let last_id = counter.max(highest_in_use);
-        let id = wanted_id.unwrap_or(last_id + 1);
-        if id.max(state.context_keys + 1) >= FIRST_CONTEXT_KEY {
-            return error(42205, "the ids have reached 2,147,483,647");
-        }
-
-        // A definition is stored in row `iKEY`. In the default context, the key is the id, and row
-        // `n` has the last one. The other contexts share one range of keys, which row `k` counts.
-        let (key, mut rows) = if context.is_empty() {
-            (id, vec![("n".to_owned(), Some(id.max(last_id).to_string()))])
-        } else {
-            if !state.subjects.contains_key(context) {
-                let new_subjects = if state.subjects.contains_key(name) { 1 } else { 2 };
-                self.check_subject_limit(new_subjects)?;
-            }
-            entry.last_id = Some(id.max(last_id));
-            let key_count_row = ("k".to_owned(), Some((state.context_keys + 1).to_string()));
-            (FIRST_CONTEXT_KEY + state.context_keys, vec![key_count_row, entry.row(context)])
-        };
-        rows.push((format!("i{key}"), serde_json::to_string(new).ok()));
-        Ok((new_version(id, key), rows))
-    }
-
     /// Removes the settings and the id counter of a context that has no versions.
     fn delete_context(&self) -> Result<Outcome> {
         let context = &self.context;
@@ -961,10 +803,4 @@ impl<'a> Api<'a> {
             .any(|other| other.version.key() == key && other.name != name)
             || edited.list(Deleted::Included).any(|(_, version)| version.key() == key)
     }
-}
-
-/// Returns an active version for the definition with this id and key.
-fn new_version(id: u32, key: u32) -> Version {
-    let key = (key != id).then_some(key);
-    Version { id, key, is_deleted: false, is_confined: false }
 }

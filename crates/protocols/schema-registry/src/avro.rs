@@ -413,11 +413,12 @@ impl Resolution<'_> {
         let (writer_names, writer) = &self.writer.named[from];
         self.steps.take(reader_names.len(), depth)?;
 
-        // The names must be equal without their namespaces, or the reader needs an alias.
+        // Each list has the full name and then the aliases. The names must be equal without their
+        // namespaces, or the reader needs an alias.
         let writer_name = &writer_names[0];
-        if split_name(&reader_names[0]).1 != split_name(writer_name).1
-            && !reader_names.contains(writer_name)
-        {
+        let (_, reader_short_name) = split_name(&reader_names[0]);
+        let (_, writer_short_name) = split_name(writer_name);
+        if reader_short_name != writer_short_name && !reader_names.contains(writer_name) {
             return Err(format!("the type {writer_name} was renamed to {}", reader_names[0]));
         }
 

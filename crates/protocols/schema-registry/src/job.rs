@@ -69,31 +69,32 @@ impl AnalysisJob {
     }
 
     /// Returns the digests by which equal schemas are recognized, and the text that readers get if
-    /// it is not the given one. Only Protobuf has a printed form besides the normalized one.
+    /// it is not the given one.
     fn forms(&self, new: &Parsed, canonical: &str) -> Result<Forms, String> {
         let digest = |text: &str| STANDARD.encode(Sha256::digest(text));
-        let (normalized, printed) = match new {
-            Parsed::Avro(schema) => (schema.normalized(&self.schema.text)?, None),
-            Parsed::Json(_) => (canonical.to_owned(), None),
-            Parsed::Protobuf(schema) => {
-                let normalized = schema.print(true)?;
-                let in_given_order = if self.normalize { None } else { Some(schema.print(false)?) };
-                (normalized, in_given_order)
-            }
+        let normalized = match new {
+            Parsed::Avro(schema) => schema.normalized(&self.schema.text)?,
+            Parsed::Json(_) => canonical.to_owned(),
+            Parsed::Protobuf(schema) => schema.print(true)?,
         };
+        let normalized_digest = digest(&normalized);
 
-        Ok(Forms {
-            digest: digest(printed.as_ref().unwrap_or(&normalized)),
-            normalized_digest: digest(&normalized),
-            text: if self.normalize {
-                Some(normalized)
-            } else if printed.is_some() && decode_file(&self.schema.text).is_some() {
-                // Readers get the text of a Protobuf schema that was given as a descriptor.
-                printed
-            } else {
-                None
-            },
-        })
+        // Without normalization, the order of its declarations is part of a Protobuf schema.
+        if let Parsed::Protobuf(schema) = new
+            && !self.normalize
+        {
+            let in_given_order = schema.print(false)?;
+            // Readers get text even if the schema was given as a binary descriptor.
+            let is_binary = decode_file(&self.schema.text).is_some();
+            return Ok(Forms {
+                digest: digest(&in_given_order),
+                normalized_digest,
+                text: is_binary.then_some(in_given_order),
+            });
+        }
+
+        let text = self.normalize.then_some(normalized);
+        Ok(Forms { digest: normalized_digest.clone(), normalized_digest, text })
     }
 
     fn compare(&self, new: &Parsed) -> Result<(), String> {

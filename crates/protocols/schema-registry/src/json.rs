@@ -3,6 +3,9 @@
 //! Every `$ref` is rewritten to an absolute pointer into the schema or one of its references, and
 //! `$id` is ignored. The library cannot be interrupted, so the work of a validation is counted
 //! first, by following every keyword that could apply. The count follows `validator.rs` of boon 0.6.1.
+//!
+//! That work is counted in *steps*. The *weight* of a schema estimates the cost of compiling its
+//! subschemas, and its *automata* are those that match its regular expressions.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -112,6 +115,9 @@ impl Rewriter<'_> {
 
     /// Rewrites a subschema, or a list of them, and adds its cost to `weight` and `automata_bytes`.
     /// `pointer_bytes` is the length of its JSON pointer.
+    ///
+    /// The rewriting removes `$id`, makes references absolute, and limits the escapes of patterns
+    /// to ASCII.
     fn rewrite(&mut self, schema: &mut Value, pointer_bytes: usize) -> Result<(), String> {
         if schema.is_object() || schema.is_boolean() {
             // Charge for the subschema, and for the metaschema's check that the values of its
@@ -215,6 +221,8 @@ impl JsonSchema {
         Self::compile(text, imports, WEIGHT_MAX)
     }
 
+    /// Compiles a schema with the documents that it imports, and estimates its memory. Fails if it
+    /// is invalid, or if the cost of its subschemas exceeds `weight_max`.
     fn compile(text: &str, imports: &[(&str, &str)], weight_max: usize) -> Result<Self, String> {
         let mut compiler = boon::Compiler::new();
         compiler.use_loader(Box::new(NoLoader));
@@ -251,18 +259,25 @@ impl JsonSchema {
             Err(reason) => return Ok(Self { documents, compiled: Err(reason), memory }),
         }
 
-        let root = format!("{BASE}{}", imports.len());
+        let compiled = Self::compile_root(compiler, imports.len())?;
+        Ok(Self { documents, compiled: Ok(compiled), memory })
+    }
+
+    /// Compiles the document with this index among those that were added to `compiler`.
+    fn compile_root(mut compiler: boon::Compiler, index: usize) -> Result<Compiled, String> {
+        let root = format!("{BASE}{index}");
         // Also compile the schema below a double negation, for large payloads. The library then
         // gives the same verdict without building errors.
         let silent = format!("{BASE}silent");
         let negated = serde_json::json!({ "not": { "not": { "$ref": root } } });
         compiler.add_resource(&silent, negated).map_err(|error| error.to_string())?;
+
         let mut schemas = boon::Schemas::new();
         let mut compile =
             |address| compiler.compile(address, &mut schemas).map_err(|error| format!("{error:#}"));
         let root = compile(&root)?;
         let silent = compile(&silent)?;
-        Ok(Self { documents, compiled: Ok(Compiled { schemas, root, silent }), memory })
+        Ok(Compiled { schemas, root, silent })
     }
 
     pub(crate) fn root(&self) -> &Value {
@@ -282,24 +297,30 @@ impl JsonSchema {
 
     /// Checks a payload, and returns its value.
     pub(crate) fn read(&self, payload: &[u8], steps: &mut Steps) -> Result<Value, String> {
+        const PARSED_BYTES_PER_STEP: usize = 32;
+
         let Compiled { schemas, root, silent } = self.compiled.as_ref().map_err(String::clone)?;
         let bytes = parsed_bytes(payload);
         if bytes > PARSED_BYTES_MAX {
             return Err("it has too many objects and values to check".to_owned());
         }
-        steps.add_finished(bytes / 32);
+        steps.add_finished(bytes / PARSED_BYTES_PER_STEP);
 
+        // Refuse serde_json's reserved key, with which a small text could overflow the stack.
         check_keys(payload).map_err(|error| error.to_string())?;
         let value =
             serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
         // The library cannot be interrupted, so an expensive payload is rejected before it runs.
+        let depth = 0;
         let tracks_unevaluated = false;
-        self.count_work(self.root(), &value, steps, 0, tracks_unevaluated)?;
+        self.count_work(self.root(), &value, steps, depth, tracks_unevaluated)?;
 
-        let is_explained = steps.taken() <= EXPLAINED_STEPS_MAX;
-        let check = || match schemas.validate(&value, if is_explained { *root } else { *silent }) {
+        // `silent` is the same schema in a form for which the library builds no errors.
+        let can_afford_errors = steps.taken() <= EXPLAINED_STEPS_MAX;
+        let entry_point = if can_afford_errors { *root } else { *silent };
+        let check = || match schemas.validate(&value, entry_point) {
             Ok(()) => Ok(()),
-            Err(error) if is_explained => {
+            Err(error) if can_afford_errors => {
                 Err(format!("{:.200}", error.causes.first().unwrap_or(&error).to_string()))
             }
             Err(_) => Err("it does not conform, and is too large for an explanation".to_owned()),
@@ -333,20 +354,20 @@ impl JsonSchema {
         let tracks_unevaluated = tracks_unevaluated
             || (value.is_array() && schema.get("unevaluatedItems").is_some())
             || (value.is_object() && schema.get("unevaluatedProperties").is_some());
-        let scanning = if tracks_unevaluated {
+        let scanning_steps = if tracks_unevaluated {
             UNEVALUATED_WEIGHT * scan_steps(value)
         } else if schema.is_object() {
             scan_steps(value)
         } else {
             0
         };
-        steps.take(VISIT_STEPS + scanning, depth)?;
+        steps.take(VISIT_STEPS + scanning_steps, depth)?;
 
         let Some(keywords) = schema.as_object() else { return Ok(()) };
-        for (keyword, child) in keywords {
+        for (keyword, argument) in keywords {
             // Counting is work too, so a keyword is charged before its subschemas are followed.
-            steps.take(keyword_steps(keyword, child, value).saturating_add(1), depth)?;
-            let entry = (keyword.as_str(), child);
+            steps.take(keyword_steps(keyword, argument, value).saturating_add(1), depth)?;
+            let entry = (keyword.as_str(), argument);
             self.count_subschemas(schema, entry, value, steps, depth, tracks_unevaluated)?;
         }
         Ok(())
@@ -358,7 +379,7 @@ impl JsonSchema {
     fn count_subschemas(
         &self,
         schema: &Value,
-        (keyword, child): (&str, &Value),
+        (keyword, argument): (&str, &Value),
         value: &Value,
         steps: &mut Steps,
         depth: usize,
@@ -371,7 +392,7 @@ impl JsonSchema {
             let tracks_unevaluated = tracks_unevaluated && std::ptr::eq(part, value);
             self.count_work(schema, part, steps, depth + 1, tracks_unevaluated)
         };
-        let children = || child.as_object().into_iter().flat_map(|map| map.values());
+        let named_subschemas = || argument.as_object().into_iter().flat_map(|map| map.values());
 
         match keyword {
             "$ref" => {
@@ -379,52 +400,62 @@ impl JsonSchema {
                     visit(target, value)?;
                 }
             }
-            "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => visit(child, value)?,
+            "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => visit(argument, value)?,
             "dependentSchemas" | "dependencies" if value.is_object() => {
-                children().try_for_each(|child| visit(child, value))?;
+                named_subschemas().try_for_each(|subschema| visit(subschema, value))?;
             }
 
-            "items" | "prefixItems" if child.is_array() => {
-                for (subschema, item) in child.as_array().into_iter().flatten().zip(items()) {
+            "items" | "prefixItems" if argument.is_array() => {
+                for (subschema, item) in argument.as_array().into_iter().flatten().zip(items()) {
                     visit(subschema, item)?;
                 }
             }
             "items" | "additionalItems" | "unevaluatedItems" | "contains" => {
-                items().try_for_each(|item| visit(child, item))?;
+                items().try_for_each(|item| visit(argument, item))?;
             }
 
-            "properties" => members().try_for_each(|(name, member)| visit(&child[name], member))?,
+            "properties" => {
+                members().try_for_each(|(name, member)| visit(&argument[name], member))?
+            }
             "patternProperties" => {
                 for (_, member) in members() {
-                    children().try_for_each(|child| visit(child, member))?;
+                    named_subschemas().try_for_each(|subschema| visit(subschema, member))?;
                 }
             }
             "additionalProperties" | "unevaluatedProperties" => {
                 let named = &schema["properties"];
                 members()
                     .filter(|(name, _)| named.get(name).is_none())
-                    .try_for_each(|(_, member)| visit(child, member))?;
+                    .try_for_each(|(_, member)| visit(argument, member))?;
             }
-            "propertyNames" => {
-                let before = steps.taken();
-                let tracks_unevaluated = false;
-                for (name, _) in members() {
-                    self.count_work(
-                        child,
-                        &name.as_str().into(),
-                        steps,
-                        depth + 1,
-                        tracks_unevaluated,
-                    )?;
-                }
-                steps.take(ERROR_WEIGHT * (steps.taken() - before), depth)?;
-            }
+            "propertyNames" => self.count_property_names(argument, value, steps, depth)?,
 
             "$dynamicRef" | "$recursiveRef" => {
                 return Err(format!("{keyword} is not supported"));
             }
             _ => {}
         }
+        Ok(())
+    }
+
+    /// Charges the work of validating the name of each member of `value` against `schema`.
+    #[inline]
+    fn count_property_names(
+        &self,
+        schema: &Value,
+        value: &Value,
+        steps: &mut Steps,
+        depth: usize,
+    ) -> Result<(), String> {
+        let steps_before = steps.taken();
+        let tracks_unevaluated = false;
+        for (name, _) in value.as_object().into_iter().flatten() {
+            self.count_work(schema, &name.as_str().into(), steps, depth + 1, tracks_unevaluated)?;
+        }
+
+        // The library always builds errors for names, which makes each of these steps cost more.
+        let name_steps = steps.taken() - steps_before;
+        steps.take(ERROR_WEIGHT * name_steps, depth)?;
         Ok(())
     }
 }

@@ -3,6 +3,9 @@
 //! Those verdicts compare the structure of two schemas, not the sets of documents that they accept.
 //! Each schema is first split into parts of a single kind, and only parts of the same kind match.
 //! The keywords that are not named here are not compared (ADR 126).
+//!
+//! The *writer* is the schema that the documents were written with, and the *reader* is the one
+//! that must accept them.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -215,7 +218,8 @@ impl<'a> Comparison<'a> {
         verdict
     }
 
-    /// Checks that a part of the reader (`to`, `new`) accepts a part of the writer (`from`, `old`).
+    /// Checks that a part of the reader accepts a part of the writer. `depth` only bounds the
+    /// recursion.
     fn parts(&mut self, reader: &Part<'a>, writer: &Part<'a>, depth: usize) -> Verdict {
         self.steps.take(1, depth)?;
         // A typed part counts its level when its keywords are compared.
@@ -229,8 +233,11 @@ impl<'a> Comparison<'a> {
             (Part::Unsplit(reader), _) => self.parts(&reader.split()?, writer, depth),
             (_, Part::Unsplit(writer)) => self.parts(reader, &writer.split()?, depth + 1),
 
-            (Part::Combined(to, new), Part::Combined(from, old)) => {
-                self.combinations((*to, new), (*from, old), depth)
+            (
+                Part::Combined(reader_kind, reader_parts),
+                Part::Combined(writer_kind, writer_parts),
+            ) => {
+                self.combinations((*reader_kind, reader_parts), (*writer_kind, writer_parts), depth)
             }
             // One of the reader's alternatives must accept the writer.
             (Part::Combined(combinator, parts), _) => {
@@ -251,16 +258,17 @@ impl<'a> Comparison<'a> {
             (Part::Not(reader), Part::Not(writer)) => self
                 .schemas(*writer, *reader, depth)
                 .map_err(|_| "the schema in not was widened".to_owned()),
-            (Part::Values(new), Part::Values(old)) => {
-                self.steps.take(new.len() + old.len(), depth)?;
-                let allowed: HashSet<_> = new.iter().collect();
-                let is_kept = old.iter().all(|value| allowed.contains(value));
+            (Part::Values(reader_values), Part::Values(writer_values)) => {
+                self.steps.take(reader_values.len() + writer_values.len(), depth)?;
+                let allowed: HashSet<_> = reader_values.iter().collect();
+                let is_kept = writer_values.iter().all(|value| allowed.contains(value));
                 require(is_kept, || "the allowed values were narrowed".to_owned())
             }
-            (Part::Typed(to, reader), Part::Typed(from, writer))
-                if to == from || (*to, *from) == ("number", "integer") =>
+            (Part::Typed(reader_type, reader), Part::Typed(writer_type, writer))
+                if reader_type == writer_type
+                    || (*reader_type == "number" && *writer_type == "integer") =>
             {
-                self.keywords(to, *reader, *writer, depth + 1)
+                self.keywords(reader_type, *reader, *writer, depth + 1)
             }
             _ => Err("the type was changed or narrowed".to_owned()),
         }
@@ -382,23 +390,24 @@ impl<'a> Comparison<'a> {
         writer: Subschema<'a>,
         depth: usize,
     ) -> Verdict {
-        let new = reader.value;
-        let old = writer.value;
-        let required = strings(&new["required"]);
-        let was_required = strings(&old["required"]);
+        let reader_json = reader.value;
+        let writer_json = writer.value;
+        let required = strings(&reader_json["required"]);
+        let was_required = strings(&writer_json["required"]);
         self.steps.take(required.len() + was_required.len(), depth)?;
 
-        let declared = members(&new["properties"]).chain(members(&old["properties"]));
+        let declared =
+            members(&reader_json["properties"]).chain(members(&writer_json["properties"]));
         for name in declared.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>() {
-            let new_property = self.property(reader, name)?;
-            let old_property = self.property(writer, name)?;
-            self.schemas(new_property, old_property, depth)
+            let reader_property = self.property(reader, name)?;
+            let writer_property = self.property(writer, name)?;
+            self.schemas(reader_property, writer_property, depth)
                 .map_err(|reason| format!("property {name}: {reason}"))?;
 
             let became_required = required.contains(name)
                 && !was_required.contains(name)
-                && new["properties"].get(name).is_some();
-            require(!became_required || new_property.value.get("default").is_some(), || {
+                && reader_json["properties"].get(name).is_some();
+            require(!became_required || reader_property.value.get("default").is_some(), || {
                 format!("property {name} became required without a default")
             })?;
         }
@@ -444,12 +453,13 @@ struct Matching<'m, 'a> {
 }
 
 impl<'a> Matching<'_, 'a> {
-    /// Finds a partner for one of the writer's subschemas, and moves others if that is necessary.
-    /// Returns `false` if there is none. `visited` has the partners that this search has tried.
+    /// Pairs one of the writer's subschemas (`old`) with a compatible one of the reader (`new`),
+    /// its partner, and changes earlier pairs if that is necessary. Returns `false` if there is
+    /// none. `visited` has the partners that this search has tried.
     fn assign(
         &mut self,
         comparison: &mut Comparison<'a>,
-        index: usize,
+        writer_index: usize,
         visited: &mut HashSet<usize>,
         depth: usize,
     ) -> bool {
@@ -459,18 +469,21 @@ impl<'a> Matching<'_, 'a> {
 
         for candidate in candidates {
             let is_compatible = !visited.contains(&candidate)
-                && comparison.parts(&self.new[candidate], &self.old[index], depth).is_ok();
+                && comparison.parts(&self.new[candidate], &self.old[writer_index], depth).is_ok();
             if !is_compatible {
                 continue;
             }
             visited.insert(candidate);
 
+            // A taken candidate becomes free if its writer's subschema finds another partner.
             let is_available = match self.partners[candidate] {
-                Some(rival) => self.assign(comparison, rival, visited, depth + 1),
+                Some(paired_writer_index) => {
+                    self.assign(comparison, paired_writer_index, visited, depth + 1)
+                }
                 None => true,
             };
             if is_available {
-                self.partners[candidate] = Some(index);
+                self.partners[candidate] = Some(writer_index);
                 return true;
             }
         }

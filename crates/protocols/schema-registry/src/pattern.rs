@@ -63,8 +63,8 @@ fn parsing_cost(pattern: &str) -> usize {
         + folded * CASE_FOLDING_COST
 }
 
-/// Returns the bytes that matching can need, or `None` if the pattern needs more than `limit` or
-/// has no DFA, as with lookahead and backreferences.
+/// Returns the bytes that matching can need, plus the cost of preparing the pattern. Returns `None`
+/// if that exceeds `limit` or the pattern has no DFA, as with lookahead and backreferences.
 pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return None;

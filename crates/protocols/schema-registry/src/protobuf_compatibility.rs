@@ -62,7 +62,7 @@ impl Comparison {
                 Some(new) if !self.has_same_encoding(new.kind(), old.kind()) => {
                     "has changed its type"
                 }
-                Some(new) => match (number_label(&new), number_label(&old)) {
+                Some(new) => match (label_if_numeric(&new), label_if_numeric(&old)) {
                     (Some(to), Some(from)) if to != from => "has changed its label",
                     _ => continue,
                 },
@@ -116,7 +116,7 @@ fn encoding(kind: &Kind) -> &'static str {
 }
 
 /// Returns the label of a numeric field, if its declaration has one.
-fn number_label(field: &FieldDescriptor) -> Option<Cardinality> {
+fn label_if_numeric(field: &FieldDescriptor) -> Option<Cardinality> {
     let is_written = field.is_list()
         || field.field_descriptor_proto().proto3_optional()
         || (field.parent_file().syntax() == Syntax::Proto2

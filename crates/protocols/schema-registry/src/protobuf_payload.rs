@@ -81,12 +81,13 @@ impl Walker<'_> {
         group: Option<u32>,
         depth: usize,
     ) -> Result<(), String> {
-        let mut missing = message.map(|message| message.required.clone()).unwrap_or_default();
-        self.steps.take(1 + missing.len() / 8, depth)?;
+        let mut missing_required =
+            message.map(|message| message.required.clone()).unwrap_or_default();
+        self.steps.take(1 + missing_required.len() / 8, depth)?;
 
         while !input.is_empty() || group.is_some() {
             // Each field is compared with all missing ones, so they count as steps.
-            self.steps.take(1 + missing.len() / 8, depth)?;
+            self.steps.take(1 + missing_required.len() / 8, depth)?;
             let key = read_varint(input)?;
             // A key has the field number above the three bits of the wire type.
             let number = u32::try_from(key).map(|key| key >> 3).unwrap_or(0);
@@ -97,13 +98,13 @@ impl Walker<'_> {
                 break;
             }
 
-            missing.retain(|required| *required != number);
+            missing_required.retain(|required| *required != number);
             let field = message.and_then(|message| message.field(number));
             self.field(field, number, encoded_as, input, depth)?;
         }
 
         if let Some(message) = message
-            && let Some(number) = missing.first()
+            && let Some(number) = missing_required.first()
             && let Some(field) = message.field(*number)
         {
             return Err(format!("the required field {}.{} is missing", message.name, field.name));

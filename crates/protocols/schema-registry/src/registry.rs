@@ -3,6 +3,9 @@
 //! Parsing is too slow for the broker's lock, so a caller computes the rows of a change from a
 //! snapshot. The coordinator stores them only if the snapshot is still current, and shows them only
 //! when they are durable.
+//!
+//! A *framed* payload starts with a schema id. Each context has its own ids, so a definition is
+//! identified by its *key*. The *required subject* is the one that a stream's payloads must match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -136,6 +139,23 @@ struct Rank {
     is_named_after_stream: bool,
 }
 
+/// One of the definitions that a schema id can mean.
+#[derive(Default)]
+struct Candidate<'a> {
+    /// The best rank among the subjects that have the definition.
+    rank: Rank,
+    /// One of these subjects that the caller can read.
+    readable_subject: Option<&'a str>,
+}
+
+/// Returns a subject of the candidate with the best rank. Returns `None` if several share that
+/// rank, or if the caller can read none of its subjects.
+fn best_subject<'a>(by_key: &BTreeMap<u32, Candidate<'a>>) -> Option<&'a str> {
+    let best = by_key.values().max_by_key(|candidate| candidate.rank)?;
+    let is_ambiguous = by_key.values().filter(|other| other.rank == best.rank).count() > 1;
+    if is_ambiguous { None } else { best.readable_subject }
+}
+
 /// Returns a subject for each of the `ids`. If an id has different schemas in several contexts, the
 /// required subject decides, and else the subjects that are named after the stream.
 fn subjects_by_id<'a>(
@@ -149,32 +169,27 @@ fn subjects_by_id<'a>(
         return BTreeMap::new();
     }
 
-    // An id can name one definition in each context, and their keys tell them apart. For each id
-    // and key, keep the best rank of its subjects, and one subject that the caller can read.
-    let mut candidates = BTreeMap::<u32, BTreeMap<u32, (Rank, Option<&str>)>>::new();
+    // The candidates of each id, by their keys.
+    let mut candidates = BTreeMap::<u32, BTreeMap<u32, Candidate<'a>>>::new();
     for SubjectVersion { name, version, .. } in state.versions(Deleted::Included) {
         if !ids.contains(&version.id) {
             continue;
         }
         let is_required = Some(name) == required;
         let (_, unqualified) = context::split(name);
+        // The author of a confined version had no permission for the unqualified name.
         let is_named_after_stream =
             !version.is_confined && unqualified.strip_suffix("-value") == Some(stream);
 
         let by_key = candidates.entry(version.id).or_default();
-        let (rank, readable) = by_key.entry(version.key()).or_default();
-        *rank = (*rank).max(Rank { is_required, is_named_after_stream });
-        if readable.is_none() && can_read(name) {
-            *readable = Some(name);
+        let candidate = by_key.entry(version.key()).or_default();
+        candidate.rank = candidate.rank.max(Rank { is_required, is_named_after_stream });
+        if candidate.readable_subject.is_none() && can_read(name) {
+            candidate.readable_subject = Some(name);
         }
     }
 
-    let best = candidates.into_iter().filter_map(|(id, by_key)| {
-        let (rank, name) = *by_key.values().max()?;
-        let is_ambiguous = by_key.values().filter(|(other, _)| *other == rank).count() > 1;
-        if is_ambiguous { None } else { Some((id, name?)) }
-    });
-    best.collect()
+    candidates.into_iter().filter_map(|(id, by_key)| Some((id, best_subject(&by_key)?))).collect()
 }
 
 /// Splits a payload in Confluent's wire format, `[0: u8][schema id: u32][data]`.

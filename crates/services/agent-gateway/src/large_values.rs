@@ -66,6 +66,30 @@ struct OpenValue {
     stored: Reference,
 }
 
+impl OpenValue {
+    /// Returns `true` if the content that has arrived must be stored now. `body_bytes` is the
+    /// length of the body, which ends with that content.
+    #[inline]
+    fn must_store(&self, body_bytes: usize, has_ended: bool) -> bool {
+        let unstored_bytes = body_bytes - self.start;
+        let is_large = body_bytes > INLINE_BYTES_MAX && unstored_bytes > SMALL_BYTES_MAX;
+        // Once a value has a stored chunk, the rest of it must be stored too.
+        let is_replaced = is_large || !self.stored.chunks.is_empty();
+        is_replaced && (has_ended || unstored_bytes >= CHUNK_BYTES)
+    }
+
+    /// Moves the content that has arrived from the end of `body` to storage.
+    async fn store(&mut self, session: &Session, body: &mut Vec<u8>) -> mq9::Result<()> {
+        let values = session.tenant.agents.values();
+        let content = Bytes::from(body.split_off(self.start));
+        for chunk in content.chunks(CHUNK_BYTES) {
+            let chunk = content.slice_ref(chunk);
+            self.stored.chunks.push(values.put_for_request(&session.caller, chunk).await?);
+        }
+        Ok(())
+    }
+}
+
 /// A request body that arrives in parts.
 #[derive(Debug)]
 pub struct RequestBody {
@@ -102,39 +126,37 @@ impl RequestBody {
     pub async fn push(&mut self, session: &Session, part: &[u8]) -> mq9::Result<()> {
         for &byte in part {
             self.position.advance(byte);
-            let Some(OpenValue { depth, start, stored }) = &mut self.open else {
+            // `open` is the string, array or object in progress that may have to be replaced.
+            // Outside of one, bytes are only copied.
+            let Some(open) = &mut self.open else {
                 self.json.push(byte);
                 self.open = self.value_opened_by(byte);
                 continue;
             };
 
-            let has_ended = self.position.depth < *depth;
-            let length = self.json.len() - *start;
-            let is_large = self.json.len() > INLINE_BYTES_MAX && length > SMALL_BYTES_MAX;
-            // Once a value has a stored chunk, the rest of it must be stored too.
-            let is_replaced = is_large || !stored.chunks.is_empty();
-            if is_replaced && (has_ended || length >= CHUNK_BYTES) {
-                let values = session.tenant.agents.values();
-                let content = Bytes::from(self.json.split_off(*start));
-                for chunk in content.chunks(CHUNK_BYTES) {
-                    let chunk = content.slice_ref(chunk);
-                    stored.chunks.push(values.put_for_request(&session.caller, chunk).await?);
-                }
+            let has_ended = self.position.depth < open.depth;
+            if open.must_store(self.json.len(), has_ended) {
+                open.store(session, &mut self.json).await?;
             }
-
             if has_ended {
-                self.is_after_file_key =
-                    self.endpoint == Endpoint::A2a && self.json[*start..] == *b"file";
-                if !stored.chunks.is_empty() {
-                    // The reference takes the place of the content, before the closing byte.
-                    self.json.extend_from_slice(stored.to_string().as_bytes());
-                    self.chunks.append(&mut stored.chunks);
-                }
-                self.open = None;
+                self.close_value();
             }
             self.json.push(byte);
         }
         Ok(())
+    }
+
+    /// Ends the open value, before its closing byte. If its content was stored, the reference takes
+    /// the place of that content.
+    #[inline]
+    fn close_value(&mut self) {
+        let Some(OpenValue { start, mut stored, .. }) = self.open.take() else { return };
+        // Keys are strings, so they end here too.
+        self.is_after_file_key = self.endpoint == Endpoint::A2a && self.json[start..] == *b"file";
+        if !stored.chunks.is_empty() {
+            self.json.extend_from_slice(stored.to_string().as_bytes());
+            self.chunks.append(&mut stored.chunks);
+        }
     }
 
     /// Returns the value that the last byte has opened, if it can be replaced.
@@ -231,9 +253,12 @@ impl ValueReader {
 
     /// Streams the stored content of a string, array or object. Fails if that content has the
     /// closing quote or bracket of the value, or leaves a nested value open.
+    ///
+    /// `is_quoted` escapes the content for use inside a JSON string.
     fn read(self, Reference { content, chunks }: Reference, is_quoted: bool) -> Parts {
-        let start = Position { depth: 1, in_string: content == Content::Text, is_escaped: false };
-        let state = (self, chunks.into_iter(), start);
+        let top_level =
+            Position { depth: 1, in_string: content == Content::Text, is_escaped: false };
+        let state = (self, chunks.into_iter(), top_level);
         let parts = stream::try_unfold(state, move |(reader, mut ids, mut position)| async move {
             let Some(id) = ids.next() else { return Ok(None) };
             // The charge covers the chunk and its escaped copy, which can be twice as large.
@@ -241,7 +266,7 @@ impl ValueReader {
             let chunk = reader.values.get(&reader.caller, id).await?;
             let is_last = ids.len() == 0;
             match convert(&chunk, &mut position, is_quoted) {
-                Some(part) if !is_last || position == start => {
+                Some(part) if !is_last || position == top_level => {
                     Ok(Some((part, (reader, ids, position))))
                 }
                 _ => Err(mq9::Error::new(mq9::ErrorKind::Invalid, "the value is not JSON")),

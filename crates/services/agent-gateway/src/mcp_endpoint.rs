@@ -123,6 +123,26 @@ impl Handler {
         };
         (Counted::BuiltinTool, Ok(result))
     }
+
+    /// Encodes the result of the called tool.
+    ///
+    /// A large value is stored separately, and JSON has only a reference to it: a text with
+    /// `$mq9.`, which is replaced by the value while the response is sent. Of the built-in tools,
+    /// only those that return tasks have real references. In the results of the others, and in
+    /// their errors, any user may have written such a text. Escaping keeps it from being replaced.
+    fn encode_result(&self, kind: Counted, result: &ToolResult) -> RawJson {
+        let json = RawJson::of(result);
+        let has_tasks = !result.is_error() && builtin::returns_tasks(&self.call.name);
+        if kind == Counted::BuiltinTool && !has_tasks { escape_references(&json) } else { json }
+    }
+
+    /// Makes `json` the result that the client gets. Returns a placeholder for the library, whose
+    /// fields `serve` overwrites with those of `json`, including the error flag.
+    fn respond_with(&self, json: &RawJson) -> CallToolResponse {
+        self.result.set(json.fields().unwrap_or_default());
+        let placeholder = CallToolResult::error(Vec::new());
+        CallToolResponse::Complete(placeholder)
+    }
 }
 
 impl ServerHandler for Handler {
@@ -149,11 +169,14 @@ impl ServerHandler for Handler {
         Ok(page)
     }
 
+    /// Runs the tool call in `self.call`, which `serve` has extracted from the HTTP body. `request`
+    /// is the library's reading of the same body, without the arguments.
     async fn call_tool(
         &self,
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
+        // If `serve` could not extract the call, `self.call` is empty and the names differ.
         if request.name != self.call.name {
             return Err(ErrorData::invalid_params("the call is malformed", None));
         }
@@ -161,23 +184,15 @@ impl ServerHandler for Handler {
         let (kind, result) = self.run_tool(&context).await;
         let result = result.inspect_err(|_| self.stats.count_failed(kind))?;
 
-        let mut json = RawJson::of(&result);
-        let mut is_ok = !result.is_error();
-        // Escape the references to large values in a built-in tool's result, unless it consists of
-        // tasks. Elsewhere any user may have written them, so they must not be expanded.
-        let has_tasks = is_ok && builtin::returns_tasks(&request.name);
-        if kind == Counted::BuiltinTool && !has_tasks {
-            json = escape_references(&json);
-        }
+        let json = self.encode_result(kind, &result);
         if let Err(error) = self.memory.reserve_for(&json) {
             let message = format!("the tool has run, but its result is omitted: {error}");
-            json = RawJson::of(&ToolResult::error(&message));
-            is_ok = false;
+            self.stats.count_failed(kind);
+            return Ok(self.respond_with(&RawJson::of(&ToolResult::error(&message))));
         }
-        self.stats.count(kind, is_ok);
 
-        // The library gets a placeholder, whose fields `serve` replaces with the exact ones.
-        self.result.set(json.fields().unwrap_or_default());
-        Ok(CallToolResponse::Complete(CallToolResult::error(Vec::new())))
+        let is_ok = !result.is_error();
+        self.stats.count(kind, is_ok);
+        Ok(self.respond_with(&json))
     }
 }

@@ -49,11 +49,10 @@ impl Connector {
         };
         let connector = Arc::new(Self { monitor, copy, definition, context: context.clone() });
 
-        match connector.definition.input() {
-            Some(input) => connector.monitor.capture(input, connector.definition.needs_sender()),
-            None => connector.monitor.release_capture(),
-        }
+        // Make the broker store every message of a sink's input, even those with QoS 0.
+        connector.update_capture();
 
+        // The monitor calls `attempt` again after each failure, with a new broker client.
         let running = connector.clone();
         let attempt = move |client, is_paused| {
             let running = running.clone();
@@ -61,6 +60,16 @@ impl Connector {
         };
         connector.monitor.spawn(connector.monitor.clone().supervise(attempt));
         connector
+    }
+
+    /// A sink reads from a stream, so the broker must store every message of its input, even those
+    /// with QoS 0. This registers that demand, which is called a capture.
+    fn update_capture(&self) {
+        match self.definition.input() {
+            Some(input) => self.monitor.capture(input, self.definition.needs_sender()),
+            // A source needs none, but an earlier sink with this name can have left one.
+            None => self.monitor.release_capture(),
+        }
     }
 
     /// Returns the definition.

@@ -44,6 +44,15 @@ pub(crate) async fn probe(remote: &Remote, client_id: &str) -> Result<(), TaskEr
     Client::connect(remote, client_id, Session::Clean).await.map(drop)
 }
 
+/// An attempt to publish that has failed although the broker seems to be available.
+struct Interruption {
+    error: TaskError,
+    /// The index in the batch of the first message whose outcome is unknown.
+    resume_index: usize,
+    /// `true` if the broker has turned out to lack QoS 1, so that no message is at fault.
+    lacks_qos_1: bool,
+}
+
 /// Publishes to a broker, in a clean session.
 pub(crate) struct MqttSink<'a> {
     client: Box<Client<'a>>,
@@ -115,7 +124,7 @@ impl<'a> MqttSink<'a> {
                 continue;
             }
 
-            self.wait_for_acks(in_flight_max - 1, rejections).await?;
+            self.wait_until_in_flight_at_most(in_flight_max - 1, rejections).await?;
             if let Some(id) = publish.qos.packet_id() {
                 self.in_flight.insert(id, index);
             }
@@ -123,11 +132,43 @@ impl<'a> MqttSink<'a> {
             self.client.send(&Packet::Publish(publish))?;
         }
 
-        self.wait_for_acks(0, rejections).await?;
+        self.wait_until_in_flight_at_most(0, rejections).await?;
         if !has_acks {
             self.client.round_trip().await?;
         }
         Ok(())
+    }
+
+    /// Publishes a range of a batch. Returns `None` on success, and fails if the broker is
+    /// unavailable. After an interruption, the sink has a new connection.
+    async fn publish_or_reconnect(
+        &mut self,
+        batch: &[Outgoing],
+        range: Range<usize>,
+        rejections: &mut Rejections,
+    ) -> Result<Option<Interruption>, TaskError> {
+        let remote = self.client.remote;
+        // Wrap the result in `Ok`, to tell a failed publish from a timeout (the outer error).
+        let attempt = self.publish(batch, range.clone(), rejections).map(Ok);
+        let (error, looks_like_outage) = match remote.within_timeout(attempt).await {
+            Ok(Ok(())) => return Ok(None),
+            Ok(Err(error)) => (error, self.client.is_unavailable),
+            Err(timeout) => (timeout, true),
+        };
+
+        let first_unacknowledged = std::mem::take(&mut self.in_flight).into_values().min();
+        let resume_index = first_unacknowledged.unwrap_or(range.start);
+        // A broker without QoS 1 sends no acknowledgements, which can look like an outage.
+        let lacks_qos_1 = self.probe_finds_only_qos_0(&batch[resume_index].topic).await;
+        if looks_like_outage && !lacks_qos_1 {
+            return Err(error);
+        }
+
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        self.client = Client::connect(remote, &self.client_id, Session::Clean).await?;
+        // The messages from `resume_index` on get a new result.
+        rejections.retain(|(index, _)| *index < resume_index);
+        Ok(Some(Interruption { error, resume_index, lacks_qos_1 }))
     }
 
     /// Tests the QoS of an MQTT 3.1.1 broker, unless it is known. Returns `true` if this test
@@ -158,7 +199,7 @@ impl<'a> MqttSink<'a> {
     }
 
     /// Waits until at most `remaining` messages are unacknowledged.
-    async fn wait_for_acks(
+    async fn wait_until_in_flight_at_most(
         &mut self,
         remaining: usize,
         rejections: &mut Rejections,
@@ -194,49 +235,41 @@ impl Sink for MqttSink<'_> {
         }
     }
 
-    /// Sends the whole batch at once. A broker can refuse a message by closing the connection, so
-    /// the rest is then sent singly. A message is rejected if a connection fails that has carried
-    /// no other message.
+    /// Sends a batch, and returns the messages that the broker rejects.
+    ///
+    /// A broker can refuse a message by closing the connection, which does not tell which one it
+    /// was. So after a failure, this reconnects and sends the rest one at a time. A message is
+    /// rejected only if a connection fails that has carried no other message.
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let remote = self.client.remote;
-        let mut range = 0..batch.len();
         let mut rejections = Vec::new();
-        let mut is_only_message = false;
-        while range.start < batch.len() {
-            // The outer result is that of the timeout, and the inner one that of the publish.
-            let attempt = self.publish(batch, range.clone(), &mut rejections).map(Ok);
-            let (error, is_outage) = match remote.within_timeout(attempt).await {
-                Ok(Ok(())) => {
-                    // Continue with the next single message. After a whole batch, none is left.
-                    range = range.end..range.end + 1;
-                    is_only_message = false;
-                    continue;
+        if batch.is_empty() {
+            return Ok(rejections);
+        }
+        let interruption =
+            self.publish_or_reconnect(batch, 0..batch.len(), &mut rejections).await?;
+        let Some(Interruption { error, resume_index, .. }) = interruption else {
+            return Ok(rejections);
+        };
+        self.monitor.report_failure(error, RECONNECT_DELAY);
+
+        let mut index = resume_index;
+        let mut is_new_connection = true;
+        while index < batch.len() {
+            let interruption =
+                self.publish_or_reconnect(batch, index..index + 1, &mut rejections).await?;
+            let has_reconnected = interruption.is_some();
+            match interruption {
+                None => index += 1,
+                Some(Interruption { error, lacks_qos_1: false, .. }) if is_new_connection => {
+                    rejections.push((index, Rejection::Failed(error.0)));
+                    index += 1;
                 }
-                Ok(Err(error)) => (error, self.client.is_unavailable),
-                Err(timeout) => (timeout, true),
-            };
-
-            let unacknowledged = std::mem::take(&mut self.in_flight).into_values().min();
-            let mut next = unacknowledged.unwrap_or(range.start);
-            if self.probe_finds_only_qos_0(&batch[next].topic).await {
-                // The broker lacks QoS 1, which is neither an outage nor the fault of the message.
-                is_only_message = false;
-            } else if is_outage {
-                return Err(error);
+                // The message may not be at fault, so it is sent again.
+                Some(Interruption { error, .. }) => {
+                    self.monitor.report_failure(error, RECONNECT_DELAY)
+                }
             }
-
-            tokio::time::sleep(RECONNECT_DELAY).await;
-            self.client = Client::connect(remote, &self.client_id, Session::Clean).await?;
-            // Forget the rejections from `next` on, because those messages get a new result.
-            rejections.retain(|(index, _)| *index < next);
-            if is_only_message {
-                rejections.push((next, Rejection::Failed(error.0)));
-                next += 1;
-            } else {
-                self.monitor.report_failure(error, RECONNECT_DELAY);
-            }
-            range = next..next + 1;
-            is_only_message = true;
+            is_new_connection = has_reconnected;
         }
         Ok(rejections)
     }

@@ -2,6 +2,10 @@
 //!
 //! A sink that is [`ExactlyOnce`] stores the position in the remote system too, atomically with the
 //! records. The local bookmark then only follows that position (ADR 144).
+//!
+//! The *bookmark* is the entry in the local broker that has the position. A *place* is the location
+//! of a record in the input stream. A *refused* record waits in [`Refusals`] for a retry, whereas a
+//! *rejected* one becomes a dead letter.
 
 use admin_api::StreamTaskState;
 use broker_api::RequestError;
@@ -142,13 +146,15 @@ pub(crate) async fn resume(
     mut sink: impl ExactlyOnce,
     memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    // Write the bookmark again to prove that this server is the leader, whose log has all records
-    // before the remote position. A former leader would take a position after its end for a
-    // restore, and move it back.
+    // Write the bookmark unchanged, which fails if this node is no longer the leader. The log of a
+    // former leader can end before the remote position. Such a node would conclude that the stream
+    // was restored, and move the remote position back.
     local.rewrite().await?;
 
-    // Continue at the remote position, unless the local one belongs to the last remote commit.
-    if remote_position.is_some() && sink.commits() != stored_commits(local)? {
+    // The bookmark has the number of remote commits at the time when it was saved. If that number
+    // has changed, the bookmark is outdated, so continue at the remote position.
+    let bookmark_commits = stored_commits(local)?;
+    if remote_position.is_some() && sink.commits() != bookmark_commits {
         let client = local.client.clone();
         let monitor = local.monitor.clone();
         let by_time = false;
@@ -157,8 +163,8 @@ pub(crate) async fn resume(
         // Replace the outdated bookmark now. After a restore of the remote system, the next commit
         // can get its number, which would make it look current.
         local.save(&Bookmark { position: &reader.position(), commits: sink.commits() }).await?;
-    } else if remote_position.is_none() && stored_commits(local)?.is_some_and(|commits| commits > 0)
-    {
+    } else if remote_position.is_none() && bookmark_commits.is_some_and(|commits| commits > 0) {
+        // The remote system has lost the position that it had, so the bookmark applies.
         local.monitor.log_missing_remote_position();
     }
 
@@ -215,39 +221,17 @@ struct SinkBatch {
     expired: usize,
 }
 
-impl<S: Sink> CopyTask for SinkTask<'_, S> {
-    type Batch = SinkBatch;
-    type Error = TaskError;
+impl<S: Sink> SinkTask<'_, S> {
+    /// Takes the new records out of a batch, and delivers them together with the refused ones.
+    /// Counts the outcomes in `batch`, and returns the number of records that the sink accepts.
+    #[inline]
+    async fn deliver(&mut self, batch: &mut SinkBatch) -> Result<usize, TaskError> {
+        let Self { local, sink, refusals, .. } = self;
+        batch.expired = refusals.remove_expired(now_ms());
 
-    async fn read(&mut self) -> Result<SinkBatch, TaskError> {
-        if let Some(batch) = replayed_batch(self.local) {
-            return Ok(batch);
-        }
-        let due_at = self.sink.due_at().or(self.refusals.retry_at());
-        tokio::select! {
-            batch = next_batch(self.local, &mut self.reader, due_at) => batch,
-            error = self.sink.closed() => Err(error),
-        }
-    }
-
-    fn batch_bytes(&self, batch: &SinkBatch) -> usize {
-        batch.bytes + self.refusals.bytes()
-    }
-
-    /// Delivers a batch, and counts the outcomes of its records in `batch`. Returns the commit of
-    /// the position after it, unless the sink is still collecting records.
-    async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let Self { local, reader, sink, refusals, position, collected } = self;
-        // The places of the refused records that wait for a retry, and then those of the new ones.
-        let mut places: Vec<RecordLocation> =
-            refusals.open().filter_map(|waiting| waiting.place).collect();
         let mut outgoing = Vec::new();
         let mut rejected = Vec::new();
-        batch.expired = refusals.remove_expired(now_ms());
         for (place, mut input) in std::mem::take(&mut batch.inputs) {
-            if let Some(place) = place {
-                places.push(place);
-            }
             if input.record.is_expired(now_ms()) {
                 batch.expired += 1;
                 continue;
@@ -270,19 +254,63 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
         }
         batch.finished = delivery.sent + rejected.len() + batch.filtered + batch.expired;
         local.dead_letters.publish(&local.client, rejected).await?;
-        refusals.check_order(&local.monitor)?;
+        Ok(delivery.sent)
+    }
 
-        // The position stays before the first waiting record, so that a restart reads it again.
-        if let Some(first_waiting) = refusals.open().find_map(|waiting| waiting.place) {
-            for place in places.into_iter().take_while(|place| *place != first_waiting) {
-                position.pass(place);
-            }
-        } else {
-            *position = reader.position();
+    /// Returns the places of the refused records, followed by those of the new ones.
+    #[inline]
+    fn undelivered_places(&self, batch: &SinkBatch) -> Vec<RecordLocation> {
+        let refused = self.refusals.open().filter_map(|refused| refused.place);
+        refused.chain(batch.inputs.iter().filter_map(|(place, _)| *place)).collect()
+    }
+
+    /// Moves the position past the places of a delivery. It stays before the first record that is
+    /// still refused, so that a restart reads that record again.
+    #[inline]
+    fn advance_position(&mut self, places: Vec<RecordLocation>) {
+        let Some(first_refused) = self.refusals.open().find_map(|refused| refused.place) else {
+            self.position = self.reader.position();
+            return;
+        };
+        for place in places.into_iter().take_while(|place| *place != first_refused) {
+            self.position.pass(place);
         }
+    }
+}
 
-        // A sink that collects records commits only when they are due, or after a replay.
-        *collected += delivery.sent;
+impl<S: Sink> CopyTask for SinkTask<'_, S> {
+    type Batch = SinkBatch;
+    type Error = TaskError;
+
+    async fn read(&mut self) -> Result<SinkBatch, TaskError> {
+        if let Some(batch) = replayed_batch(self.local) {
+            return Ok(batch);
+        }
+        let due_at = self.sink.due_at().or(self.refusals.retry_at());
+        tokio::select! {
+            batch = next_batch(self.local, &mut self.reader, due_at) => batch,
+            error = self.sink.closed() => Err(error),
+        }
+    }
+
+    fn batch_bytes(&self, batch: &SinkBatch) -> usize {
+        batch.bytes + self.refusals.bytes()
+    }
+
+    /// Delivers a batch, and counts the outcomes of its records in `batch`. Returns the commit of
+    /// the position after it, unless the sink is still collecting records.
+    async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
+        let places = self.undelivered_places(batch);
+        let accepted = self.deliver(batch).await?;
+        // Fail instead of committing if the delivery has overtaken refused records that must be
+        // read again.
+        self.refusals.check_order(&self.local.monitor)?;
+        self.advance_position(places);
+
+        // A sink can collect several batches, for example into one file. It then commits only at
+        // its `due_at`, or after a replay of dead letters. The records count as sent only then.
+        let Self { local, sink, position, collected, .. } = self;
+        *collected += accepted;
         batch.is_collected =
             batch.replay.is_none() && sink.due_at().is_some_and(|at| at > Instant::now());
         if batch.is_collected {
@@ -338,6 +366,7 @@ async fn next_batch(
 ) -> Result<SinkBatch, TaskError> {
     let mut batch = SinkBatch::default();
     let mut batch_deadline = None;
+    // `fill` waits for records, and returns `false` if its wait ends without any.
     while reader.fill(batch_deadline.or(due_at)).await? {
         while let Some(size) = reader.peek().map(|next| next.record.size()) {
             if !batch.inputs.is_empty() && batch.bytes + size > BATCH_BYTES_MAX {

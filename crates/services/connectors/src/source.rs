@@ -161,9 +161,10 @@ impl<S: Source> SourceTask<'_, S> {
         Ok((is_first_passage || is_replayed).then_some(to))
     }
 
-    /// Stores a bookmark in each partition of the streams that get some records, because the
-    /// position is elsewhere. The catalog of the object tier then has their newest records (ADR
-    /// 113).
+    /// Stores a bookmark as a mark in each partition of the streams that will get these records,
+    /// once per stream. The mark makes the catalog of the object tier include the newest records of
+    /// that partition (ADR 113). The source's position does not do that, because it is stored
+    /// elsewhere.
     async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
         let ConnectorClient { system: client, definition, .. } = &*self.local;
         let remote_subjects: HashSet<_> =
@@ -192,10 +193,11 @@ impl<S: Source> SourceTask<'_, S> {
                 }
                 Err(error) => Err(error),
             };
-            // Ignore a missing or refusing stream here, because the publish of the record handles
-            // that.
-            if !matches!(result, Err(RequestError::NotFound | RequestError::Stream(_))) {
-                result?;
+            // If a stream is missing or refuses writes, the publish of the record handles that.
+            if let Err(error) = result
+                && !matches!(error, RequestError::NotFound | RequestError::Stream(_))
+            {
+                return Err(error);
             }
         }
         Ok(())
@@ -251,6 +253,11 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
             + self.refusals.bytes()
     }
 
+    /// Publishes a batch locally, with dead letters for its rejected records. Returns the commit of
+    /// the source's position, if it has one and no record waits for a retry.
+    ///
+    /// `refusals` keeps the records that the broker has refused for now. Its `open` lists them, and
+    /// its `deliver` retries them together with the new ones.
     async fn write(&mut self, batch: &mut SourceBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let mut routed = Vec::new();
         let mut rejected = Vec::new();
@@ -276,6 +283,7 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
         batch.sent = delivery.sent;
         batch.received = batch.sent + batch.filtered + rejected.len();
         local.dead_letters.publish(&local.client, rejected).await?;
+        // If records were delivered after skipped ones, fail instead of committing.
         refusals.check_order(&local.monitor)?;
 
         // The position is after all received records, so it must wait while one needs a retry.

@@ -66,6 +66,7 @@ impl<'a> WebhookSink<'a> {
                     self.monitor.set_state(StreamTaskState::Running);
                     return Ok(None);
                 }
+                // Repeat a single failed record a few times before later ones may overtake it.
                 Ok(Some(Rejection::Failed(_)))
                     if batch.len() == 1 && self.failures < ORDERED_ATTEMPTS =>
                 {

@@ -118,6 +118,7 @@ impl Forwarder {
         let (from, to) = import.source_and_destination();
         let destination = connect(to, &[grant("publish,consume", &mapping.destination)])?;
         let source = connect(from, &[grant("consume", &mapping.source), REPLY_GRANT.to_owned()])?;
+        // Deliveries go directly into the two backlogs, from which this task takes them.
         source.divert_deliveries(messages.clone());
         destination.divert_deliveries(responses.clone());
 
@@ -331,22 +332,23 @@ impl Forwarder {
         }
     }
 
-    /// Continues after the copy of a request was published to `matched` receivers. It passes on the
-    /// acknowledgement of a stream, or starts to check whether the request has no responders.
-    /// `matched` is `None` if the reply has no count, as after a failure.
+    /// Continues after the copy of a request was published. If a stream has stored it, the
+    /// requester gets the JetStream acknowledgement. If nobody has got it, the checks for "no
+    /// responders" start. `receivers` is `None` if the reply has no count, as after a failure.
     fn on_request_routed(
         &mut self,
         requester: Box<Requester>,
         to: Address,
         reply: &Reply,
-        matched: Option<u32>,
+        receivers: Option<u32>,
     ) {
         // The import of a stream does not number its requests, because it returns no responses.
         let Some(number) = requester.number else {
             self.count_error(reply);
-            if matched == Some(0) {
+            if receivers == Some(0) {
                 let reply = self.destination.send(ReadRequest::CountReceivers(to));
-                self.track(Step::DestinationCount(requester), 0, reply);
+                let message_bytes = 0;
+                self.track(Step::DestinationCount(requester), message_bytes, reply);
             }
             return;
         };
@@ -355,10 +357,12 @@ impl Forwarder {
             PublishAck::Json(ack) => {
                 self.respond(number, Record { value: Some(ack), ..Record::default() });
             }
-            PublishAck::NotCaptured if matched.is_none_or(|count| count == 0) => {
+            // No stream has stored the request and no subscriber has got it, so no response
+            // follows.
+            PublishAck::NotCaptured if receivers.is_none_or(|count| count == 0) => {
                 self.count_error(reply);
                 self.requests.remove(number);
-                if matched.is_some() && requester.wants_no_responders {
+                if receivers == Some(0) && requester.wants_no_responders {
                     self.request_source_count(requester);
                 }
             }

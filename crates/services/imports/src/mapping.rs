@@ -30,22 +30,23 @@ impl Mapping {
     /// Returns the mapping of an import, or the reason why its subjects are invalid.
     pub(crate) fn new(import: &Import) -> Result<Self, String> {
         let subject = import.subject.as_str();
-        let remote = filter(subject)?;
+        let exported = filter(subject)?;
         if subject.split('.').any(|token| token.starts_with("{{") || reference(token).is_some()) {
             return Err("only `to` can refer to a wildcard".to_owned());
         }
 
         let to = local_subject(import)?;
         // `local` is the subject in the importing tenant, with `*` for each reference to a wildcard
-        // of the exported subject. `order` has the numbers of those wildcards.
-        let (local, order) = wildcards_of(&to);
+        // of the exported subject. `wildcard_numbers` has the numbers of those wildcards.
+        let (local, wildcard_numbers) = wildcards_of(&to);
+        // The messages of a stream flow to the importer, and the requests of a service from it.
         let (source, destination) = match import.kind {
-            Kind::Stream => (remote.clone(), filter(&local)?),
-            Kind::Service => (filter(&local)?, remote.clone()),
+            Kind::Stream => (exported.clone(), filter(&local)?),
+            Kind::Service => (filter(&local)?, exported.clone()),
         };
 
         // As in nats-server, many subjects can stand for one service.
-        if remote.is_literal()
+        if exported.is_literal()
             && let Some(only) = destination.as_literal()
         {
             return Ok(Self { source, destination, local, rule: Rule::Fixed(only) });
@@ -53,22 +54,27 @@ impl Mapping {
 
         let wildcards = subject.split('.').filter(|token| *token == "*").count();
         let has_rest = |text: &str| text.rsplit('.').next() == Some(">");
-        if order.len() != wildcards || has_rest(subject) != has_rest(&local) {
+        if wildcard_numbers.len() != wildcards || has_rest(subject) != has_rest(&local) {
             return Err(UNUSED_WILDCARDS.to_owned());
         }
         // The position in `to` of each wildcard of the subject, counted from 1.
-        let mut inverse = Vec::new();
+        let mut local_positions = Vec::new();
         for number in 1..=wildcards {
-            let index = order.iter().position(|used| *used == number).ok_or(UNUSED_WILDCARDS)?;
-            inverse.push(index + 1);
+            let index =
+                wildcard_numbers.iter().position(|used| *used == number).ok_or(UNUSED_WILDCARDS)?;
+            local_positions.push(index + 1);
         }
 
         let rule = if to == subject {
             Rule::Same
         } else {
             let transform = match import.kind {
-                Kind::Stream => SubjectTransform::parse(subject, &numbered(&local, &order)),
-                Kind::Service => SubjectTransform::parse(&local, &numbered(subject, &inverse)),
+                Kind::Stream => {
+                    SubjectTransform::parse(subject, &numbered(&local, &wildcard_numbers))
+                }
+                Kind::Service => {
+                    SubjectTransform::parse(&local, &numbered(subject, &local_positions))
+                }
             };
             Rule::Transform(transform.map_err(|error| error.to_string())?)
         };

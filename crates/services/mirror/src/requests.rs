@@ -193,9 +193,9 @@ impl ListedFilters {
     }
 }
 
-/// Notes that a task of a site copies the subjects of some filters into a partition, and returns the
-/// filters of the other tasks that have done so for some of these subjects, oldest first. They are former
-/// ones, because the current filters of a site do not overlap.
+/// Registers `filters` as the newest in a partition's stored list of the filters that have copied
+/// into it. Returns the other entries that overlap them, oldest first. Those belong to earlier
+/// configurations, because the current filters of a site never overlap.
 pub(crate) async fn former_filters(
     client: &LocalClient,
     target: &PartitionRef,

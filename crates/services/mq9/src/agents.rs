@@ -170,7 +170,8 @@ impl Agents {
         workflows.into_values().for_each(|found| self.workflows.restore(found));
 
         for (key, FinishedTask { finished_ms, run, invoker }) in finished_tasks {
-            // The result of a step is kept for as long as its run.
+            // A result expires some time after its task has finished. For a step of a workflow,
+            // that time starts only when the whole run has finished.
             let run = run.and_then(|id| runs.get(&run_state::key(&id)));
             let retained_from = match run {
                 Some(run) => run.finished_ms(),
@@ -182,9 +183,8 @@ impl Agents {
         }
         for key in outputs {
             let Some(run) = runs.get(&run_state::run_key_of(&key)) else {
-                // Expire an output without a run at once, with the time 0. A crash during the start
-                // of a retry leaves such outputs.
-                self.env.retain_result(&key, "", 0);
+                // A crash during the start of a retry leaves outputs without a run or an owner.
+                self.env.expire_now(&key, "");
                 continue;
             };
             if let Some(finished_ms) = run.finished_ms() {

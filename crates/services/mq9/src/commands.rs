@@ -283,6 +283,7 @@ async fn fetch(
         }
     };
 
+    // The wait below ends a little early, because a client can use the same time as its timeout.
     let wait_ms = config.max_wait_ms.unwrap_or(WAIT_DEFAULT_MS);
     let fetch = Fetch {
         group: given(request.group_name),

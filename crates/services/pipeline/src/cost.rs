@@ -143,9 +143,10 @@ pub(crate) fn instrument(root: &mut IdedExpr) -> Result<usize, String> {
     Ok(size)
 }
 
-/// Instruments the operands of a node, and wraps the node in `counter`. Returns the size of the node.
-/// `counter` names the function that counts the cost of its value at run time. The size is the
-/// fixed part of the cost, in steps.
+/// Inserts the calls that count costs at run time into a node and its operands. `counter` names the
+/// counting function for the node's own value, if it needs one.
+///
+/// Returns the size of the node, which is the part of its cost that is known now, in steps.
 fn visit(node: &mut IdedExpr, counter: Option<&str>) -> Result<usize, String> {
     let mut size = 1;
     match &mut node.expr {
@@ -187,6 +188,7 @@ fn visit(node: &mut IdedExpr, counter: Option<&str>) -> Result<usize, String> {
             size += visit(&mut inner.accu_init, Some(COPY))?;
             size += visit(&mut inner.result, Some(COPY))?;
 
+            // The body runs once per item, so pass its size to `@loop`, which sees the list.
             let body_size = visit(&mut inner.loop_cond, None)? + visit(&mut inner.loop_step, None)?;
             size += body_size;
             let literal = Expr::Literal(LiteralValue::Int(CelInt::from(body_size as i64)));

@@ -79,6 +79,7 @@ pub(crate) fn link(call: &mut CallExpr, bound: &[&str]) -> Result<(), String> {
     }
 
     check(call)?;
+    // Rewrite `a.f(b)` as a call of `call_costly(a, b, "f")`, which charges the work first.
     if COSTLY_METHODS.contains(&call.func_name.as_str())
         && let Some(target) = call.target.take()
     {
@@ -160,6 +161,7 @@ fn check(call: &CallExpr) -> Result<(), String> {
             combination /= samples.len();
         }
 
+        // `count` runs the call under the limit of steps, and returns `None` beyond it.
         match Steps::default().count(0, || invoke(name, call_kind, values)) {
             Some(Err(ExecutionError::NoSuchOverload(_))) => {}
             Some(Err(ExecutionError::UndeclaredReference(_))) => {
@@ -234,10 +236,12 @@ fn call_costly<'b, 'v>(mut arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
         |count: usize, text: &str| count.saturating_mul(text.len() * COPY_FACTOR) / BYTES_PER_STEP;
     let steps = match name.as_str() {
         "format" => {
-            // `weigh` itself spends the steps for the values, so at most one is left to charge.
-            let is_weighed =
-                arguments.get(1).is_some_and(|list| cost::weigh(list.as_ref(), FORMAT_FACTOR));
-            usize::from(is_weighed)
+            // `weigh` spends the steps for the values itself, which leaves one step for the call.
+            // If the values exceed the limit, `charge` below fails even for 0 further steps.
+            match arguments.get(1).map(|values| cost::weigh(values.as_ref(), FORMAT_FACTOR)) {
+                Some(true) => 1,
+                Some(false) | None => 0,
+            }
         }
         "join" => {
             let list = arguments[0].downcast_ref::<CelList<'_>>();

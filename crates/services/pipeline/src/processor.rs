@@ -177,8 +177,13 @@ impl Processor {
         clock.lead_ms = clock.lead_ms.max(clock.ms - now_ms);
     }
 
+    /// Returns `true` if the next commit has reached its limits.
+    pub(crate) fn is_commit_full(&self, output: &Output) -> bool {
+        self.reaches_commit_limits(output, 1)
+    }
+
     /// Returns `true` if the next commit has reached `factor` times its limits.
-    pub(crate) fn is_commit_full(&self, output: &Output, factor: usize) -> bool {
+    fn reaches_commit_limits(&self, output: &Output, factor: usize) -> bool {
         output.records.len() + output.rejected.len() >= factor * OUTPUT_RECORDS_MAX
             || output.bytes >= factor * OUTPUT_BYTES_MAX
             || self.changes.bytes >= factor * CHANGED_BYTES_MAX
@@ -187,7 +192,7 @@ impl Processor {
     /// Moves the input clock forward, and closes the windows and batches that are due. Returns
     /// `false` if a commit is necessary; the call must then be repeated after it.
     pub(crate) fn advance(&mut self, time_ms: i64, output: &mut Output) -> bool {
-        while !self.is_commit_full(output, 1) {
+        while !self.is_commit_full(output) {
             let is_due = self.next_deadline_ms().is_some_and(|ms| ms <= time_ms);
             let clock = &mut self.state.clock;
             let due = if is_due { self.timers.pop_first() } else { None };
@@ -240,10 +245,6 @@ impl Processor {
         }
 
         let mut scope = Scope::new(input, &plan.variables)?;
-        let is_skipped = |scope: &Scope| match &plan.filter {
-            Some(filter) if !plan.filters_items => filter.condition(scope).map(|passes| !passes),
-            Some(_) | None => Ok(false),
-        };
         if plan.decodes_sparkplug() {
             let decoded = self.state.births.decode(&input.subject, &input.record.payload());
             match decoded.and_then(sparkplug::require_names) {
@@ -252,7 +253,7 @@ impl Processor {
                 // does not become a dead letter.
                 Err(reason) => {
                     scope.bind("sparkplug", sparkplug::topic_fields(&input.subject)?);
-                    if is_skipped(&scope) == Ok(true) {
+                    if is_record_filtered(&plan, &scope) == Ok(true) {
                         return Ok(Outcome::Filtered);
                     }
                     return Err(reason);
@@ -260,7 +261,7 @@ impl Processor {
             }
         }
 
-        if is_skipped(&scope)? {
+        if is_record_filtered(&plan, &scope)? {
             return Ok(Outcome::Filtered);
         }
         let Some(for_each) = &plan.for_each else {
@@ -288,7 +289,7 @@ impl Processor {
             if only.is_some_and(|only| !only.contains(index)) {
                 continue;
             }
-            if self.is_commit_full(output, ITEMS_FACTOR) {
+            if self.reaches_commit_limits(output, ITEMS_FACTOR) {
                 failures.push(index, "the results do not fit into one commit".to_owned());
                 continue;
             }
@@ -385,8 +386,9 @@ impl Processor {
         }
     }
 
-    /// Replaces the last birth of an edge node or a device. The old one is forgotten even if the new one
-    /// is rejected, because its aliases can have another meaning now.
+    /// Stores a Sparkplug birth, which maps the metric aliases of an edge node or device to names.
+    /// The old birth is forgotten even if the new one is rejected, because its aliases can have
+    /// another meaning now.
     pub(crate) fn remember_birth(
         &mut self,
         subject: &Subject,
@@ -400,7 +402,7 @@ impl Processor {
             growth = Growth::ExistingKey;
         }
 
-        self.check_room(growth, 0)?;
+        self.check_not_full(growth)?;
         let parsed = Birth::parse(&record.payload())
             .and_then(|birth| self.check_room(growth, birth.bytes(&subject)).map(|()| birth));
 
@@ -452,6 +454,11 @@ impl Processor {
             return Err(format!("the windows of the group exceed {GROUP_STATE_BYTES_MAX} bytes"));
         }
         Ok(&mut **group)
+    }
+
+    /// Fails if the state already uses all the room that is allowed for this kind of growth.
+    fn check_not_full(&self, growth: Growth) -> Result<(), String> {
+        self.check_room(growth, 0)
     }
 
     /// Checks that the state is below its limits, also with `added` further bytes.
@@ -518,11 +525,13 @@ impl Processor {
     ) -> Result<Outcome, String> {
         let values = aggregate_values(plan, scope, time)?;
 
-        // A lack of room is an error only if the windows grow.
-        let state_limit_check = self.check_room(Growth::ExistingKey, 0);
+        // Check the limit before the group is borrowed. It matters only if the windows grow.
+        let state_limit_check = self.check_not_full(Growth::ExistingKey);
         if !self.state.groups.contains_key(name) {
-            // An invalid subject must fail now, because a closing window has no record to reject.
-            self.output_subject("", name)?;
+            // Check that the new group gives a valid output subject. When its window closes, no
+            // record would be left to reject.
+            let no_input_subject = "";
+            self.output_subject(no_input_subject, name)?;
         }
         let InputClock { ms: clock_ms, steps, .. } = self.state.clock;
         let group = self.group(name)?;
@@ -534,7 +543,8 @@ impl Processor {
         let windows = group.windows.get_or_insert_default();
         let is_late = windows.is_late(plan.geometry, time);
         let mut closed = Vec::new();
-        // A record can seem late because a clock was set back. A remedy then keeps it.
+        // A record can seem late only because a clock was set back. `observe` detects that, and
+        // says whether the record joins the current window or the group's windows start again.
         let time = match GroupClock::observe(&mut group.clock, steps, input, is_late) {
             Some(StepRemedy::UseCurrentWindow) => windows.current_time(),
             Some(StepRemedy::Restart) => {
@@ -653,10 +663,9 @@ impl Processor {
         self.state_bytes += batch.values.len() - before;
         self.changes.note(BATCH, &subject, entry_bytes(&subject) + batch.values.len());
 
-        if batch.count >= limits.size
-            || batch.values.len() >= BATCH_BYTES_MAX
-            || self.check_room(Growth::Batch, 0).is_err()
-        {
+        let is_batch_full = batch.count >= limits.size || batch.values.len() >= BATCH_BYTES_MAX;
+        // Also send the batch early if the state has no room for it to grow.
+        if is_batch_full || self.check_not_full(Growth::Batch).is_err() {
             self.flush_batch(&subject, output);
         }
     }
@@ -714,6 +723,16 @@ fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, String> {
         }
     }
     Ok(Json::Object(fields))
+}
+
+/// Returns `true` if the filter rejects a whole record. A filter that uses `item` never does,
+/// because it runs for each item.
+#[inline]
+fn is_record_filtered(plan: &Plan, scope: &Scope) -> Result<bool, String> {
+    match &plan.filter {
+        Some(filter) if !plan.filters_items => filter.condition(scope).map(|passes| !passes),
+        Some(_) | None => Ok(false),
+    }
 }
 
 /// Returns the result for a record or for one of its items, in a pipeline without windows.

@@ -120,6 +120,7 @@ impl Birth {
 
             let Declaration { name, alias, datatype } =
                 Declaration::decode_length_delimited(&mut rest).map_err(malformed)?;
+            // A name can be stored twice: in `names` and in `types`.
             bytes += 2 * (name.len() + ENTRY_BYTES);
             if bytes > BIRTH_BYTES_MAX {
                 return Err(format!(
@@ -153,6 +154,8 @@ pub(crate) struct Births(pub(crate) BTreeMap<String, Birth>);
 impl Births {
     /// Returns the value of the variable for a message. `docs/guides/clients/sparkplug.md` describes it.
     pub(crate) fn decode(&self, subject: &Subject, payload: &[u8]) -> Result<Json, String> {
+        const UNKNOWN_TYPE: u32 = 0;
+
         let topic = Topic::parse(subject)?;
         // The payload of a STATE message is JSON.
         let payload = if topic.kind == "STATE" { Payload::default() } else { parse(payload)? };
@@ -169,14 +172,14 @@ impl Births {
             let name = name.or_else(|| birth?.names.get(&metric.alias?).cloned());
             // An alias is much shorter than the name that it stands for.
             converter.count(name.as_ref().map_or(0, |name| name.len() / ENTRY_BYTES))?;
-            let datatype = if metric.datatype > 0 {
+            let datatype = if metric.datatype != UNKNOWN_TYPE {
                 metric.datatype
             } else if let Some(birth) = birth
                 && let Some(name) = &name
             {
-                birth.types.get(name).copied().unwrap_or(0)
+                birth.types.get(name).copied().unwrap_or(UNKNOWN_TYPE)
             } else {
-                0
+                UNKNOWN_TYPE
             };
 
             let properties = metric.properties.take().unwrap_or_default();

@@ -2,6 +2,10 @@
 //!
 //! The bookmark is stored with the partition of the output. Work that was not committed is repeated
 //! after a failure, so each result is published exactly once.
+//!
+//! A result is a record for the output stream. A dead letter (`Rejected`) reports a failed input
+//! record or a result that the stream refuses. A replay processes dead letters again. A trial write
+//! (`OutputCheck`) asks whether the stream would accept a result, and stores nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
     BookmarkSlot, Commit, CopyTask, Creator, DeadLetters, Destination, ReadPosition, Refusals,
-    Rejected, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
+    Rejected, Rejections, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
     default_partition, encode_position, set_retained,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
@@ -70,9 +74,12 @@ impl Pipeline {
             ..StreamTaskStatus::default()
         };
         let monitor = TaskMonitor::new(context, "pipeline", status, state_name, creator);
+        // Make the broker store every message of the input, even those with QoS 0.
         monitor.capture(&definition.input, plan.needs_sender());
         let pipeline = Self { plan, monitor, key: format!("pipeline/{state_name}").into() };
 
+        // The monitor runs this again after each failure, pause and resume. A paused attempt opens
+        // its input only to report its position.
         let task_pipeline = pipeline.clone();
         let task_context = context.clone();
         let attempt = move |client, is_paused| {
@@ -178,6 +185,8 @@ struct PipelineBatch {
 }
 
 impl Attempt {
+    /// Finds the output stream, restores the state and the position from the bookmark in it, and
+    /// opens the input at that position.
     async fn open(
         Pipeline { plan, monitor, key }: Pipeline,
         client: Arc<LocalClient>,
@@ -195,6 +204,7 @@ impl Attempt {
 
         let (mut slot, mut stored) = read_bookmark(&system, target.reference(), &key).await?;
         if stored.is_none() {
+            // Another stream can have captured the output before, and still have the bookmark.
             stored = Box::pin(take_former_bookmark(&system, &mut slot, &target)).await?;
         }
         let layout = plan.state_layout();
@@ -202,14 +212,15 @@ impl Attempt {
             Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
 
         let input = definition.input.clone();
+        // Windows need the records of all partitions in the order of their timestamps.
         let by_time = plan.window.is_some();
         let reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
-        let letters = find_partition(&system, &definition.dead_letter).await?;
+        let dead_letter_partition = find_partition(&system, &definition.dead_letter).await?;
 
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
-            commits_dead_letters: letters.id == target.id,
+            commits_dead_letters: dead_letter_partition.id == target.id,
             processor,
             output: Output::default(),
             target: target.id,
@@ -253,10 +264,8 @@ impl Attempt {
         }
 
         loop {
-            if self.look_ahead_until.is_none()
-                && self.output.is_empty()
-                && let Some(replay) = self.monitor.replays().take()
-            {
+            // A requested replay of dead letters gets a commit of its own.
+            if let Some(replay) = self.take_due_replay() {
                 self.process_replay(replay).await;
                 return Ok(());
             }
@@ -269,6 +278,7 @@ impl Attempt {
             let checked_ms = self.read_clock();
             let is_caught_up = self.plan.has_state() && self.reader.is_caught_up().await?;
             if is_caught_up {
+                // If the wall clock was set back, the deadlines move back with it.
                 self.processor.rewind(checked_ms);
                 if !self.try_advance_clock(checked_ms) {
                     return Ok(());
@@ -281,16 +291,27 @@ impl Attempt {
             let timer = if is_caught_up { self.next_timer() } else { None };
             let deadline = [self.commit_deadline(), timer].into_iter().flatten().min();
             self.has_buffered = self.reader.fill(deadline).await?;
-            if self.has_buffered && is_caught_up {
-                // Advance to the wall clock, because the records have just arrived, even if their
-                // timestamps are old. Stop before the next deadline, because they may have preceded
-                // it.
-                let latest_ms = self.processor.next_deadline_ms().map_or(i64::MAX, |ms| ms - 1);
-                if !self.try_advance_clock(now_ms().min(latest_ms)) {
-                    return Ok(());
-                }
+            if self.has_buffered && is_caught_up && !self.try_advance_to_arrival() {
+                return Ok(());
             }
         }
+    }
+
+    /// Takes a requested replay, unless earlier output must be committed first.
+    fn take_due_replay(&mut self) -> Option<ReplayBatch> {
+        let is_output_refused = self.look_ahead_until.is_some();
+        if is_output_refused || !self.output.is_empty() {
+            return None;
+        }
+        self.monitor.replays().take()
+    }
+
+    /// Advances the clock to now for records that have just arrived, even if their timestamps are
+    /// old. Returns `false` if the output must be committed first.
+    fn try_advance_to_arrival(&mut self) -> bool {
+        // They may have arrived before the next window or batch was due, so stop short of that.
+        let latest_ms = self.processor.next_deadline_ms().map_or(i64::MAX, |ms| ms - 1);
+        self.try_advance_clock(now_ms().min(latest_ms))
     }
 
     /// Returns the time at which a window or a batch may be due.
@@ -299,7 +320,8 @@ impl Attempt {
         Some(Instant::now() + Duration::from_millis((due_ms - now_ms()).max(1).unsigned_abs()))
     }
 
-    /// Processes dead letters until the output is full.
+    /// Replays dead letters until the output is full. A refused result is published again as it
+    /// is, and a failed input record passes through the pipeline again.
     async fn process_replay(&mut self, mut replay: ReplayBatch) {
         let plan = self.plan.clone();
         let destinations = plan.destinations();
@@ -311,7 +333,7 @@ impl Attempt {
             destinations.iter().any(covers) && !plan.definition.input.filter.matches(to)
         };
 
-        while !self.processor.is_commit_full(&self.output, 1)
+        while !self.processor.is_commit_full(&self.output)
             && let Some(letter) = replay.pop()
         {
             let began = Instant::now();
@@ -388,6 +410,7 @@ impl Attempt {
             }
         }
 
+        // While the output stream refuses results, the reader runs ahead of what can be committed.
         if self.look_ahead_until.is_none() {
             self.reader.report_position();
         }
@@ -399,8 +422,9 @@ impl Attempt {
 
         self.processor.charge_memory(&self.output);
         // `advancing_to_ms` is set only if a full output has ended the loop before the last record.
-        self.has_buffered = self.advancing_to_ms.is_some();
-        !self.has_buffered
+        let is_interrupted = self.advancing_to_ms.is_some();
+        self.has_buffered = is_interrupted;
+        !is_interrupted
     }
 
     /// Gives the processor the birth for a Sparkplug message, if the server has one that it lacks.
@@ -447,12 +471,14 @@ impl Attempt {
         Ok(())
     }
 
-    /// Waits until the output stream would accept one of these refused results, or a later one. The
-    /// later ones begin the next batch.
+    /// Waits after the output stream has refused all `results` of a batch, until a trial write
+    /// shows that it would accept some result. The fault can lie with these results, so further
+    /// input is processed and tried too. Its results stay in `self.output` for the next batch.
     async fn wait_for_output(
         &mut self,
         mut results: Vec<(Subject, Record)>,
     ) -> Result<(), TaskError> {
+        // The reader runs ahead from here on, so report the backlog from the last commit.
         if let Some(committed) = self.committed.clone() {
             self.reader.report(committed);
         }
@@ -460,26 +486,17 @@ impl Attempt {
         // This is the number of records in `self.output` that the stream has been offered.
         let mut tried = 0;
         loop {
-            let mut check = OutputCheck { client: &self.client, slot: &self.slot };
-            let delivery = self.refusals.deliver(&mut check, results).await?;
-            self.refusals.check_order(&self.monitor)?;
-            self.refusals.report(&self.monitor, delivery.sent)?;
-            if delivery.sent > 0 || !delivery.rejected.is_empty() {
-                self.refusals.clear(delivery.sent > 0);
+            let can_continue = self.offer_results(results).await?;
+            if can_continue {
                 self.look_ahead_until = None;
                 return Ok(());
             }
 
             self.check_target().await?;
             let has_tried_all = tried == self.output.records.len();
-            if has_tried_all && self.processor.is_commit_full(&self.output, 1) {
-                // Discard the refused results to make room for later ones.
-                self.output = Output::default();
+            if has_tried_all && self.processor.is_commit_full(&self.output) {
+                self.discard_look_ahead();
                 tried = 0;
-                // Discard the state changes too. After a skip, the task restarts from its last
-                // commit.
-                drop(self.processor.take_changes());
-                self.refusals.skip();
             }
 
             // Process more input for a while, to get further results to offer to the stream.
@@ -488,6 +505,30 @@ impl Attempt {
             results = self.output.records[tried..].to_vec();
             tried += results.len();
         }
+    }
+
+    /// Makes trial writes of new results, and of the refused ones that `self.refusals` holds.
+    /// Returns `true` once the stream accepts a result, or a result is known to be at fault itself.
+    async fn offer_results(&mut self, results: Vec<(Subject, Record)>) -> Result<bool, TaskError> {
+        let mut check = OutputCheck { client: &self.client, slot: &self.slot };
+        let delivery = self.refusals.deliver(&mut check, results).await?;
+        // These fail if a result is accepted after `discard_look_ahead`, which restarts the task.
+        self.refusals.check_order(&self.monitor)?;
+        self.refusals.report(&self.monitor, delivery.sent)?;
+
+        let is_decided = delivery.sent > 0 || !delivery.rejected.is_empty();
+        if is_decided {
+            self.refusals.clear(delivery.sent > 0);
+        }
+        Ok(is_decided)
+    }
+
+    /// Discards the results and state changes since the refused batch, to make room for later ones.
+    /// The task produces them again, because it must now restart from its last commit.
+    fn discard_look_ahead(&mut self) {
+        self.output = Output::default();
+        drop(self.processor.take_changes());
+        self.refusals.skip();
     }
 
     fn output_check(&self) -> OutputCheck<'_> {
@@ -557,41 +598,42 @@ impl CopyTask for Attempt {
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
 
-    /// Turns the results that cannot be stored into dead letters, and takes all of these out of the commit.
+    /// Prepares a failed commit for its next write. The results that the stream refuses become dead
+    /// letters, and all dead letters of the batch are then published outside the commit.
     async fn on_rejection(
         &mut self,
         batch: &mut PipelineBatch,
         error: RequestError,
     ) -> Result<(), TaskError> {
-        let Output { records, rejected, .. } = &mut batch.output;
-        // An error that no single result can have caused ends the attempt.
+        let Output { records, rejected: dead_letters, .. } = &mut batch.output;
+        // End the attempt, unless a single record can have caused the error.
         refusal(&error)?;
+
+        // A trial write finds the results that the stream refuses.
         self.check_target().await?;
         let mut refused = self.output_check().send(records).await?;
-        if refused.is_empty() && rejected.is_empty() {
+        // If it accepts all results, only a dead letter in the commit can explain the error.
+        if refused.is_empty() && dead_letters.is_empty() {
             return Err(TaskError::failed("store the output", &error));
         }
 
         // If all results are refused, wait until the stream accepts one before making dead letters,
-        // because the fault can lie with the stream.
+        // because the fault can lie with the stream. A replay does not wait: its records have
+        // failed before, so another failure says nothing about the stream.
         let is_all_refused = !refused.is_empty() && refused.len() == records.len();
         if is_all_refused && self.replay.is_none() {
             Box::pin(self.wait_for_output(records.clone())).await?;
             refused = self.output_check().send(records).await?;
         }
 
-        for (removed, (index, rejection)) in refused.into_iter().enumerate() {
-            let (to, record) = records.remove(index - removed);
-            let subject = to.to_string();
-            let reason = rejection.describe();
-            rejected.push(Rejected { subject, is_remote: false, position: None, record, reason });
-        }
+        move_to_dead_letters(&mut batch.output, refused);
         batch.has_separate_letters = true;
         Ok(())
     }
 
     async fn acknowledge(&mut self, batch: PipelineBatch) -> Result<(), TaskError> {
-        self.refusals.clear(!batch.output.records.is_empty());
+        let has_sent = !batch.output.records.is_empty();
+        self.refusals.clear(has_sent);
         self.reader.report_position();
         if let Some(replay) = self.replay.take() {
             replay.finish();
@@ -600,7 +642,9 @@ impl CopyTask for Attempt {
         self.dead_letters.count(batch.output.rejected.len());
         self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
 
-        // The pause limits the rate at which large entries are rewritten.
+        // Delay the next commit, to limit the rate at which large entries of the state are
+        // rewritten. The first byte of a name is the kind of its entry. Sparkplug births are left
+        // out, because ordinary records do not change them.
         let rewritten = batch.entries.iter().filter(|(name, _)| name[0] != BIRTH);
         let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
         let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
@@ -608,6 +652,8 @@ impl CopyTask for Attempt {
         self.pause = pause.min(COMMIT_INTERVAL_MAX);
         self.committed_at = batch.began;
 
+        // Count the gaps before the start only once a position is stored, because an attempt that
+        // fails earlier finds them again.
         let is_first_commit = self.committed.is_none();
         self.committed = Some(batch.position);
         if is_first_commit {
@@ -615,6 +661,18 @@ impl CopyTask for Attempt {
             self.monitor.set_state(StreamTaskState::Running);
         }
         Ok(())
+    }
+}
+
+/// Turns the results at the indexes in `refused` into dead letters.
+fn move_to_dead_letters(output: &mut Output, refused: Rejections) {
+    // The indexes ascend, and each removal moves the later results forward by one.
+    for (removed, (index, rejection)) in refused.into_iter().enumerate() {
+        let (to, record) = output.records.remove(index - removed);
+        let subject = to.to_string();
+        let reason = rejection.describe();
+        let letter = Rejected { subject, is_remote: false, position: None, record, reason };
+        output.rejected.push(letter);
     }
 }
 
@@ -638,6 +696,8 @@ async fn restore(
     };
 
     let saved: Saved = serde_json::from_slice(&stored).map_err(|_| invalid())?;
+    // The layout is the settings that give the stored groups their meaning. If it has changed,
+    // remove the entries of the groups, but keep the value with the position.
     if saved.layout != plan.state_layout() {
         let groups = slot.remove_entries(client, &[GROUP], Some(stored)).await.map_err(failed)?;
         tracing::warn!("{} has changed; discarded the state of {groups} groups", monitor.label());

@@ -133,6 +133,9 @@ pub enum Notice {
     /// The broker has ended a consumer or subscription, because its source was deleted or its
     /// permission was revoked. Contains the number from `Consume` or `Subscribe`.
     ConsumerCancelled(u32),
+    /// A shared subscription has lost its permission, and continues when that returns. The session
+    /// must return the messages of shared subscriptions that it has not sent.
+    ShareSuspended,
     /// The server accepts no more connections, and [`Notice::Draining`] will follow. The session
     /// continues, and can tell the client to reconnect elsewhere.
     LameDuck,

@@ -399,6 +399,7 @@ impl Filter {
     /// `false` for such a pair if a filter has a `#` before its last level.
     #[must_use]
     pub fn covers(&self, inner: &Self) -> bool {
+        // The scope says whether a leading wildcard also matches `$` subjects and reply inboxes.
         let is_in_scope = match inner.levels().next() {
             Some(Level::Literal(first)) => self.is_in_scope(first),
             Some(Level::One | Level::Any) | None => {
@@ -444,6 +445,7 @@ impl Filter {
         let their_positions = theirs.len() + 1;
         let mut visited = vec![false; (ours.len() + 1) * their_positions * OverlapState::COUNT];
 
+        // Each entry has the next level of both filters, and the kind of subject built so far.
         let mut pending: Vec<(usize, usize, OverlapState)> = vec![(0, 0, OverlapState::NoTokens)];
         while let Some((our_index, their_index, state)) = pending.pop() {
             let pair_index = our_index * their_positions + their_index;

@@ -97,9 +97,9 @@ impl KeyChecker {
                 (Position::InString, b'\\') => Position::AfterBackslash,
                 (Position::InString, _) => self.match_char(byte.into()),
                 (Position::AfterBackslash, b'u') => Position::InCode { digits: 0, code: 0 },
-                // Force a mismatch with NUL, because the key has no character with a short escape
-                // such as `\n`.
-                (Position::AfterBackslash, _) => self.match_char(0),
+                // A short escape such as `\n` never stands for a character of the reserved key.
+                // Neither does a backslash occur in the key, so it can represent all of them.
+                (Position::AfterBackslash, _) => self.match_char(b'\\'.into()),
 
                 (Position::InCode { digits, code }, _) => {
                     let code = code * 16 + char::from(byte).to_digit(16).unwrap_or(0);

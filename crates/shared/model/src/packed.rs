@@ -127,6 +127,7 @@ impl PackedMap {
             return None;
         };
 
+        // The entry replaces the bytes at `span`, which is empty for a new key.
         let (span, prefix_len, old) = match find(page, key) {
             KeyPosition::Found(entry) => (entry.span, entry.shared, Some(entry.value.to_vec())),
             // Insert without rewriting the next entry. Its omitted prefix stays valid, because it

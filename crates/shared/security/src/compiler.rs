@@ -125,10 +125,11 @@ impl PermissionsCompiler {
             .filter(move |(name, _)| glob.matches(name))
     }
 
-    /// Returns the allows or the denies of a user or role, which `compile` builds unless a client
-    /// still has them. A change that leaves the rules as they are also keeps their allocation.
-    /// `source` names the user or role, and `origin` points to its stored version. A different
-    /// pointer means that the cached rules can be outdated.
+    /// Returns the compiled allows or denies of the user or role `source`, from a cache that its
+    /// clients share. `origin` points to the stored user or role, and identifies its version.
+    ///
+    /// `compile` runs if the entry is missing or outdated. If it produces the same rules as before,
+    /// the old allocation is kept.
     pub(crate) fn shared(
         &self,
         source: &str,

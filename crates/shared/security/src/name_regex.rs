@@ -271,9 +271,11 @@ fn steps_of(automaton: &Automaton) -> usize {
 /// `^a$|^b.*` or `^app\.(a|b.*)$`. Returns `None` for any other expression.
 fn listed_names(text: &str) -> Option<usize> {
     let is_fixed = |text: &str| !text.contains(['*', '+', '?', '{', '|', '(', ')']);
+    // An alternative is fixed text, optionally followed by `.*` or `.+`, and by `$`.
     let is_name = |text: &str| {
         let text = text.strip_suffix('$').unwrap_or(text);
-        is_fixed(text.strip_suffix(".*").or(text.strip_suffix(".+")).unwrap_or(text))
+        let prefix = text.strip_suffix(".*").or(text.strip_suffix(".+"));
+        is_fixed(prefix.unwrap_or(text))
     };
 
     // Without a group, each alternative needs its own anchor, as in `^a$|^b.*`.

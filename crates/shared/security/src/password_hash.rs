@@ -86,6 +86,7 @@ impl PasswordHash {
         let mut parts = text.strip_prefix('$')?.split('$');
         let (scheme, digest) = match parts.next()? {
             "2a" | "2b" | "2y" => return Self::parse_bcrypt(text),
+            // These two are the formats of Mosquitto's password files.
             "6" => ("suffixed", "sha512"),
             "7" => ("pbkdf2", "sha512"),
             name => name.split_once('-').unwrap_or((name, "")),

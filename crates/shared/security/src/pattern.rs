@@ -266,9 +266,8 @@ impl Pattern {
     /// Returns `true` if this pattern matches every name that `other` matches, for all users and
     /// clients. False negatives are possible.
     pub(crate) fn covers(&self, other: &Self, separator: u8) -> bool {
-        // Return `false` if this pattern has variables. Binding empty values fails exactly in that
-        // case.
-        let Some(glob) = self.bind(b"", b"", separator) else { return false };
+        // What a pattern with variables matches depends on the client, so it covers nothing.
+        let Some(glob) = self.glob_if_constant(separator) else { return false };
         if self == other || glob.is_everything() {
             return true;
         }
@@ -341,6 +340,12 @@ impl Pattern {
             levels: 1 + self.pieces.iter().filter(is_separator).count(),
             after_prefix: self.pieces.len() - prefix,
         }
+    }
+
+    /// Returns the glob of this pattern, or `None` if it has a variable.
+    fn glob_if_constant(&self, separator: u8) -> Option<Glob> {
+        // An empty value is not a valid substitution, so this fails at the first variable.
+        self.bind(b"", b"", separator)
     }
 
     /// Substitutes the variables. Returns `None` if a value is not a safe substitution.
@@ -648,6 +653,7 @@ fn ends_level(next: Option<&Atom>, separator: u8) -> bool {
 }
 
 /// Estimates the steps that matching the atoms takes for each byte of a name.
+/// `Atom::Run` is `*`, and `Atom::All` is `**`. A level is the text between two separators.
 fn steps_of(atoms: &[Atom], separator: u8) -> usize {
     let mut skip_steps = 0;
     // After a `**`, a later `*` can be in any level of the name.
@@ -663,16 +669,22 @@ fn steps_of(atoms: &[Atom], separator: u8) -> usize {
             // read each byte once, so they cost one step in total.
             Atom::Run if is_level_known && ends_level(rest.first(), separator) => skip_steps = 1,
             Atom::Run | Atom::All => {
-                is_level_known &= *atom == Atom::Run;
-                // Any other wildcard keeps one state active while it searches for the literal text
-                // after it. That text adds at most one state per occurrence of its first byte.
-                let text = rest.iter().take_while(|atom| matches!(atom, Atom::Byte(_)));
-                active_states += 1 + text.filter(|atom| Some(*atom) == rest.first()).count();
+                if *atom == Atom::All {
+                    is_level_known = false;
+                }
+                active_states += search_states(rest);
             }
         }
     }
 
     skip_steps + active_states * STATE_STEPS
+}
+
+/// Returns how many states can be active while a wildcard searches for the literal text at the
+/// start of `rest`: its own, and one partial match for each occurrence of the text's first byte.
+fn search_states(rest: &[Atom]) -> usize {
+    let text = rest.iter().take_while(|atom| matches!(atom, Atom::Byte(_)));
+    1 + text.filter(|atom| Some(*atom) == rest.first()).count()
 }
 
 /// Returns `true` if the atoms might match a name that `filter` matches.

@@ -1,5 +1,8 @@
 //! The compiled permissions of one client. They are checked on every request, so unrestricted
 //! actions have a fast path.
+//!
+//! A grant is a stored allow or deny, and a rule is its compiled form. The source of a rule names
+//! the user or role that has the grant. A shared part holds rules that many clients have in common.
 
 use std::any::Any;
 use std::net::IpAddr;
@@ -227,17 +230,25 @@ impl<'a> PermissionsBuilder<'a> {
                 continue;
             }
 
-            let compile = || {
-                let mut part = Self::new(self.user, b"");
-                part.tenant = self.tenant;
-                part.compiler = self.compiler;
-                part.add(source, grants.iter().filter(is_shared));
-                part.finish()
-            };
+            let compile = || self.compile_shared_part(source, grants.iter().filter(is_shared));
             let origin = Arc::downgrade(origin);
             let part = compiler.shared(source, effect, origin as Origin, compile);
             self.permissions.shared.push(SharedPart(part));
         }
+    }
+
+    /// Compiles grants that are the same for all clients, and so need no client id or address.
+    fn compile_shared_part<'g>(
+        &self,
+        source: &str,
+        grants: impl IntoIterator<Item = &'g Grant>,
+    ) -> Permissions {
+        let no_client_id = b"";
+        let mut part = Self::new(self.user, no_client_id);
+        part.tenant = self.tenant;
+        part.compiler = self.compiler;
+        part.add(source, grants);
+        part.finish()
     }
 
     /// Returns `copied_bytes` after a copy of `grants`, or `None` if that exceeds the limit.
@@ -307,8 +318,8 @@ impl<'a> PermissionsBuilder<'a> {
             return;
         }
 
-        // A deny with `unless-key` needs no ordinary rule if it exempts all routing keys, or if it
-        // is for exchanges, in which case this call stores it as a `KeyRule`.
+        // Apply an `unless-key` clause. No rule is left to add if the clause exempts all routing
+        // keys, or if the deny is for exchanges, which this call stores as a separate `KeyRule`.
         let Some(glob) = self.apply_key_condition(grant, glob) else { return };
         let rule = Rule::new(grant, actions_of(grant), glob, source);
         self.permissions.kinds[grant.kind as usize].deny.push(rule);
@@ -412,12 +423,17 @@ impl<'a> PermissionsBuilder<'a> {
             }
         }
 
+        Self::compute_fast_path(&mut permissions);
+        permissions
+    }
+
+    /// Computes the bit sets of unrestricted and denied actions, from the client's own and shared
+    /// rules. An action is unrestricted if a rule allows it for every name and none denies it.
+    fn compute_fast_path(permissions: &mut Permissions) {
         for (kind, rules) in permissions.kinds.iter_mut().enumerate() {
             rules.allow.shrink_to_fit();
             rules.deny.shrink_to_fit();
 
-            // Compute the bit sets of the fast path from the client's own and shared rules. An
-            // action is unrestricted if some rule allows it for every name and no rule denies it.
             rules.summarize();
             for SharedPart(part) in &permissions.shared {
                 rules.unrestricted |= part.kinds[kind].unrestricted;
@@ -425,7 +441,6 @@ impl<'a> PermissionsBuilder<'a> {
             }
             rules.unrestricted &= !rules.denied;
         }
-        permissions
     }
 }
 
@@ -711,8 +726,8 @@ impl Permissions {
             return false;
         }
 
-        // Find the denies for this exchange. The steps estimate the cost of matching, which limits
-        // the length of a name that is matched in full.
+        // Find the denies for this exchange. A name is too long if matching it against all of them
+        // would take too many steps.
         let name_steps = || self.key_rules(action).map(|rule| rule.exchanges.steps()).sum();
         let is_name_too_long = is_too_long(exchange.len(), name_steps);
         let rules: Vec<_> = self

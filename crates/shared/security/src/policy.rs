@@ -539,9 +539,10 @@ impl AccessPolicy {
     }
 
     /// Compiles the permissions of an identity whose credentials carry `grants`.
-    /// Each source of grants adds its denies, but its allows only under a condition.
-    /// `include_allow_rules` passes that condition to the next `add` calls. The scope of an
-    /// identity, if it has one, lists the only roles whose allows it may use.
+    ///
+    /// The grants come from its roles, the role `*`, its credentials and the stored user. Their
+    /// denies always apply, but their allows only while `rules.include_allow_rules` is set.
+    /// The scope of an identity, if it has one, lists the only roles whose allows it may use.
     fn compile(
         &self,
         tenant: &str,
@@ -558,22 +559,20 @@ impl AccessPolicy {
         rules.address = address;
         rules.compiler = compiler;
 
+        // `builtin` means that the client has logged in as a stored user. It gets nothing once that
+        // user is deleted or disabled. An external login of the same name gets only its denies.
         let is_active = self.is_active(identity);
         if !is_active && identity.builtin {
             return rules.finish();
         }
 
-        // The roles of the stored user allow something only if the client has logged in as that
-        // user (`builtin`). An external login of the same name gets only their denies.
         let user = self.users.get(&*identity.user);
-        let login_roles = identity.roles.iter().map(|name| (name, is_active));
-        let user_roles =
-            user.into_iter().flat_map(|user| &user.roles).map(|name| (name, identity.builtin));
-        for (name, can_allow) in login_roles.chain(user_roles) {
-            if let Some(role) = self.role(name) {
-                let is_in_scope = identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
-                rules.include_allow_rules = can_allow && is_in_scope;
-                rules.add_stored(&format!("role {name}"), &role, &role.grants, Holder::Role);
+        for name in identity.roles.iter() {
+            self.add_role_grants(&mut rules, identity, name, is_active);
+        }
+        if let Some(user) = user {
+            for name in &user.roles {
+                self.add_role_grants(&mut rules, identity, name, identity.builtin);
             }
         }
 
@@ -598,6 +597,22 @@ impl AccessPolicy {
             rules.add_stored(&format!("user {}", user.name), user, &user.grants, Holder::User);
         }
         rules.finish()
+    }
+
+    /// Adds the denies of a role, if it exists. With `can_allow`, adds its allows too, unless the
+    /// scope of the identity excludes the role.
+    fn add_role_grants(
+        &self,
+        rules: &mut PermissionsBuilder<'_>,
+        identity: &Identity,
+        name: &str,
+        can_allow: bool,
+    ) {
+        let Some(role) = self.role(name) else { return };
+        let is_in_scope =
+            identity.scope.as_ref().is_none_or(|scope| scope.iter().any(|listed| listed == name));
+        rules.include_allow_rules = can_allow && is_in_scope;
+        rules.add_stored(&format!("role {name}"), &role, &role.grants, Holder::Role);
     }
 }
 

@@ -243,17 +243,20 @@ impl<'a> TenantAdministrator<'a> {
             return None;
         }
 
-        // Denies also come from a stored user of the same name, so `merged` adds that user's roles
-        // and grants to those of the login.
+        // `merged` has the roles and grants of both the login and the stored user of that name. All
+        // of their denies apply.
         let merged = policy.identity_for_denies(identity);
+
+        // The allows of the stored user apply only to a login as that user (`builtin`). An identity
+        // with a scope gets allows only from the roles of that scope.
         let mut roles = policy.roles_of(identity);
         let mut own_grants = &[][..];
-        // An identity with a scope gets allows only from the roles of that scope.
         if identity.scope.is_none() {
             roles.push(EVERYONE.to_owned());
             own_grants = if identity.builtin { &merged.grants[..] } else { &identity.grants[..] };
         }
         let mut allows = grants_in(policy, tenant, &roles, own_grants);
+        // No allow remains if the user is disabled or deleted, or the credential was removed.
         allows.retain(|grant| grant.effect == Effect::Allow && policy.is_active(identity));
 
         let mut denies = grants_in(policy, tenant, &merged.roles, &merged.grants);
@@ -285,6 +288,7 @@ impl<'a> TenantAdministrator<'a> {
 
         let is_own_user = |name: &str| self.identity.builtin && *name == *self.identity.user;
         match &change {
+            // Refuse a hash that makes logins slow here, because the next arms skip `change_user`.
             Change::Edit(name, Edit::Password(new))
                 if is_own_user(name) && new.iter().any(is_costly) =>
             {
@@ -343,7 +347,7 @@ impl<'a> TenantAdministrator<'a> {
         &self,
         after: &AccessPolicy,
         memory_quota: u64,
-        is_full: bool,
+        is_storage_full: bool,
     ) -> Result<(), ChangeError> {
         let size = after.tenant_size(self.tenant);
         let before = || self.before.tenant_size(self.tenant);
@@ -352,9 +356,9 @@ impl<'a> TenantAdministrator<'a> {
             deny(format!("the users and roles of the tenant exceed {limit} MiB; {remedy}"))
         };
 
-        // Leave credentials out of this limit, so that the users of a tenant with full storage can
-        // still replace them.
-        if is_full && size.bytes > FULL_TENANT_BYTES_MAX && size.bytes > before().bytes {
+        // Unlike `total`, `bytes` leaves out the credentials, so that the users of a tenant with
+        // full storage can still replace them.
+        if is_storage_full && size.bytes > FULL_TENANT_BYTES_MAX && size.bytes > before().bytes {
             return exceeded(
                 FULL_TENANT_BYTES_MAX,
                 "its storage is full, so delete messages first",
@@ -434,13 +438,27 @@ impl<'a> TenantAdministrator<'a> {
 
         let grantee = draft.change(change)?;
         let Some(mut new) = draft.user(name).map(|user| User::clone(user)) else {
-            // The change has removed the user from the draft.
+            // The change deletes the user. That is refused if the user has a quota, because the
+            // administrator of a tenant cannot change quotas.
             if !policy.quota_of(&grantee).is_empty() {
                 return quota_denial();
             }
             return remove_user(policy, name, old.as_deref());
         };
 
+        self.admit_user(policy, name, old.as_deref(), &mut new)?;
+        policy.change(Change::PutUser(new))
+    }
+
+    /// Checks the version `new` of a user, and assigns it to the tenant. A user without an `old`
+    /// version also inherits the denies of the administrator.
+    fn admit_user(
+        &self,
+        policy: &AccessPolicy,
+        name: &str,
+        old: Option<&User>,
+        new: &mut User,
+    ) -> Result<(), ChangeError> {
         if !new.tenant.is_empty() && new.tenant != self.tenant {
             return deny(format!("user {name} must belong to tenant {}", self.tenant));
         }
@@ -448,23 +466,23 @@ impl<'a> TenantAdministrator<'a> {
 
         if old.is_none() {
             self.check_new_name(name, policy.user(name).is_some())?;
-            self.inherit_denies(&mut new)?;
+            self.inherit_denies(new)?;
         }
 
-        self.check_roles(policy, old.as_ref().map_or(&[][..], |old| &old.roles), &new.roles)?;
-        self.check_user(policy, &new)?;
+        self.check_roles(policy, old.map_or(&[][..], |old| &old.roles), &new.roles)?;
+        self.check_user(policy, new)?;
+
         // Refuse new credentials that are costly to verify, because all tenants share the threads
         // that verify passwords.
-        let is_kept =
-            |credential| old.as_ref().is_some_and(|old| old.credentials.contains(credential));
+        let is_kept = |credential| old.is_some_and(|old| old.credentials.contains(credential));
         if new.credentials.iter().any(|credential| is_costly(credential) && !is_kept(credential)) {
             return cost_denial(name);
         }
 
-        if policy.has_foreign_key(&new) {
+        if policy.has_foreign_key(new) {
             return deny(format!("a key of user {name} is already in use; generate another one"));
         }
-        policy.change(Change::PutUser(new))
+        Ok(())
     }
 
     /// Gives a new user the administrator's denies that it lacks.
@@ -485,6 +503,7 @@ impl<'a> TenantAdministrator<'a> {
     ) -> Result<Grantee, ChangeError> {
         let old = policy.role(name);
         let is_foreign = old.as_ref().is_some_and(|old| !is_role_of(old, self.tenant));
+        // The name must have the suffix of the tenant, even for a change or a removal.
         self.check_new_name(name, is_foreign)?;
         // An administrator with a deny outside the admin API cannot change roles, because the users
         // of the role might not be bound by that deny.
@@ -585,11 +604,13 @@ impl<'a> TenantAdministrator<'a> {
 
         let all = roles.iter().flat_map(|role| &role.grants).chain(&user.grants);
         let grants: Vec<_> = all.filter(|grant| applies_in(grant, self.tenant)).collect();
-        // Check the allows. Also pass on the user's grants for other tenants, so that `check_grant`
-        // refuses them, even if they are denies.
-        let for_other_tenants = user.grants.iter().filter(|grant| !applies_in(grant, self.tenant));
-        let allows = grants.iter().copied().filter(|grant| grant.effect == Effect::Allow);
-        allows.chain(for_other_tenants).try_for_each(|grant| self.check_grant(grant))?;
+        for allow in grants.iter().filter(|grant| grant.effect == Effect::Allow) {
+            self.check_grant(allow)?;
+        }
+        // `check_grant` refuses a grant for another tenant, even if it is a deny.
+        for foreign in user.grants.iter().filter(|grant| !applies_in(grant, self.tenant)) {
+            self.check_grant(foreign)?;
+        }
 
         // The user must have each deny of the administrator. A deny with a variable never counts,
         // because it means something else for another user.

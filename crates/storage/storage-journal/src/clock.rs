@@ -113,6 +113,7 @@ impl Clock {
                 self.engine_ms.fetch_add(skew_ms.max(0), Ordering::Relaxed);
             }
         } else if on_fault == OnFault::Report {
+            // The step is implausible. Report it as a fault until the grace period has ended.
             let begin = || Fault { since: Instant::now(), is_downtime_unknown: false };
             let since = fault.get_or_insert_with(begin).since;
             let remaining = self.grace_period.saturating_sub(since.elapsed());

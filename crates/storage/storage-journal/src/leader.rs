@@ -74,7 +74,7 @@ pub(crate) struct Leader {
 #[derive(Debug)]
 struct PlannerState {
     /// The sequence number of the next group.
-    sequence: u64,
+    next_sequence: u64,
     /// The effects of the previous group.
     pending: Option<PendingState>,
 }
@@ -184,7 +184,7 @@ impl Leader {
                 SubmitError::NotLeader,
             )
             .overlapping_only_full_groups(),
-            planner: Mutex::new(PlannerState { sequence: start.sequence, pending: None }),
+            planner: Mutex::new(PlannerState { next_sequence: start.sequence, pending: None }),
             applied: AtomicU64::new(start.sequence),
             flight: Mutex::default(),
             flight_changed: Condvar::new(),
@@ -256,6 +256,7 @@ impl Leader {
             let finished = std::mem::take(&mut flight.finished);
             drop(flight);
 
+            // `next` first frees the queue space of the finished writes, and then waits for work.
             let wait = WaitOptions { timeout: Some(CLOCK_INTERVAL), in_flight, linger };
             match self.queue.next(wait, finished) {
                 NextAction::Commit(mut batch) => {
@@ -318,6 +319,7 @@ impl Leader {
             && content.length() <= CONTENT_BYTES_MAX;
         group.steps = Some(encoded);
 
+        // Wait while writes are paused, and then lock the list of the groups in flight.
         let mut flight = self.await_resume();
         // Count the group before the checks below, because `finish` decrements the count for a
         // failed group too.
@@ -336,26 +338,30 @@ impl Leader {
         drop(flight);
 
         let epoch = self.start.epoch;
-        let sequence = planner.sequence;
-        *planner = PlannerState { sequence: sequence + 1, pending: Some(pending) };
+        let sequence = planner.next_sequence;
+        *planner = PlannerState { next_sequence: sequence + 1, pending: Some(pending) };
         let content = content.into_content(&header.encode());
         self.start.proposer.propose(PlannedGroup { epoch, sequence, content });
     }
 
-    /// Plans a group on top of the previous one, unless that one has been applied.
+    /// Computes the result of each write of a group and its changes, without applying them.
     fn plan(&self, previous: &PlannerState, batch: WriteGroup, clock_ms: i64) -> GroupPlan {
         let WriteGroup { writes, requests, data_bytes, control_bytes, since, .. } = batch;
         let state = self.read_state.state();
-        // `previous.sequence` is the number of the new group, and `applied` is that of the first
-        // unapplied one. If it is lower, the state lacks the changes of the previous group.
-        let is_overlapped = self.applied.load(Ordering::Relaxed) < previous.sequence;
+
+        // If the previous group is still in flight, the state lacks its changes. The new group is
+        // then planned on top of them.
+        let first_unapplied = self.applied.load(Ordering::Relaxed);
+        let is_overlapped = first_unapplied < previous.next_sequence;
         if is_overlapped {
             Metrics::count(&self.status.metrics.overlapped);
         }
         let unapplied_changes = if is_overlapped { previous.pending.as_ref() } else { None };
 
-        let mut planner =
-            Planner::after(&state, 0, clock_ms, unapplied_changes).with_epochs(self.log_epoch_seed);
+        // All logs of a replica are durable, so they need no offset lease.
+        let offset_lease = 0;
+        let mut planner = Planner::after(&state, offset_lease, clock_ms, unapplied_changes)
+            .with_epochs(self.log_epoch_seed);
         planner.expect(writes.iter().map(|queued| &queued.write));
         let results = writes
             .into_iter()
@@ -365,7 +371,7 @@ impl Leader {
 
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
         let group = ProposedGroup {
-            sequence: previous.sequence,
+            sequence: previous.next_sequence,
             steps: None,
             results,
             totals,

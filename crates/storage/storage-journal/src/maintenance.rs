@@ -197,10 +197,11 @@ impl Maintenance {
             update_file_metrics(manifest.content(), &read_state.counters);
         }
 
-        // Start the deadlines of replayed uploads and erasures at the creation of the first
-        // unflushed segment, because none of that work is older.
+        // The replayed WAL can contain work for uploads and erasures. None of it is older than the
+        // first unflushed segment, so its time limits count from the creation of that segment.
         let (_, current) = segments.range().unwrap_or_default();
-        let wal_since_ms = match segments.get(current - read_state.waiting_segments()) {
+        let first_unflushed = current - read_state.waiting_segments();
+        let wal_since_ms = match segments.get(first_unflushed) {
             // Use the wall time in tests, because a test clock is a wall clock.
             Some(segment) if options.test_clock.is_some() => segment.header.wall_ms,
             Some(segment) => segment.header.clock_ms,
@@ -258,49 +259,20 @@ impl Maintenance {
 
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
-        self.scan_if_due(sync_barrier);
-        self.report_pinned_damage(sync_barrier);
-        let has_requested_seal = self.track_repairs();
-        // Ignore a failure here. The next checkpoint saves the list again and reports the error.
-        let _ = self.read_state.damage_list().save(self.vfs.as_ref());
+        let has_requested_seal = self.handle_damage(sync_barrier);
         if has_requested_seal {
             // Reporting work makes the caller wake the writer, which seals the segment.
             return true;
         }
 
         self.update_deadlines();
-        if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
+        let awaits_retry = self.not_before.is_some_and(|time| Instant::now() < time);
+        if self.failed || awaits_retry {
             return false;
         }
         self.not_before = None;
 
-        // Grow the reserve before a flush too, because under continuous writes there may be no idle
-        // step before the disk is full.
-        if self.pool.has_reserve() && self.last_segment_to_flush().is_some() {
-            self.grow_reserve();
-        }
-
-        // Run one step. If the disk is full, release the reserve and retry once.
-        let mut outcome = self.next_step(sync_barrier);
-        if let Err(error) = &outcome
-            && error.is_full()
-        {
-            let has_space = self.try_release_reserve(error);
-            if has_space {
-                outcome = self.next_step(sync_barrier);
-            }
-        }
-        let is_idle = matches!(outcome, Ok(false));
-        if is_idle {
-            outcome = self.maintain_reserve().map(|()| false);
-        }
-
-        // Copy no state tables while the reserve is released, because they would take its space.
-        if !self.pool.reserve.is_released() {
-            self.copies.update(self.vfs.as_ref(), &self.read_state, &self.checkpoint.files());
-        }
-
-        match outcome {
+        match self.work_and_keep_reserve(sync_barrier) {
             Ok(has_worked) => {
                 self.failure_logged = false;
                 has_worked
@@ -310,6 +282,59 @@ impl Maintenance {
                 false
             }
         }
+    }
+
+    /// Continues the background scan for damage, collects the findings of backups, and starts
+    /// repairs. Returns `true` if a repair needs the writer to seal (close) its current segment.
+    fn handle_damage(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
+        self.scan_if_due(sync_barrier);
+        self.report_pinned_damage(sync_barrier);
+        let has_requested_seal = self.track_repairs();
+        // Ignore a failure here. The next checkpoint saves the list again and reports the error.
+        let _ = self.read_state.damage_list().save(self.vfs.as_ref());
+        has_requested_seal
+    }
+
+    /// Runs one step, and keeps the reserve file and the copies of the state tables up to date.
+    /// Returns `true` if the step did any work.
+    fn work_and_keep_reserve(
+        &mut self,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        // Grow the reserve before a flush too, because under continuous writes there may be no idle
+        // step before the disk is full.
+        if self.pool.has_reserve() && self.last_segment_to_flush().is_some() {
+            self.grow_reserve();
+        }
+
+        let mut outcome = self.next_step_with_reserve(sync_barrier);
+        let is_idle = matches!(outcome, Ok(false));
+        if is_idle {
+            outcome = self.maintain_reserve().map(|()| false);
+        }
+
+        // Copy no state tables while the reserve is released, because they would take its space.
+        if !self.pool.reserve.is_released() {
+            self.copies.update(self.vfs.as_ref(), &self.read_state, &self.checkpoint.files());
+        }
+        outcome
+    }
+
+    /// Runs one step. If the disk is full, deletes the reserve file to get space, and retries once.
+    fn next_step_with_reserve(
+        &mut self,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        let outcome = self.next_step(sync_barrier);
+        if let Err(error) = &outcome
+            && error.is_full()
+        {
+            let has_space = self.try_release_reserve(error);
+            if has_space {
+                return self.next_step(sync_barrier);
+            }
+        }
+        outcome
     }
 
     /// Frees the subjects of which only a search can tell that they have no record left. After a
@@ -398,13 +423,14 @@ impl Maintenance {
     fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
         // Fail early if a replica still waits for the records that an earlier attempt requested.
         self.check_fetched(PatchTarget::Wal)?;
+        // Segments of large, live batches become data files as they are. The rest is copied below.
         self.adopt_segments(last)?;
 
         let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
         let data_files =
             flush::plan(&self.read_state, segment_id, self.options.dedicated_min_bytes);
         let mut written = Vec::new();
-        let mut skipped = Vec::new();
+        let mut damaged_records = Vec::new();
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
@@ -415,7 +441,7 @@ impl Maintenance {
                 kind,
                 &ranges,
                 segment_id,
-                &mut skipped,
+                &mut damaged_records,
                 &mut |bytes| limiter.take(bytes),
             );
             match result {
@@ -424,18 +450,20 @@ impl Maintenance {
                     written.push(data_file);
                 }
                 Err(error) => {
-                    self.discard(&written);
+                    self.remove_written(&written);
                     return Err(error.into());
                 }
             }
         }
 
-        // `skipped` lists the damaged records. A replica requests them from the others and fails
-        // this attempt. A single node continues, and removes them from the index.
-        self.request_records(PatchTarget::Wal, &skipped).inspect_err(|_| self.discard(&written))?;
-        flush::discard(&self.read_state, &skipped);
+        // A replica requests damaged records from the others and fails this attempt. A single node
+        // continues, and removes them from the index.
+        self.request_records(PatchTarget::Wal, &damaged_records)
+            .inspect_err(|_| self.remove_written(&written))?;
+        flush::discard(&self.read_state, &damaged_records);
 
         self.install(written)?;
+        // The checkpoint commits the flush, and makes the next segment the oldest needed one.
         self.save(Some(last + 1), sync_barrier)?;
         Counters::add(&self.read_state.counters.flushes, 1);
         Ok(())
@@ -460,6 +488,7 @@ impl Maintenance {
                 continue;
             }
 
+            // The header of the next segment records where this one ends.
             let end = self.segments.get(sequence + 1).map_or(0, |next| next.header.previous_end);
             if !adopt::is_worthwhile(&ranges, &segment, &self.options)
                 || !adopt::has_only_live_batches(&ranges, &segment, end)
@@ -484,13 +513,14 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Adds newly written data files to the index.
+    /// Makes the names of newly written data files durable, and adds the files to the index. They
+    /// are `unlisted` until the next checkpoint adds them to the manifest.
     fn install(&mut self, written: Vec<WrittenFile>) -> Result<(), MaintenanceError> {
         if written.is_empty() {
             return Ok(());
         }
         if let Err(error) = self.vfs.fsync_dir("") {
-            self.discard(&written);
+            self.remove_written(&written);
             return Err(error.into());
         }
 
@@ -520,7 +550,7 @@ impl Maintenance {
         Ok(())
     }
 
-    fn discard(&self, written: &[WrittenFile]) {
+    fn remove_written(&self, written: &[WrittenFile]) {
         for data_file in written {
             flush::remove(self.vfs.as_ref(), data_file.id, data_file.kind);
         }
@@ -528,6 +558,9 @@ impl Maintenance {
 
     /// Writes a checkpoint and records all pending changes in one manifest edit. If `wal_oldest` is
     /// set, the segments below it are released.
+    ///
+    /// The uploader requests checkpoints to store a recovery image in the object tier. It also gets
+    /// the tails of the logs, which are the records that are not uploaded yet.
     fn save(
         &mut self,
         wal_oldest: Option<u64>,
@@ -535,19 +568,12 @@ impl Maintenance {
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
 
-        // The uploader requests checkpoints for its recovery image. For such a request, also select
-        // the tails of the logs, which are the records that are not uploaded yet.
         let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
         let selection = if requests.is_empty() {
             tail::Selection::default()
         } else {
-            tail::select(&self.read_state)
+            self.select_tails(now_ms)
         };
-        let is_incomplete = selection.is_incomplete;
-        // If the selection leaves out tails, make the upload of the unflushed records due now.
-        if is_incomplete && self.read_state.state().unflushed_bytes() > 0 {
-            self.deadlines.upload_now(now_ms);
-        }
 
         // One lock covers all of this, so that it describes the state after the same group.
         let mut state = self.read_state.state_mut();
@@ -568,8 +594,18 @@ impl Maintenance {
             return Err(error);
         }
 
-        self.answer_checkpoint_requests(&requests, &tails, is_incomplete);
+        self.answer_checkpoint_requests(&requests, &tails, selection.is_incomplete);
         Ok(())
+    }
+
+    /// Selects the tails for a recovery image. If that leaves some out, the upload of the unflushed
+    /// records becomes due now.
+    fn select_tails(&mut self, now_ms: i64) -> tail::Selection {
+        let selection = tail::select(&self.read_state);
+        if selection.is_incomplete && self.read_state.state().unflushed_bytes() > 0 {
+            self.deadlines.upload_now(now_ms);
+        }
+        selection
     }
 
     /// Answers each request with the new tables and a copy of the tails.
@@ -611,6 +647,8 @@ impl Maintenance {
 
         debug_assert!(self.manifest.is_some(), "`start_boot` creates the manifest");
         let manifest = self.manifest.as_mut().ok_or(MaintenanceError::WalSync)?;
+        // The edit adds the files that were written since the last one (`unlisted`), and removes
+        // those that the index no longer uses (`dead`).
         let mut add_files = self.unlisted.clone();
         let mut remove_files = Vec::new();
         let mut dead_files = Vec::new();
@@ -690,15 +728,20 @@ impl Maintenance {
         Ok(WrittenCheckpoint { checkpoint, created, obsolete })
     }
 
-    /// Removes the files that a successful manifest edit no longer references.
-    fn after_save(&mut self, data_files: &[(FileId, DataFileKind)], tables: &[FileId]) {
+    /// Completes a successful manifest edit: publishes the new list of files, updates the metrics,
+    /// and removes the files that are no longer listed. Damaged ones are only renamed.
+    fn after_save(
+        &mut self,
+        obsolete_files: &[(FileId, DataFileKind)],
+        obsolete_tables: &[FileId],
+    ) {
         if let Some(manifest) = &self.manifest {
             self.pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &self.read_state.counters);
         }
 
-        let files = self.checkpoint.files();
-        if let Some(newest) = files.last() {
+        let current_tables = self.checkpoint.files();
+        if let Some(newest) = current_tables.last() {
             Counters::add(&self.read_state.counters.flushed_bytes, newest.bytes);
         }
         Counters::add(&self.read_state.counters.checkpoints, 1);
@@ -706,7 +749,7 @@ impl Maintenance {
         self.dead.clear();
 
         let damaged = self.read_state.quarantine.data_files();
-        for (id, kind) in data_files {
+        for (id, kind) in obsolete_files {
             self.logs.remove(id);
             self.live_records_after_merge.remove(id);
             self.unmergeable.remove(id);
@@ -718,15 +761,16 @@ impl Maintenance {
                 if damaged.contains(id) {
                     quarantine::set_aside(self.vfs.as_ref(), &name);
                 } else {
+                    // This deletes the file, as soon as no backup or snapshot pins it.
                     self.pins.remove(name);
                 }
             }
         }
 
-        for id in tables {
+        for id in obsolete_tables {
             self.copies.remove(self.vfs.as_ref(), *id);
         }
-        self.remove_tables(tables);
+        self.remove_tables(obsolete_tables);
     }
 
     fn remove_tables(&self, ids: &[FileId]) {

@@ -181,8 +181,10 @@ impl Manifest {
         Ok(Some((manifest, content)))
     }
 
-    /// The first half of [`Self::open`], for a caller that syncs the directory anyway. Normally it
-    /// needs at most one fsync.
+    /// Reads the manifest and makes its recovered edits durable. Returns `None` if there is none.
+    ///
+    /// This is the first half of [`Self::open`], for a caller that syncs the directory anyway.
+    /// Normally it needs at most one fsync.
     pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<PendingOpen>, OpenError> {
         let log = match read::find(vfs.as_ref())? {
             FoundManifest::Absent => return Ok(None),
@@ -313,6 +315,7 @@ impl Manifest {
         let fits = end <= self.length;
         let is_half_full = self.end - self.log_start >= u64::from(self.header.log_bytes) / 2;
         if !fits || is_half_full {
+            // `replace` also updates the state in memory, so its success completes the edit.
             match self.replace(&content) {
                 Ok(()) => return Ok(()),
                 Err(ReplaceError::Sync(source)) => return Err(self.poison(source)),

@@ -260,9 +260,9 @@ impl RaftLog {
             None => make_durable(state),
             Some(applied) => self.has_gap |= id.index > applied.index + 1,
         }
-        // After missing entries, the state is incomplete. Reject an entry that begins an epoch
-        // or continues it with a group, which are the entries that have a `next_group`.
-        if self.has_gap && decoded.next_group().is_some() {
+        // A gap leaves the state incomplete, so no entry that builds on the state may follow one.
+        let begins_or_continues_epoch = decoded.next_group().is_some();
+        if self.has_gap && begins_or_continues_epoch {
             return Err(format!("entries before entry {} are missing", id.index));
         }
 
@@ -313,7 +313,8 @@ impl RaftLog {
         if decoded.is_effective
             && let Some(header) = decoded.header
         {
-            // After a vote, a later leader can deliver a group long after it was planned.
+            // If this node has voted since the epoch began, the group can come from a new leader,
+            // long after the old one planned it. The time in its header is then outdated.
             let can_be_late = self.has_voted;
             position.advance_clocks(header.clock_ms, placement.local_clock_ms, can_be_late);
         }

@@ -126,6 +126,7 @@ struct Layout {
 }
 
 impl Layout {
+    /// Lists the files and reads the manifest. A lost manifest is rebuilt from the file names.
     fn read(
         vfs: &dyn Vfs,
         options: &Options,
@@ -134,19 +135,23 @@ impl Layout {
         let names = vfs.list("")?;
         let salvaged = manifest::salvage(vfs, &names)?;
 
-        // A new directory has no manifest yet. Treat that like an intact one, unless other files
-        // show that a manifest has existed.
-        let is_needed = names.iter().any(|name| maintenance::needs_manifest(name));
-        let is_new_directory = salvaged.damage.is_empty() && !is_needed;
-        let has_manifest = salvaged.content.is_some() || is_new_directory;
-        if !has_manifest && salvaged.damage.is_empty() {
+        let has_manifest = if salvaged.content.is_some() {
+            true
+        } else if !salvaged.damage.is_empty() {
+            false
+        } else if names.iter().any(|name| maintenance::needs_manifest(name)) {
             findings.note("CURRENT", "the manifest is missing; it is rebuilt from the other files");
-        }
+            false
+        } else {
+            // A new directory has no manifest yet, which counts as an intact, empty one.
+            true
+        };
         for (file, reason) in salvaged.damage {
             findings.note(&file, format!("{reason}; it is rebuilt from the other files"));
         }
 
-        // The repair counts as a new boot, so that its file ids differ from all earlier ones.
+        // A file id includes `boot`, the number of the startup that created the file. The repair
+        // counts as a new startup, so that its file ids differ from all earlier ones.
         let from_names = content_from_names(vfs, options, &names)?;
         let boot_in_names = from_names.boot;
         let mut content = salvaged.content.unwrap_or(from_names);
@@ -258,6 +263,7 @@ fn write_directory(
         state.note_lost_rows(wall_ms);
     }
 
+    // `write_files` uses the ordinary flush, which reads the WAL through a `ReadState`.
     let segments = wal.segments;
     let clock = Clock::new(wal.clocks, options);
     let tail_cache_bytes = 0;

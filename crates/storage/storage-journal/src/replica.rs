@@ -159,19 +159,19 @@ impl Replica for JournalReplica {
         let front = self.shared.lock();
         let parts = front.parts.clone();
         let leader = front.leader.clone();
-        let retained: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
-        let queued: u64 = front.operations.iter().map(Operation::wal_bytes).sum();
+        let retained_bytes: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
+        let queued_bytes: u64 = front.operations.iter().map(Operation::wal_bytes).sum();
         drop(front);
 
         let mut stats = JournalEngine::replicated(parts, leader, self.shared.is_inline).stats();
-        // Take the maximum and not the sum, because the pending writes of a leader already include
-        // the entries that its worker writes.
-        let unwritten = queued + self.shared.round_bytes.load(Ordering::Relaxed);
+        // `round_bytes` is what the worker has taken from the queue and is writing now. Take the
+        // maximum and not the sum, because the pending writes of a leader already include these.
+        let unwritten = queued_bytes + self.shared.round_bytes.load(Ordering::Relaxed);
         stats.pending_bytes = stats.pending_bytes.max(unwritten);
         stats.metrics.push(Metric {
             name: "retained_wal_bytes",
             help: "Size of the flushed WAL segments that are kept for other replicas.",
-            value: retained as f64,
+            value: retained_bytes as f64,
         });
         if self.shared.failure().is_some() {
             stats.health = Health::Poisoned;
@@ -232,7 +232,7 @@ impl Replica for JournalReplica {
         let parts = front.parts.clone();
         let position = front.view.position;
 
-        // An epoch is led at most once. Without a leader, the engine rejects all writes.
+        // An epoch is led at most once. If no leader starts, the returned engine rejects writes.
         let may_lead = !front.is_closed && front.last_epoch != Some(epoch);
         if may_lead {
             front.last_epoch = Some(epoch);

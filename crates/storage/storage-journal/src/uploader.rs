@@ -304,11 +304,12 @@ impl Uploader {
     /// Does the work of one step. Returns `true` if there was any.
     fn try_step(&mut self) -> Result<bool, UploadError> {
         let now_ms = self.engine.clock_ms();
+        // `sharing::adopt` sets this flag when it takes over the objects of a moving partition.
         let is_adopting = self.tier.is_adopting.swap(false, Ordering::AcqRel);
         let Some(epoch) = self.ensure_epoch(now_ms, is_adopting)? else { return Ok(false) };
 
-        // Check the claim several times per deletion delay. If another server has taken the objects
-        // over, this one must notice that and store its hold before they are deleted.
+        // A server with a copy of this data directory can claim the objects, and then delete them
+        // after the deletion delay. Check several times per delay, to stop that in time.
         let claim_interval = CLAIM_INTERVAL.min(self.tier.options.delete_delay / 4);
         if self.claim_checked_at.elapsed() >= claim_interval {
             self.check_claim(epoch)?;
@@ -395,8 +396,9 @@ impl Uploader {
         Ok(TierEpoch { namespace, ..old })
     }
 
-    /// Commits the next epoch and claims the objects. If they belong to another copy of the data
-    /// directory, it moves to a new namespace first.
+    /// Commits the next epoch, and stores the claim that makes this process the owner of the
+    /// namespace (its directory in the object store). If another copy of the data directory owns
+    /// the namespace, this one moves to a new namespace first.
     fn begin_epoch(
         &mut self,
         previous: Option<TierEpoch>,
@@ -405,46 +407,52 @@ impl Uploader {
         let first = TierEpoch { namespace: self.tier.options.new_namespace, epoch: 0 };
         let previous = previous.unwrap_or(first);
 
-        let store = &self.tier.store;
         let directory = previous.directory();
-        let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
+        let listed = PendingRequest::start(|done| self.tier.store.list(&directory, done)).wait()?;
         let last_reserved_id = tier_rows::reserved(&*self.engine, previous)?;
         let own_claim = Claim::of(&*self.engine, previous.namespace)?;
-        let stored_claims = Claims::list(&**store, own_claim)?;
-        let is_empty = listed.is_empty() && stored_claims.is_empty();
+        let stored_claims = Claims::list(&*self.tier.store, own_claim)?;
+        let is_namespace_empty = listed.is_empty() && stored_claims.is_empty();
 
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
         let objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
-        self.compare_with_rows(previous, &own_claim, &objects, is_empty)?;
+        self.compare_with_rows(previous, &own_claim, &objects, is_namespace_empty)?;
 
-        // Leave the namespace if this data directory is a copy of the one that claimed it, or if
-        // another server uses it. A directory id of 0 is unknown and proves nothing.
-        let directory_id = self.directory_id;
-        let is_copy = own_claim.directory_id != 0
-            && directory_id != 0
-            && own_claim.directory_id != directory_id;
-        // Each id is reserved before its upload, so a higher one comes from another copy.
+        // Each id is reserved before its upload, so a higher one comes from another server.
         let has_foreign_uploads = objects.keys().any(|id| *id > last_reserved_id);
-        if is_copy || stored_claims.is_superseded() || has_foreign_uploads {
+        let has_other_user = stored_claims.is_superseded() || has_foreign_uploads;
+        if has_other_user || self.is_copied_directory(&own_claim) {
             let moved = self.leave_namespace(previous)?;
             return self.begin_epoch(Some(moved), now_ms);
         }
 
-        let row = self.claim_next_epoch(previous, own_claim)?;
-        self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
-        if let Some(image) = &mut self.image {
-            image.on_objects_changed();
-        }
-        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
-        // Each epoch numbers its objects from the start.
-        self.number = 0;
+        let epoch = self.claim_next_epoch(previous, own_claim)?;
+        self.enter_epoch(epoch, now_ms)?;
 
         // Release the objects without a row, because no older uploader can commit one any more.
         // Skip this if the engine is damaged, because it can have lost the rows of needed objects.
         if self.engine.damage().is_empty() {
             self.release_orphans(previous, objects, now_ms)?;
         }
-        Ok(row)
+        Ok(epoch)
+    }
+
+    /// Returns `true` if this data directory is a copy of the one that has committed `claim`.
+    fn is_copied_directory(&self, claim: &Claim) -> bool {
+        let are_ids_known = claim.directory_id != 0 && self.directory_id != 0;
+        are_ids_known && claim.directory_id != self.directory_id
+    }
+
+    /// Makes a claimed epoch the current one, and resumes any copy from the origin.
+    fn enter_epoch(&mut self, row: TierEpoch, now_ms: i64) -> Result<(), UploadError> {
+        self.copy = OriginCopy::resume(&*self.tier.store, &*self.engine, row)?;
+        if let Some(image) = &mut self.image {
+            image.on_objects_changed();
+        }
+        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
+        // Each epoch numbers its objects from the start.
+        self.number = 0;
+        Ok(())
     }
 
     /// Commits the epoch after `previous`, and replaces the stored claims by that of this process.
@@ -574,18 +582,11 @@ impl Uploader {
         for (id, error) in lost.take_due(interval, LOST_TESTS_MAX) {
             let Some(row) = ObjectRow::get(&*self.engine, id) else {
                 // The object has been released since, so it no longer counts as lost.
-                lost.note(id, None);
+                lost.mark_not_lost(id);
                 continue;
             };
 
-            if self.copy.is_some() || matches!(error, ObjectError::NotFound(_)) {
-                // Copy the object from the origin, which also records whether it is still lost. A
-                // test is not enough, because it succeeds even if only the origin has the object.
-                inherit::copy_objects(self.tier, epoch, std::slice::from_ref(&row))?;
-            } else {
-                self.retest_lost(epoch, &row, &error)?;
-            }
-
+            self.retest_lost(epoch, &row, &error)?;
             if lost.contains(id) {
                 has_replaced |= self.salvage(epoch, row, now_ms)?;
             }
@@ -600,12 +601,20 @@ impl Uploader {
         row: &ObjectRow,
         error: &ObjectError,
     ) -> Result<(), UploadError> {
+        // A restored server reads missing objects from its origin, so a successful read would not
+        // show that this namespace has the object. Copy it instead, which records the result too.
+        let may_be_in_origin = self.copy.is_some() || matches!(error, ObjectError::NotFound(_));
+        if may_be_in_origin {
+            inherit::copy_objects(self.tier, epoch, std::slice::from_ref(row))?;
+            return Ok(());
+        }
+
         let lost = self.tier.lost();
         // Corruption can be anywhere in the object. One byte disproves the other errors.
         let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
         let test_bytes = if is_corrupt { row.length } else { 1 };
         match self.test(epoch, row, test_bytes) {
-            Ok(()) => lost.note(row.id, None),
+            Ok(()) => lost.mark_not_lost(row.id),
             Err(error) if error.is_permanent() => lost.note(row.id, Some(&error)),
             Err(outage) => return Err(outage.into()),
         }
@@ -620,24 +629,42 @@ impl Uploader {
         mut row: ObjectRow,
         now_ms: i64,
     ) -> Result<bool, UploadError> {
-        let info = row.object(epoch);
         let SalvagePlan { builders, mut ops, lost_records, is_postponed } =
             self.plan_salvage(epoch, &mut row)?;
 
-        // If all records were saved, release the object. That removes all its extents, so it
-        // replaces the planned operations. Otherwise store the row with its reduced extents.
-        let is_released = lost_records.is_empty() && !is_postponed;
-        if is_released {
-            ops = self.release(&row, now_ms)?;
-        } else if !ops.is_empty() {
+        // An extent is postponed to a later attempt while the WAL still has some of its records.
+        let are_all_records_saved = lost_records.is_empty() && !is_postponed;
+        if are_all_records_saved {
+            // The release removes all extents, so the `ops` that reduce them are not needed.
+            let release = self.release(&row, now_ms)?;
+            let has_changed = self.commit_salvage(epoch, &row, builders, release)?;
+            self.tier.lost().mark_not_lost(row.id);
+            return Ok(has_changed);
+        }
+
+        if !ops.is_empty() {
+            // `plan_salvage` has added the keys of the reduced extents to the row.
             row.extents.sort_unstable();
             row.extents.dedup();
             ops.push(row.put());
         }
+        let has_changed = self.commit_salvage(epoch, &row, builders, ops)?;
+        self.tier.lost().set_records(row.id, lost_records);
+        Ok(has_changed)
+    }
 
-        // Each upload adds its rows to `ops`, so that one write exchanges all extents.
+    /// Uploads the replacements of a lost object, and commits their rows in one write with `ops`.
+    /// Returns `true` if it has changed any row.
+    fn commit_salvage(
+        &mut self,
+        epoch: TierEpoch,
+        lost: &ObjectRow,
+        builders: Vec<ObjectBuilder>,
+        mut ops: Vec<Op>,
+    ) -> Result<bool, UploadError> {
         let has_readable_records = !builders.is_empty();
         for builder in builders {
+            // The upload returns `ops` with its own rows added.
             let replacement = self.start_replacement(epoch, builder, ops)?;
             ops = self.await_upload(replacement)?;
         }
@@ -647,14 +674,8 @@ impl Uploader {
         if has_readable_records {
             tracing::warn!(
                 "object {} is lost; its readable records were uploaded again",
-                info.name
+                lost.object(epoch).name
             );
-        }
-        if is_released {
-            // The object is no longer needed, so remove it from the lost ones.
-            self.tier.lost().note(row.id, None);
-        } else {
-            self.tier.lost().set_records(row.id, lost_records);
         }
         Ok(has_changed)
     }
@@ -697,7 +718,8 @@ impl Uploader {
 
             plan.reduce_to_lost(stored, &salvaged.lost, row);
 
-            // A pack has only one extent of each log, so each run goes to another builder.
+            // A run is a series of readable batches between losses, and becomes one extent. An
+            // object can have only one extent of each log, so each run goes to another builder.
             let next_builder = next_builders.entry(log).or_default();
             for run in salvaged.runs {
                 if *next_builder == plan.builders.len() {
@@ -735,7 +757,7 @@ impl Uploader {
     fn await_upload(&self, replacement: Replacement) -> Result<Vec<Op>, ObjectError> {
         if let Some((id, request)) = replacement.upload {
             request.wait()?;
-            self.tier.lost().note(id, None);
+            self.tier.lost().mark_not_lost(id);
         }
         Ok(replacement.ops)
     }
@@ -832,7 +854,7 @@ impl Uploader {
         for (request, object) in uploads {
             request.wait()?;
             // Record that the object exists, which saves its test before an eviction.
-            self.tier.lost().note(object.row.id, None);
+            self.tier.lost().mark_not_lost(object.row.id);
             self.commit(object.ops().collect())?;
             self.read_state.maintenance_signal.notify();
         }
@@ -853,9 +875,11 @@ impl Uploader {
         let mut has_changed = false;
         for (row, verdict) in verdicts {
             match verdict {
+                // A stale object needs a rewrite. The mark starts the delay before that.
                 Verdict::MarkStale => {
                     ops.push(ObjectRow { stale_since_ms: Some(now_ms), ..row }.put())
                 }
+                // A backup, another server or a recovery can still need the object.
                 Verdict::Delete if !self.can_delete(&row) => continue,
                 Verdict::Delete => to_delete.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),

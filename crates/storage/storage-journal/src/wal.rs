@@ -312,32 +312,45 @@ impl Wal {
             AllocPriority::Control | AllocPriority::Reserved => group_end,
         };
 
-        let allocated = self.current.length();
-        let filled = self.current.filled();
-        // For a small group, grow by writing zeros ahead, so that the fsyncs of the next groups
-        // need no metadata update. `filled` is the end of the bytes that have ever been written.
+        let needs_space = min_file_length > self.current.length();
+        // The bytes from here on have never been written, even if they are allocated.
+        let written_end = self.current.filled();
+
+        // Write zeros ahead of a small group, so that the fsyncs of the next groups need no
+        // metadata update. That helps only if the file system rewrites blocks in place.
         let writes_zeros = length <= SMALL_BYTES && self.pool.rewrites() && !self.skips_zeros;
-        if writes_zeros && (group_end > filled || min_file_length > allocated) {
+        if writes_zeros {
+            let required_end = if needs_space {
+                min_file_length
+            } else if group_end > written_end {
+                group_end
+            } else {
+                return Ok(());
+            };
             let zeros_ahead = (length * ZEROS_GROUPS).max(ZEROS_BYTES_MIN);
-            let required_end =
-                if min_file_length > allocated { min_file_length } else { group_end };
             let preferred_end = (required_end + zeros_ahead).min(max_file_length);
-            return self.fill(self.position.max(filled), preferred_end, required_end);
+            return self.fill(self.position.max(written_end), preferred_end, required_end);
         }
 
         // Otherwise only allocate the space, without writing to it.
-        if min_file_length > allocated {
-            let mut new_length =
-                min_file_length.max((group_end + ALLOCATE_AHEAD_BYTES).min(max_file_length));
-            let file = self.current.file();
-            if file.allocate(new_length).is_err() {
-                // Retry with the minimum, for which a nearly full disk can still have space.
-                new_length = min_file_length;
-                file.allocate(new_length).map_err(WriteError::NotWritten)?;
-            }
-            self.current.record_growth(new_length, filled);
+        if needs_space {
+            let preferred_length =
+                (group_end + ALLOCATE_AHEAD_BYTES).clamp(min_file_length, max_file_length);
+            let new_length = self.allocate(preferred_length, min_file_length)?;
+            self.current.record_growth(new_length, written_end);
         }
         Ok(())
+    }
+
+    /// Extends the current segment to `preferred_length`, or to `min_length` if the disk is nearly
+    /// full. Returns the new length.
+    fn allocate(&self, preferred_length: u64, min_length: u64) -> Result<u64, WriteError> {
+        let file = self.current.file();
+        if file.allocate(preferred_length).is_ok() {
+            return Ok(preferred_length);
+        }
+        file.allocate(min_length).map_err(WriteError::NotWritten)?;
+        Ok(min_length)
     }
 
     /// Writes zeros from `from` to `to`. A partial write succeeds if it reaches `needed`.
@@ -392,11 +405,13 @@ impl Wal {
         let written = vfs::write_counted(self.current.file(), bytes, position);
         // Remove the padding that `seal` has added, so that a failed group can be used again.
         group.unseal(length);
-        if let Err((taken, error)) = written {
-            let untouched = taken == 0 && vfs::is_forbidden(&error);
+        if let Err((written_bytes, error)) = written {
+            // Only a write that the file system has refused is certain to have changed nothing.
+            let untouched = written_bytes == 0 && vfs::is_forbidden(&error);
             return Err(PartialWrite { error, untouched });
         }
 
+        // The file is now both allocated and written at least up to `end`.
         self.current.record_growth(end, end);
         self.position = end;
         self.written_lsn = lsn;

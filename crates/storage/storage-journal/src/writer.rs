@@ -111,7 +111,7 @@ pub(crate) struct WalWriter {
     /// When to check again whether a full disk has space.
     retry_at: Option<Instant>,
     /// The length of the current segment file at the last update of the disk usage.
-    noted_length: u64,
+    reported_file_length: u64,
     finished: FinishedWrites,
     closed: bool,
     /// The commit index of a replica, which its groups and commit markers record.
@@ -175,7 +175,7 @@ impl WalWriter {
             previous_delay_ms: 0,
             durable_mark: DurableMark::default(),
             retry_at: None,
-            noted_length: 0,
+            reported_file_length: 0,
             finished: FinishedWrites::default(),
             closed: false,
             commit_index: None,
@@ -249,12 +249,7 @@ impl WalWriter {
     /// Plans and writes a group, and starts its fsync.
     fn commit_admitted(&mut self, batch: WriteGroup) {
         let has_more_queued = batch.more;
-        // A write with a `delay_ms` may wait that long in the queue, to save disk writes. The WAL
-        // therefore skips its usual zero-filling ahead of such a group. The previous group's delay
-        // counts too, so that one undelayed group in a series does not restart the zero-filling.
-        let delay_ms = batch.delay_ms.max(self.previous_delay_ms);
-        self.previous_delay_ms = batch.delay_ms;
-        self.wal.skips_zeros = delay_ms > 0;
+        let delay_ms = self.note_group_delay(batch.delay_ms);
 
         // Copy the control writes of a mixed group, because planning consumes them. If the disk has
         // no space for the data, the copies are committed alone.
@@ -276,11 +271,23 @@ impl WalWriter {
         }
 
         if delay_ms > 0 && in_flight.group.frames() > 0 {
-            // Postpone the commit marker, because the next delayed group will serve as one.
+            // A commit marker records that the last group is durable. The header of the next
+            // delayed group will do the same, so give that group time to arrive.
             let pause = Duration::from_millis(2 * u64::from(delay_ms));
             self.commit_marker_at = self.commit_marker_at.map(|at| at + pause);
         }
         self.start_sync(in_flight, has_more_queued);
+    }
+
+    /// Notes how long the writes of a group may wait in the queue. Returns the longer of this delay
+    /// and the previous one, so that one undelayed group does not end a series of delayed ones.
+    #[inline]
+    fn note_group_delay(&mut self, group_delay_ms: u32) -> u32 {
+        let delay_ms = group_delay_ms.max(self.previous_delay_ms);
+        self.previous_delay_ms = group_delay_ms;
+        // A delay is meant to save disk writes, and zero-filling the WAL would undo that saving.
+        self.wal.skips_zeros = delay_ms > 0;
+        delay_ms
     }
 
     /// Rejects the data writes of a group for which the disk had no space, and commits the copies of
@@ -327,7 +334,8 @@ impl WalWriter {
         batch
     }
 
-    /// Plans a group on top of the one in flight.
+    /// Validates the writes of a group and assigns their offsets, as if the previous group, whose
+    /// fsync can still be running, had committed. Returns the group and the steps to write.
     fn plan(&mut self, batch: WriteGroup) -> (InFlightGroup, Vec<PlanStep>) {
         let mut group = self.spare.pop().unwrap_or_default();
         group.reserve(batch.data_bytes + batch.control_bytes);
@@ -427,19 +435,24 @@ impl WalWriter {
             written => written?,
         };
 
-        let length = group.length() as u64;
+        self.count_written_group(group.length() as u64);
+        self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
+        Ok(placed)
+    }
+
+    /// Updates the metrics and the disk usage after a group of this length has been written.
+    #[inline]
+    fn count_written_group(&mut self, length: u64) {
         let padded = length.next_multiple_of(ALIGN);
         let counters = &self.read_state.counters;
         Counters::add(&counters.commits, 1);
         Counters::add(&counters.written_bytes, padded);
         Counters::add(&counters.padding_bytes, padded - length);
-        if self.noted_length != self.wal.file_length() {
-            self.noted_length = self.wal.file_length();
+        if self.reported_file_length != self.wal.file_length() {
+            self.reported_file_length = self.wal.file_length();
             self.update_disk_bytes();
         }
         self.status.metrics.record_group(padded);
-        self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
-        Ok(placed)
     }
 
     fn may_take_reserve(&self, priority: AllocPriority) -> bool {

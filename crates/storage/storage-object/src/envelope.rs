@@ -198,8 +198,19 @@ impl Keys {
     /// - If the object has only one block, it is `WrongKey` with an `unconfirmed_id`.
     /// - Otherwise it is `Corrupt`.
     pub(crate) fn find_unknown(&self, object: &ObjectInfo, stored: &[u8]) -> Option<ObjectError> {
+        let reason = |id: u32| {
+            format!(
+                "it is corrupt, or encrypted with the unknown key {id:08x}; add that key to \
+                 object_store.previous_encryption_keys"
+            )
+        };
+        let wrong_key = |id: u32, unconfirmed_id: Option<u32>| ObjectError::WrongKey {
+            name: object.name.clone(),
+            reason: reason(id),
+            unconfirmed_id,
+        };
+
         let mut unknown_ids = BTreeSet::new();
-        let mut repeated = None;
         for Block { id, nonce, .. } in blocks(&object.name, stored).flatten() {
             // Ignore a block whose nonce repeats every 4 bytes. A real nonce is random, so this is
             // a sector that was overwritten with a pattern, and its key id means nothing.
@@ -207,23 +218,19 @@ impl Keys {
             if id == PLAIN || is_pattern || self.find(id).is_some() {
                 continue;
             }
-            let is_first = unknown_ids.insert(id);
-            if !is_first {
-                repeated = Some(id);
-                break;
+            let is_repeated = !unknown_ids.insert(id);
+            if is_repeated {
+                return Some(wrong_key(id, None));
             }
         }
-        let id = repeated.or(unknown_ids.pop_first())?;
 
-        let reason = format!(
-            "it is corrupt, or encrypted with the unknown key {id:08x}; add that key to \
-             object_store.previous_encryption_keys"
-        );
-        if repeated.is_none() && object.length > block_bytes(&object.name) {
-            return Some(corrupt(&object.name, reason));
+        let id = unknown_ids.pop_first()?;
+        let has_one_block = object.length <= block_bytes(&object.name);
+        if has_one_block {
+            Some(wrong_key(id, Some(id)))
+        } else {
+            Some(corrupt(&object.name, reason(id)))
         }
-        let unconfirmed_id = if repeated.is_some() { None } else { Some(id) };
-        Some(ObjectError::WrongKey { name: object.name.clone(), reason, unconfirmed_id })
     }
 
     fn check_unencrypted(&self, object: &ObjectInfo) -> Result<(), ObjectError> {

@@ -231,8 +231,8 @@ impl Writer {
             let is_durable_or_append =
                 write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
             let result = planner.submit(write);
-            // Sync the group if such a write is rejected, because the rejection reveals state that
-            // a power failure must not undo.
+            // A rejection tells the client about the state that caused it. Sync the group, so that
+            // a power failure cannot undo that state after the reply.
             reveals_state |= is_durable_or_append && result.is_err();
             results.push((done, result));
         }

@@ -49,6 +49,7 @@ impl Downloads {
     /// Counts bytes that were read, or that will be read after their download.
     pub fn spend(&self, bytes: usize) {
         let mut progress = self.progress();
+        // The budget can be exceeded, because a read returns whole batches.
         progress.remaining_bytes = progress.remaining_bytes.saturating_sub(bytes);
     }
 

@@ -123,6 +123,7 @@ impl Engine for MemoryEngine {
             callback(Err(SubmitError::Poisoned));
             return;
         }
+        // A full engine refuses only appends, so that other writes can still free memory.
         let is_full = self.limit.is_some_and(|limit| self.records.total_bytes() >= limit);
         if is_full && write.ops.iter().any(|op| matches!(op, Op::Append(_))) {
             callback(Err(SubmitError::Full));
@@ -131,16 +132,16 @@ impl Engine for MemoryEngine {
 
         let state = self.state();
         let mut planner = Planner::new(&state, LEASE_OFFSETS, (self.clock)());
-        let committed = planner.submit(write);
+        let result = planner.submit(write);
         let plan = planner.finish();
         drop(state);
 
-        if committed.is_ok() {
+        if result.is_ok() {
             committer.commits += 1;
             committer.removals = committer.removals.plus(plan.removals);
             self.apply(&plan.steps, committer.commits);
         }
-        callback(committed);
+        callback(result);
     }
 
     fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {

@@ -13,6 +13,7 @@
 //! batch_index      a log's extents and WAL batches (wal_batches)
 //! subjects         a log's subject table; subject_removal updates it when records are removed
 //! references       queue references and their counts
+//! dropped          releases the state of a dropped log
 //! table, cursors   the rows of a table, and the cursors of all logs
 //! dirty            the keys of the changed rows
 //! offset_set       bitmaps of deleted and unpinned offsets
@@ -69,6 +70,7 @@ pub mod checkpoint_rows;
 mod conditions;
 mod cursors;
 mod dirty;
+mod dropped;
 mod flush;
 mod log;
 mod log_table;
@@ -257,14 +259,7 @@ impl<P: Location> State<P> {
             return;
         }
 
-        let log = self.logs.get_or_insert(meta.log);
-        let was_log_dirty = std::mem::replace(&mut log.row.dirty, true);
-        self.dirty.extend(log.subjects.take_changed_pages(meta.log));
-        for slot in dirty_slots {
-            if let Some(slot) = log.subjects.get(slot) {
-                self.dirty.mark_subject(meta.log, slot.name);
-            }
-        }
+        self.mark_append_dirty(meta.log, dirty_slots);
 
         if let Some(producer) = &meta.producer {
             self.with_producer(meta.log, producer.id, |window| {
@@ -272,9 +267,6 @@ impl<P: Location> State<P> {
                 window.written_ms = meta.appended_ms;
             });
             self.apply_transaction(meta, producer);
-        }
-        if !was_log_dirty {
-            self.dirty.mark_log(meta.log);
         }
         self.apply_dedup_ids(meta);
 
@@ -289,6 +281,23 @@ impl<P: Location> State<P> {
         let log = self.log_mut(meta.log);
         if log.row.dropped || meta.last < log.row.first {
             self.free(meta.log, meta.base, meta.last + 1);
+        }
+    }
+
+    /// Marks the checkpoint rows that an append has changed: those of the log, of its subject
+    /// histories, and of the subjects in `subject_slots`.
+    #[inline]
+    fn mark_append_dirty(&mut self, id: LogId, subject_slots: Vec<u32>) {
+        let log = self.logs.get_or_insert(id);
+        self.dirty.extend(log.subjects.take_changed_pages(id));
+        for slot in subject_slots {
+            if let Some(subject) = log.subjects.get(slot) {
+                self.dirty.mark_subject(id, subject.name);
+            }
+        }
+        if !log.row.dirty {
+            log.row.dirty = true;
+            self.dirty.mark_log(id);
         }
     }
 
@@ -321,6 +330,7 @@ impl<P: Location> State<P> {
         let inserted = log.insert(meta, location, BatchAccounting::InCheckpoint);
         self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
         if !inserted {
+            // The index already has these records, usually in a data file.
             return;
         }
         self.note_segment(segment_id, size, meta);
@@ -337,6 +347,7 @@ impl<P: Location> State<P> {
         debug_assert!(freed_extents.is_empty(), "an inserted batch follows all extents");
         log.bytes = checkpointed_bytes;
 
+        // The insertion has also brought back the subjects of deleted records, so free those.
         log.release_deleted_subjects(&(meta.base..meta.last + 1));
         log.subjects.sweep();
         self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
@@ -393,6 +404,7 @@ impl<P: Location> State<P> {
                 continue;
             }
             log.add_ref(offset);
+            // Each block of references is one checkpoint row, which is marked only once.
             let block = refs_block(queue_offset);
             if marked_block != Some(block) {
                 marked_block = Some(block);
@@ -423,7 +435,7 @@ impl<P: Location> State<P> {
     }
 
     /// Marks the row of a log for the next checkpoint.
-    fn changed(&mut self, id: LogId) {
+    fn mark_log_dirty(&mut self, id: LogId) {
         if let Some(log) = self.logs.get_mut(id)
             && !std::mem::replace(&mut log.row.dirty, true)
         {
@@ -441,7 +453,7 @@ impl<P: Location> State<P> {
         let log = self.log_mut(row.log);
         let before = log.row();
         log.set_row(&LogRow { first: before.first, next: before.next.max(row.next), ..*row });
-        self.changed(row.log);
+        self.mark_log_dirty(row.log);
         if row.dropped && !before.dropped {
             self.drop_log(row.log);
         }
@@ -453,7 +465,7 @@ impl<P: Location> State<P> {
         let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
         self.clear_deleted_rows(id, first);
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
-            self.changed(id);
+            self.mark_log_dirty(id);
             self.remove_from_histories(id, std::slice::from_ref(&(from..to)));
             self.free(id, from, to);
             self.update_subjects(id, std::slice::from_ref(&(from..to)));
@@ -470,9 +482,11 @@ impl<P: Location> State<P> {
         self.dirty.extend(blocks.into_iter().map(|block| RowKey::Deleted(id, block)));
     }
 
+    /// Replaces the retention policy of a log, and updates the indexes that depend on it.
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
         let indexed_cursors =
             if policy.indexes_cursors { self.readers(id).collect() } else { BTreeSet::new() };
+        // If the limit per subject is added, lowered or removed, its record counts start over.
         if self.log_mut(id).extra().policy.restarts_counting(policy) {
             self.restart_counting(id);
         }
@@ -481,73 +495,39 @@ impl<P: Location> State<P> {
         let old = std::mem::replace(&mut extra.policy, policy.clone());
         extra.readers = indexed_cursors;
 
-        // Apply new time limits to the existing records too. `free` is called because it requests
-        // the erasure of the dead records within the new limit.
+        // Apply new time limits to the existing records too.
         if old.erase_within_ms != policy.erase_within_ms {
-            self.free(id, 0, Offset::MAX);
+            self.schedule_erasure_of_dead(id);
         }
         if old.local_max_age_ms != policy.local_max_age_ms && self.log_bytes(id) > 0 {
             self.timed_work.uploads.insert(policy.local_max_age_ms);
         }
+        // Only a byte limit needs the size of each record.
         if policy.max_bytes.is_none() {
-            self.trim_sizes(id, Offset::MAX);
+            self.clear_sizes(id);
         }
 
-        self.changed(id);
+        self.mark_log_dirty(id);
+        // Logs with equal policies use one copy, to save memory.
         self.share_policy(id);
     }
 
+    /// Saves memory by letting logs with equal policies use one copy.
     fn share_policy(&mut self, id: LogId) {
         if let Some(log) = self.logs.get_mut(id) {
             log.share_policy(&mut self.policies);
         }
     }
 
-    /// Releases all data of a dropped log except the records that queues pin.
-    fn drop_log(&mut self, id: LogId) {
-        // Scan the cursors only if the log has any: there can be a million, and queues rarely have
-        // one.
-        if self.logs.get(id).is_some_and(|log| log.floor().is_some()) {
-            let names: Vec<_> = self.readers(id).map(|(_, name)| name).collect();
-            for name in names {
-                self.apply_cursor(&name, id, None);
-            }
-        }
-
-        self.trim_sizes(id, Offset::MAX);
-        self.change_histories(id, |log| drop(log.subjects.clear_histories()));
-        self.clear_deleted_rows(id, Offset::MAX);
-        let Some(log) = self.logs.get_mut(id) else {
-            debug_assert!(false, "only the last step removes the log");
-            return;
-        };
-        log.clear_floors();
-
-        // Mark the log's checkpoint rows as changed, so that the next checkpoint removes them.
-        let extra = log.extra();
-        let queue_offsets: Vec<_> = extra.refs.iter_from(0).map(|(offset, _)| offset).collect();
-        let mut removed_rows: Vec<_> =
-            log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject())).collect();
-        if let Some(transactions) = &extra.transactions {
-            removed_rows.extend(transactions.row_keys(id));
-        }
-        removed_rows.extend(extra.producers.keys().map(|producer| RowKey::Producer(id, *producer)));
-        removed_rows.extend(extra.dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
-
-        // The checks avoid `extra_mut`, which allocates for a log that has no such state.
-        if !log.extra().producers.is_empty() {
-            self.usage.adjust(id, EntryKind::Producer, log.extra().producers.len(), 0);
-            log.extra_mut().producers.clear();
-        }
-        if log.extra().transactions.is_some() {
-            log.extra_mut().transactions = None;
-        }
-        self.dirty.extend(removed_rows);
-
-        // If the log is a queue, its references stop pinning the records of other logs.
-        self.apply_settle(id, &queue_offsets);
+    /// Schedules the erasure of all records that are neither visible nor pinned, within the
+    /// current time limit of the log.
+    fn schedule_erasure_of_dead(&mut self, id: LogId) {
         self.free(id, 0, Offset::MAX);
-        self.remove_if_dropped(id);
+    }
+
+    /// Moves the log start to the first visible record.
+    fn trim_deleted_prefix(&mut self, id: LogId) {
+        self.trim(id, 0);
     }
 
     /// Removes a dropped log once it has no pinned records.
@@ -556,7 +536,7 @@ impl<P: Location> State<P> {
             && log.row.dropped
             && log.is_empty()
         {
-            self.changed(id);
+            self.mark_log_dirty(id);
             if let Some(log) = self.logs.remove(id) {
                 let extra = log.extra();
                 self.usage.adjust(id, EntryKind::Subject, log.subjects.heap_subjects(), 0);
@@ -567,6 +547,7 @@ impl<P: Location> State<P> {
         }
     }
 
+    /// Marks records as deleted, and frees the batches and extents that are no longer needed.
     fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         let mut touched_spans = Vec::new();
         for range in ranges {
@@ -580,15 +561,14 @@ impl<P: Location> State<P> {
 
         self.remove_sizes(id, ranges);
         self.remove_from_histories(id, ranges);
-        self.changed(id);
+        self.mark_log_dirty(id);
 
         touched_spans.dedup();
         for (base, last) in touched_spans {
             self.free(id, base, last + 1);
         }
 
-        // Move the log start past any deleted records: a trim to 0 stops at the first visible one.
-        self.trim(id, 0);
+        self.trim_deleted_prefix(id);
         self.release_deleted_subjects(id, ranges);
         self.update_subjects(id, ranges);
     }
@@ -664,30 +644,31 @@ impl<P: Location> State<P> {
 
     /// Removes references from a queue, and frees the expired records that only they pinned.
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
-        let mut records = Vec::with_capacity(queue_offsets.len());
+        let mut referenced_records = Vec::with_capacity(queue_offsets.len());
         // Remove the references block by block, because each block is one checkpoint row.
         for block in queue_offsets.chunk_by(|one, next| refs_block(*one) == refs_block(*next)) {
             if self.logs.get(queue).is_none_or(|log| log.extra().refs.is_empty()) {
                 break;
             }
-            let before = records.len();
+            let before = referenced_records.len();
             self.change_refs(queue, |log| {
                 let refs = &mut log.extra_mut().refs;
-                records.extend(block.iter().filter_map(|queue_offset| refs.remove(*queue_offset)));
+                referenced_records
+                    .extend(block.iter().filter_map(|queue_offset| refs.remove(*queue_offset)));
             });
-            if records.len() > before {
+            if referenced_records.len() > before {
                 self.dirty.add(RowKey::Refs(queue, refs_block(block[0])));
             }
         }
 
         // Lower the reference counts of the records, and try to free those that reach zero.
-        for of_log in records.chunk_by(|(one, _), (next, _)| one == next) {
+        for of_log in referenced_records.chunk_by(|(one, _), (next, _)| one == next) {
             let (id, _) = of_log[0];
             let offsets = of_log.iter().map(|(_, offset)| *offset);
-            let released = self.change_refs(id, |log| {
+            let unreferenced = self.change_refs(id, |log| {
                 ranges::of(offsets.filter(|offset| log.remove_ref(*offset)))
             });
-            for range in released.unwrap_or_default() {
+            for range in unreferenced.unwrap_or_default() {
                 self.free(id, range.start, range.end);
             }
             self.remove_if_dropped(id);
@@ -792,7 +773,7 @@ impl<P: Location> State<P> {
             return;
         }
 
-        self.changed(id);
+        self.mark_log_dirty(id);
         for extent in removed {
             self.uncount_extent(&extent);
         }
@@ -822,8 +803,13 @@ impl<P: Location> State<P> {
     /// references of memory logs are dropped.
     pub fn finish_replay(&mut self) {
         let ids: Vec<_> = self.logs.ids().collect();
-        // Skip the rest of each lease, because its offsets can have been assigned without an fsync.
-        for id in &ids {
+        self.skip_leased_offsets(&ids);
+        self.empty_memory_logs(ids);
+    }
+
+    /// Skips the rest of each lease, because its offsets can have been assigned without an fsync.
+    fn skip_leased_offsets(&mut self, ids: &[LogId]) {
+        for id in ids {
             let Some(log) = self.logs.get_mut(*id) else {
                 debug_assert!(false, "skipping a lease removes no log");
                 continue;
@@ -832,13 +818,15 @@ impl<P: Location> State<P> {
                 let skipped = log.row.next..log.row.lease;
                 log.row.next = log.row.lease;
                 log.row.status = RowStatus::OffsetGap;
-                self.changed(*id);
+                self.mark_log_dirty(*id);
                 self.note_skipped_lease(*id, skipped);
             }
         }
+    }
 
-        // Memory logs lose their contents in a restart, so remove the references from and to them,
-        // and trim them to their end.
+    /// Removes the references from and to memory logs, and trims those logs to their end, because
+    /// a restart loses their contents.
+    fn empty_memory_logs(&mut self, ids: Vec<LogId>) {
         let is_lost = |logs: &LogTable<P>, id: LogId| {
             logs.get(id).is_none_or(|log| log.row.mode == WriteMode::Memory)
         };

@@ -84,7 +84,7 @@ pub(crate) struct AuditLog {
 #[derive(Debug, Default)]
 struct AuditState {
     /// The last sequence number assigned.
-    last: u64,
+    last_number: u64,
     sections: [Section; AuditKind::ALL.len()],
     /// The ids of the named tenants.
     tenant_ids: BTreeMap<String, u32>,
@@ -117,7 +117,7 @@ impl AuditLog {
 
         each_row(engine, table::AUDIT, |key, value| {
             let Some(event) = AuditEvent::read(&key, value) else { return false };
-            state.last = event.number;
+            state.last_number = event.number;
             state.sections[event.kind as usize].add_row(&event);
             true
         })?;
@@ -173,38 +173,42 @@ impl AuditLog {
     pub(crate) fn prepare(&self, event: &mut AuditEvent) -> Op {
         let mut state = self.lock();
         state.truncate_and_set_tenant_id(event);
-        state.last += 1;
-        event.number = state.last;
+        state.last_number += 1;
+        event.number = state.last_number;
         event.row()
     }
 
-    /// Queues an event for writing, or counts it as a repetition of an earlier one. Returns the
-    /// batch that the caller must write now, if any. Each kind of event has its own section.
+    /// Queues an event for writing, and returns the batch that the caller must write now. Returns
+    /// `None` if the event only repeats a recent one, or if writes are failing.
     pub(crate) fn add(&self, mut event: AuditEvent) -> Option<AuditBatch> {
         let mut state = self.lock();
         state.truncate_and_set_tenant_id(&mut event);
-        let AuditState { last, sections, .. } = &mut *state;
+        let AuditState { last_number, sections, .. } = &mut *state;
         let kind = event.kind;
         let section = &mut sections[kind as usize];
 
-        let needs_number = event.number == 0;
-        if needs_number {
+        // Only a change that has passed through `prepare` has a number already. Numbers start at 1.
+        let is_prepared_change = event.number > 0;
+        if is_prepared_change {
+            // The log must show changes in order. If the previous change happens again after this
+            // one, it needs a new event. It is the only change that is open for merging.
+            section.stop_merging_into_oldest();
+        } else {
             let is_repetition = section.merge(&mut event);
             if is_repetition {
                 return None;
             }
-            *last += 1;
-            event.number = *last;
-            section.remember(event.clone());
-        } else {
-            // `prepare` has already numbered this change. Stop merging repetitions into the
-            // previous change (the only one still open for that), because a later repetition would
-            // appear in the log before this event.
-            section.close_oldest();
+            *last_number += 1;
+            event.number = *last_number;
+            section.open_for_merging(event.clone());
         }
 
         section.enqueue(event);
-        if section.is_failing { None } else { section.take_batch(kind) }
+        if section.is_failing {
+            // The next sweep writes the queued events.
+            return None;
+        }
+        section.take_batch(kind)
     }
 
     /// Ends the merging into events that are a minute old at `unix_ms`, and returns all events to write.
@@ -214,7 +218,7 @@ impl AuditLog {
         let mut batches = Vec::new();
         for (kind, section) in AuditKind::ALL.into_iter().zip(&mut state.sections) {
             while section.recent.front().is_some_and(is_old) {
-                section.close_oldest();
+                section.stop_merging_into_oldest();
             }
             batches.extend(section.take_batch(kind));
         }
@@ -387,7 +391,7 @@ impl Section {
         true
     }
 
-    fn remember(&mut self, event: AuditEvent) {
+    fn open_for_merging(&mut self, event: AuditEvent) {
         let is_full = match event.kind {
             // Only the newest change can be repeated, so that the log shows the order of changes.
             AuditKind::Change => true,
@@ -395,13 +399,13 @@ impl Section {
             AuditKind::Denial => false,
         };
         if is_full {
-            self.close_oldest();
+            self.stop_merging_into_oldest();
         }
         self.recent.push_back(event);
     }
 
     /// Ends the merging into the oldest recent event. It is written again if it was repeated.
-    fn close_oldest(&mut self) {
+    fn stop_merging_into_oldest(&mut self) {
         if let Some(event) = self.recent.pop_front().filter(|event| event.count > 1) {
             self.enqueue(event);
         }
@@ -461,25 +465,26 @@ impl Section {
             return;
         }
 
-        // Among users with as many rows, the oldest row goes first.
+        // The user with the most rows ranks highest. In a tie, the one with the oldest row does.
         let rank = |rows: &VecDeque<Row>| (rows.len(), Reverse(rows.front().map(|row| row.number)));
         let mut user_rows: Vec<&mut VecDeque<Row>> = Vec::with_capacity(self.rows.len());
         // Each tenant has its number of rows, and a heap of its users' indexes in `user_rows`.
         let mut tenants = BTreeMap::<&str, (usize, BinaryHeap<_>)>::new();
         for ((tenant, _), rows) in &mut self.rows {
-            let (total, users) = tenants.entry(tenant.as_str()).or_default();
-            *total += rows.len();
-            users.push((rank(rows), user_rows.len()));
+            let (tenant_row_count, users_by_rank) = tenants.entry(tenant.as_str()).or_default();
+            *tenant_row_count += rows.len();
+            users_by_rank.push((rank(rows), user_rows.len()));
             user_rows.push(rows);
         }
 
         while is_over(count, self.bytes)
-            && let Some((total, users)) = tenants.values_mut().max_by_key(|(total, _)| *total)
-            && let Some((_, busiest)) = users.pop()
-            && let Some(row) = user_rows[busiest].pop_front()
+            && let Some((tenant_row_count, users_by_rank)) =
+                tenants.values_mut().max_by_key(|(tenant_row_count, _)| *tenant_row_count)
+            && let Some((_, busiest_user)) = users_by_rank.pop()
+            && let Some(row) = user_rows[busiest_user].pop_front()
         {
-            users.push((rank(user_rows[busiest]), busiest));
-            *total -= 1;
+            users_by_rank.push((rank(user_rows[busiest_user]), busiest_user));
+            *tenant_row_count -= 1;
             count -= 1;
             self.bytes -= row.bytes;
             ops.push(row.remove_op());

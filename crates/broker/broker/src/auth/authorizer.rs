@@ -252,7 +252,7 @@ impl AuthState {
 
     /// Returns the storage quota for the streams that a user owns. Roles from an external
     /// authentication backend apply only while the user is connected.
-    fn stored_bytes(&self, user: &Arc<str>) -> Option<u64> {
+    fn storage_quota(&self, user: &Arc<str>) -> Option<u64> {
         if let Some(known) = self.users.get(user) {
             return known.quota.stored_bytes;
         }
@@ -558,7 +558,7 @@ impl Authorizer {
     }
 
     /// Returns the storage quota of each of these users that has one.
-    pub(crate) fn stored_bytes<'a>(
+    pub(crate) fn storage_quotas<'a>(
         &self,
         users: impl Iterator<Item = &'a Arc<str>>,
     ) -> HashMap<Arc<str>, u64> {
@@ -567,7 +567,7 @@ impl Authorizer {
             if !limited && state.connection_quota.stored_bytes.is_none() {
                 return HashMap::new();
             }
-            users.filter_map(|user| Some((user.clone(), state.stored_bytes(user)?))).collect()
+            users.filter_map(|user| Some((user.clone(), state.storage_quota(user)?))).collect()
         })
     }
 

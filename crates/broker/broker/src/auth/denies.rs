@@ -286,6 +286,7 @@ fn check_upstream(
                     "consume exchange: more than {UPSTREAM_PAIRS_MAX} bound exchanges to check"
                 ));
             }
+            // Only a declared exchange has a name that a deny for exchanges can match.
             if let Some(name) = declared_name(source)
                 && visited.insert(source)
             {

@@ -169,7 +169,7 @@ pub(crate) fn redact_policy_row(
             Credential::Nkey { key: _ } => return true,
             Credential::Password { .. } | Credential::Scram { .. } => "password".to_owned(),
             Credential::Token { name, .. } => format!("token {name:?}"),
-            Credential::AccessKey { key, .. } => format!("access key {key}"),
+            Credential::AccessKey { key: key_id, .. } => format!("access key {key_id}"),
         };
         // Report the omission only for existing users, and not for deleted ones.
         if key.starts_with(&[USER]) {

@@ -85,7 +85,7 @@ impl TenantHandle {
         self.finish_unsubscribe(cx, conn);
 
         if cx.shared.shards.is_distributed() {
-            // A request that is not kept belongs to another shard, or waits for a partition's move.
+            // Stop if the request is redirected to another shard, or waits for a partition's move.
             let Some(kept) = self.keep_or_move(cx, reply_to, request) else { return };
             request = kept;
         }
@@ -94,7 +94,8 @@ impl TenantHandle {
             return;
         }
         if let Some(id) = transactional_id(&request) {
-            // A request that waits for the lookup of its id is repeated afterwards.
+            // An idle transactional id may have to be loaded from disk. The request then stops
+            // here, and is repeated after the load.
             let Some(kept) = self.await_archived_id(cx, reply_to, id.clone(), request) else {
                 return;
             };
@@ -128,7 +129,7 @@ impl TenantHandle {
         // `route` carries over to the next publish if that has the same destination, which then
         // needs no new authorization. `prepare` sets it, except for a delayed message.
         let mut route = None;
-        let mut epoch = cx.shared.router.epoch();
+        let mut routing_epoch = cx.shared.router.epoch();
         let is_distributed = cx.shared.shards.is_distributed();
         for _ in 0..RUN_MAX {
             // Stop if no request is left, or if the next one is not a publish.
@@ -143,9 +144,9 @@ impl TenantHandle {
 
             let reply_to = ReplyTo { conn, request_id: *request_id };
             // Authorize again after a routing change: a new binding can lead to a denied queue.
-            if epoch != cx.shared.router.epoch() {
+            if routing_epoch != cx.shared.router.epoch() {
                 route = None;
-                epoch = cx.shared.router.epoch();
+                routing_epoch = cx.shared.router.epoch();
             }
             let is_authorized = route.is_some();
             if !is_authorized && let Err(error) = self.authorize(cx, conn, request) {
@@ -155,7 +156,8 @@ impl TenantHandle {
             }
 
             let Request::Publish(publish) = request else { unreachable!("this is a publish") };
-            // Never share the authorization of a reply alias, whose target is used only once.
+            // If this publish goes to a reply alias, `authorize` has put the real address in
+            // `cx.reply_target`. `prepare` consumes that, so the next publish needs its own check.
             let next_shares_route = match rest.first() {
                 Some((_, Request::Publish(next))) => {
                     cx.reply_target.is_none() && publish.has_same_destination(next)
@@ -170,6 +172,7 @@ impl TenantHandle {
             } else {
                 self.publish_delayed(cx, reply_to, pop_publish(requests));
             }
+            // Publish the dead letters and Sparkplug certificates that this message has caused.
             self.publish_derived(cx);
 
             if !next_shares_route {
@@ -398,6 +401,7 @@ impl TenantHandle {
         let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
 
         match event.0 {
+            // A reader thread has produced this event. Its permit is held until it is handled.
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Written(write) => self.on_written(cx, *write),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),

@@ -1,4 +1,7 @@
 //! Restores the state of every component from storage when the broker opens.
+//!
+//! In a cluster, the home is the shard that owns the tenant's catalog. A relay carries the records
+//! of a partition between its shard and the home. An orphan is a row that is no longer needed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -80,17 +83,13 @@ impl TenantState {
         }
         self.add_builtin_exchanges(builtins);
 
-        // An edge site delays the writes to its buffer, so a crash can lose some. Record a possible
-        // gap unless the last shutdown was clean.
         let clean_shutdown = CleanShutdown::take(&**engine);
-        let has_gap = clean_shutdown.is_none() && delays_writes(&self.catalog);
-        shared.has_sync_gap.store(has_gap, Ordering::Relaxed);
+        self.note_sync_gap(shared, clean_shutdown.as_ref());
 
         self.policies = ResourcePolicies::restore(&**engine)?;
         self.settings = crate::tenant_settings::restore(&**engine)?;
         let limited_streams = self.restore_queues(cx, clean_shutdown.as_ref());
 
-        // These steps collect the removal of the rows that are no longer needed.
         let mut orphan_removals = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
@@ -99,11 +98,7 @@ impl TenantState {
         orphan_removals.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphan_removals.extend(bookmarks::remove_volatile(&**engine, &self.catalog));
         let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphan_removals)?;
-        // A queue can still be owed records of a removed binding that another shard has not sent
-        // yet. Keep the relay from that shard running until they have arrived.
-        for (log, end) in self.queues.restore_former_bindings(&**engine)? {
-            self.relays.ends.entry(log).and_modify(|relay| relay.restore_withheld(end));
-        }
+        self.restore_relays_of_former_bindings(&**engine)?;
         for ops in orphan_removals.chunks(SCAN_PAGE_ROWS) {
             write_at_start(&**engine, ops.to_vec())?;
         }
@@ -122,13 +117,33 @@ impl TenantState {
         self.coordinators.restore(&**engine);
         self.transaction_handler().restore_remote_transactions(&remote_transactions);
         self.transaction_handler().restore_transactions(cx);
-        if let Some(next_producer_id) = engine.get(table::NODE, PRODUCER_KEY) {
-            let next_producer_id =
-                next_producer_id[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
-            self.producers = ProducerIds::from(i64::from_be_bytes(next_producer_id));
-        }
+        self.restore_producer_ids(&**engine)?;
 
         self.timers.add(now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
+        Ok(())
+    }
+
+    /// Notes whether a crash can have lost records that this edge site had yet to upload, which is
+    /// possible if it delays the writes to its upload buffer.
+    fn note_sync_gap(&self, shared: &SharedState, clean_shutdown: Option<&CleanShutdown>) {
+        let has_gap = clean_shutdown.is_none() && delays_writes(&self.catalog);
+        shared.has_sync_gap.store(has_gap, Ordering::Relaxed);
+    }
+
+    /// Restores the removed bindings that still owe a queue records from another shard, and keeps
+    /// the relays from there running until these records have arrived.
+    fn restore_relays_of_former_bindings(&mut self, engine: &dyn Engine) -> Result<(), OpenError> {
+        for (log, owed_end) in self.queues.restore_former_bindings(engine)? {
+            self.relays.ends.entry(log).and_modify(|relay| relay.restore_withheld(owed_end));
+        }
+        Ok(())
+    }
+
+    fn restore_producer_ids(&mut self, engine: &dyn Engine) -> Result<(), OpenError> {
+        if let Some(row) = engine.get(table::NODE, PRODUCER_KEY) {
+            let next_id = row[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
+            self.producers = ProducerIds::from(i64::from_be_bytes(next_id));
+        }
         Ok(())
     }
 
@@ -336,6 +351,7 @@ impl TenantState {
     ) -> bool {
         let name = String::from_utf8_lossy(&old.name);
         let new = self.closest_allowed(cx, old, wanted);
+        // `of_stream` describes the differences between two definitions as text.
         let ignored = details::of_stream(Some(&new), wanted);
         if !ignored.is_empty() {
             tracing::warn!(
@@ -356,6 +372,7 @@ impl TenantState {
                 &new.options,
                 ops,
             );
+            // The router and the consumers have their own copies of the settings.
             register_capture(cx, &new);
             self.consumers.configure_stream(cx, &mut self.timers, &new);
         }
@@ -374,18 +391,19 @@ impl TenantState {
             return old.clone();
         }
 
+        // Start from the wanted settings, but keep the old values of those that cannot change.
         let mut options = with_permanent_of(&wanted.options, &old.options);
         let mut retention = wanted.retention.clone();
         if !can_change_policy(old, wanted) {
             options.consumption = old.options.consumption;
             retention.keep_unread = old.retention.keep_unread;
         }
-        let only_consumption =
+        let policy_only_options =
             StreamOptions { consumption: options.consumption, ..(*old.options).clone() };
 
         // Try all options first. If the stream rejects them, try to change only the retention
         // policy, which consists of `consumption` and `keep_unread`.
-        for options in [options, only_consumption] {
+        for options in [options, policy_only_options] {
             let is_unchanged =
                 options == *old.options && retention.keep_unread == old.retention.keep_unread;
             if is_unchanged {
@@ -622,10 +640,12 @@ pub(super) fn default_stream(
     let old_row = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
     let max_age = wanted.max_age_ms.unwrap_or(u64::MAX).to_be_bytes();
     let max_bytes = wanted.max_bytes.unwrap_or(u64::MAX).to_be_bytes();
-    if !old_row.starts_with(&max_age) {
+    let has_new_age_limit = !old_row.starts_with(&max_age);
+    let has_new_size_limit = !old_row.ends_with(&max_bytes);
+    if has_new_age_limit {
         retention.max_age_ms = wanted.max_age_ms;
     }
-    if !old_row.ends_with(&max_bytes) {
+    if has_new_size_limit {
         retention.max_bytes = wanted.max_bytes;
     }
 

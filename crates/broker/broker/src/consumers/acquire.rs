@@ -2,6 +2,10 @@
 //!
 //! An acquisition is planned under the broker lock, reads without it, and then takes those of the
 //! records that are still available. No record is decoded.
+//!
+//! A record is pending from its first delivery until it is settled. The room of a consumer is the
+//! number of further records that can become pending. A record that keeps failing is throttled: it
+//! is sent with fewer and fewer others, so that it does not use up their deliveries too.
 
 use std::sync::Arc;
 
@@ -60,6 +64,14 @@ pub(crate) struct AcquisitionRead {
     first: u64,
 }
 
+impl AcquisitionRead {
+    /// Returns the offset after the last batch, or 0 if there is none.
+    #[inline]
+    fn batches_end(&self) -> u64 {
+        self.batches.last().map_or(0, |batch| batch.last + 1)
+    }
+}
+
 impl Acquisition {
     /// Reads the batches of the redeliveries, and then new ones, until the byte limit is reached.
     pub(crate) fn read(&self, storage: Storage<'_>) -> Result<AcquisitionRead, ReadError> {
@@ -68,36 +80,31 @@ impl Acquisition {
         let mut output = AcquisitionRead { first: bounds.first, ..AcquisitionRead::default() };
         let mut budget = self.request.max_bytes.clamp(1, 2 * READ_BYTES);
 
-        // The batches that were read so far cover the offsets below this one. They are not read
-        // again, either for a later redelivery or for new records.
-        let mut batches_end = 0;
         for &offset in &self.redeliveries {
-            if is_withheld(offset, &bounds, self.isolation) {
+            let awaits_transaction = is_withheld(offset, &bounds, self.isolation);
+            if awaits_transaction {
                 continue;
             }
-            if offset >= batches_end {
+
+            let is_in_earlier_batch = offset < output.batches_end();
+            if !is_in_earlier_batch {
                 if budget == 0 || output.batches.len() >= READS_MAX {
                     return Ok(output);
                 }
-                // A limit of one byte returns a single batch.
-                let batch = self.read_batches(storage, offset, end, 1)?.into_iter().next();
-                if let Some(batch) = batch
-                    && batch.base <= offset
-                {
-                    batches_end = batch.last + 1;
+                if let Some(batch) = self.read_batch_of(storage, offset, end)? {
                     budget = budget.saturating_sub(batch.bytes.len());
                     output.batches.push(batch);
                 }
             }
 
-            // If no batch covers the offset even now, its record no longer exists.
-            let is_removed = offset >= batches_end || offset < bounds.first;
-            if is_removed {
+            let still_exists = (bounds.first..output.batches_end()).contains(&offset);
+            if !still_exists {
                 output.removed.push(offset);
             }
         }
 
-        let from = self.next.max(batches_end);
+        // The batch of the last redelivery can also hold new records, and is not read again.
+        let from = self.next.max(output.batches_end());
         if self.new_records > 0 && budget > 0 && from < end {
             let max_bytes = self.estimate_new_bytes(&bounds, budget);
             let new_batches = self.read_batches(storage, from, end, max_bytes)?;
@@ -108,6 +115,19 @@ impl Acquisition {
             output.batches.extend(new_batches);
         }
         Ok(output)
+    }
+
+    /// Reads the batch that holds `offset`, or returns `None` if it was removed.
+    #[inline]
+    fn read_batch_of(
+        &self,
+        storage: Storage<'_>,
+        offset: u64,
+        end: u64,
+    ) -> Result<Option<StoredBatch>, ReadError> {
+        // A limit of one byte returns a single batch.
+        let next_batch = self.read_batches(storage, offset, end, 1)?.into_iter().next();
+        Ok(next_batch.filter(|batch| batch.base <= offset))
     }
 
     /// Estimates the size of the planned new records, up to `budget` bytes.
@@ -161,6 +181,13 @@ struct Taken {
 }
 
 impl Taken {
+    /// Returns `true` if the request wants another record. It can ask to exceed its count in order
+    /// to finish a batch of which it already has a record.
+    #[inline]
+    fn wants_more(&self, request: Acquire, is_batch_used: bool) -> bool {
+        self.count < request.records as usize || (request.completes_batch && is_batch_used)
+    }
+
     /// Returns `true` if a record with this throttle can be added. Throttled and unthrottled
     /// records never share an acquisition, and the lowest throttle limits its size.
     #[inline]
@@ -224,8 +251,9 @@ impl Consumer {
         acquired
     }
 
-    /// Marks records as delivered until one does not fit, and moves the position past the new
-    /// ones. Returns the records and their number.
+    /// Marks the records of a read as delivered to the requester, in offset order, until a limit is
+    /// reached. Moves the consumer's position past the new ones, of which it takes at most
+    /// `room_for_new`. Returns the records and their number.
     #[inline]
     fn mark_acquired(
         &mut self,
@@ -240,27 +268,24 @@ impl Consumer {
         let mut acquired = Acquired::default();
         let mut taken = Taken::default();
         let mut next_new_offset = self.position.next.max(read.first);
-        let mut has_left_records = false;
+        let mut has_reached_limit = false;
         for batch in read.batches {
             let mut is_batch_used = false;
             for offset in batch.base..=batch.last {
                 let is_new = offset >= next_new_offset;
-                let (deliveries, has_room) = if is_new {
-                    (1, room_for_new > 0)
-                } else if self.acks.is_ready(offset) {
-                    // A redelivery is already pending, so it needs no further room.
-                    (self.acks.next_delivery(offset), true)
-                } else {
+                if !is_new && !self.acks.is_ready(offset) {
+                    // The record is settled, or is not due for redelivery.
                     continue;
-                };
+                }
 
-                // A record near its delivery limit restricts how many records can accompany it (the
-                // throttle). A request can ask to exceed its count in order to finish a batch.
+                let deliveries = if is_new { 1 } else { self.acks.next_delivery(offset) };
                 let throttle = self.throttled_records(deliveries);
-                let completes_batch = request.completes_batch && is_batch_used;
-                let is_wanted = taken.count < request.records as usize || completes_batch;
-                if !is_wanted || !has_room || !taken.allows(throttle, request) {
-                    has_left_records = true;
+                // A redelivery is already pending, so it needs no room.
+                let can_take = (!is_new || room_for_new > 0)
+                    && taken.wants_more(request, is_batch_used)
+                    && taken.allows(throttle, request);
+                if !can_take {
+                    has_reached_limit = true;
                     break;
                 }
 
@@ -280,14 +305,14 @@ impl Consumer {
             if is_batch_used {
                 acquired.batches.push(batch.bytes);
             }
-            if has_left_records {
+            if has_reached_limit {
                 break;
             }
         }
         acquired.is_alone = taken.throttle.is_some();
 
         // If no record was left behind, also pass the offsets that the read has found empty.
-        if !has_left_records {
+        if !has_reached_limit {
             next_new_offset = next_new_offset.max(read.skips_to);
         }
         debug_assert!(

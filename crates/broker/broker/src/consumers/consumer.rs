@@ -246,7 +246,8 @@ impl Consumer {
         wait.map_or(NEVER, |ms| add_ms(clock_ms, (*ms).max(1)))
     }
 
-    /// Returns the engine time at which the consumer is deleted if nothing happens.
+    /// Returns the engine time at which the consumer reaches its inactivity limit, or [`NEVER`]. It
+    /// is then deleted, unless pull requests are waiting.
     pub(super) fn inactive_at(&self, clock_ms: i64, unix_ms: i64) -> i64 {
         /// The shortest interval between two checks of the inboxes of waiting requests.
         const CHECK_MIN_MS: u64 = 1_000;
@@ -306,7 +307,7 @@ impl Consumer {
             return Err(RequestError::InUse);
         }
 
-        let changed = if old.start != new.start {
+        let changed_fixed_setting = if old.start != new.start {
             FixedSetting::Start
         } else if old.is_stored != new.is_stored {
             FixedSetting::Storage
@@ -327,7 +328,7 @@ impl Consumer {
                 (Pull(_), Pull(_)) | (Push(_), Push(_)) => return Ok(()),
             }
         };
-        Err(ConsumerError::Immutable(changed).into())
+        Err(ConsumerError::Immutable(changed_fixed_setting).into())
     }
 
     /// Replaces the configuration and returns the old one. New filters apply from the position on.
@@ -350,21 +351,28 @@ impl Consumer {
         old
     }
 
-    /// Returns the receivers of a push consumer, or `None` for a pull consumer.
+    /// Returns the subscriptions to a push consumer's delivery subject, or `None` for a pull
+    /// consumer.
     ///
-    /// The receivers are empty while a grant denies the creator the subject (ADR 38), or while the
-    /// subject is another user's inbox and no grant allows it.
+    /// The consumer delivers on behalf of the user who created it (ADR 38). There are no receivers
+    /// while that user is denied the subject, or while it is another user's inbox and no grant
+    /// allows it.
     pub(super) fn subscribers(&mut self, lookup: &ReceiverLookup<'_>) -> Option<Receivers> {
         let DeliveryMode::Push(push) = &self.config.mode else { return None };
 
         // The result of this check is cached until the policy changes.
         let epoch = lookup.authorizer.epoch();
-        self.creator_check.take_if(|(checked, _)| *checked != epoch);
-        let (_, is_denied) = *self.creator_check.get_or_insert_with(|| {
+        let is_denied = if let Some((checked_epoch, is_denied)) = self.creator_check
+            && checked_epoch == epoch
+        {
+            is_denied
+        } else {
             let permissions = lookup.authorizer.permissions_of(&self.creator);
             let to = address_of(&push.to);
-            (epoch, denies::check_address(&permissions, Action::Publish, &to).is_err())
-        });
+            let is_denied = denies::check_address(&permissions, Action::Publish, &to).is_err();
+            self.creator_check = Some((epoch, is_denied));
+            is_denied
+        };
         if is_denied {
             return Some(Receivers::denied());
         }
@@ -400,7 +408,8 @@ impl Consumer {
         let selection = config.selection;
         let max_waiting = config.max_waiting as usize;
 
-        // A request of the pinned client renews its pin.
+        // A pin reserves the consumer for one client until a timeout. Each request of that client
+        // restarts the timeout.
         if let PullSelection::Pinned(timeout_ms) = selection
             && let Some(pin) = &mut self.pin
             && let Some(requested_pin) = request.pin
@@ -451,26 +460,40 @@ impl Consumer {
         }
         self.active_ms = clock_ms;
 
-        // `Retry` and `InProgress` only move the deadline and return. The other outcomes settle the
-        // record below, and can produce an advisory, which is an event for monitoring.
         let record = self.acks.get(offset);
-        let advisory_kind = match ack.outcome {
-            AckOutcome::Retry(delay_ms) => {
-                let deadline_ms = add_ms(clock_ms, delay_ms);
-                self.acks.set_deadline(offset, deadline_ms);
-                effects.is_changed |= record.is_some();
-                return Ok(deadline_ms <= clock_ms);
+        let deadline_ms = match ack.outcome {
+            AckOutcome::Processed => {
+                let sample = record.and_then(|record| self.sample(record, clock_ms));
+                return Ok(self.settle_acknowledged(cx, offset, record, sample, effects));
             }
+            AckOutcome::Terminated(reason) => {
+                let terminated = Some(AdvisoryKind::Terminated(reason));
+                return Ok(self.settle_acknowledged(cx, offset, record, terminated, effects));
+            }
+            AckOutcome::Retry(delay_ms) => add_ms(clock_ms, delay_ms),
             AckOutcome::InProgress => {
-                let deliveries = record.map_or(1, |record| record.deliveries);
-                let deadline_ms = self.ack_deadline(clock_ms, deliveries);
-                self.acks.set_deadline(offset, deadline_ms);
-                effects.is_changed |= record.is_some();
-                return Ok(deadline_ms <= clock_ms);
+                self.ack_deadline(clock_ms, record.map_or(1, |record| record.deliveries))
             }
-            AckOutcome::Processed => record.and_then(|record| self.sample(record, clock_ms)),
-            AckOutcome::Terminated(reason) => Some(AdvisoryKind::Terminated(reason)),
         };
+
+        self.acks.set_deadline(offset, deadline_ms);
+        effects.is_changed |= record.is_some();
+        let is_redelivery_due = deadline_ms <= clock_ms;
+        Ok(is_redelivery_due)
+    }
+
+    /// Settles the records that the acknowledgement of `offset` covers. If that `record` was still
+    /// unsettled, emits its advisory, which is an event for monitoring. Returns `true` if this can
+    /// allow a delivery.
+    #[inline]
+    fn settle_acknowledged(
+        &mut self,
+        cx: &impl Context,
+        offset: u64,
+        record: Option<UnackedRecord>,
+        advisory_kind: Option<AdvisoryKind>,
+        effects: &mut Effects,
+    ) -> bool {
         if let Some(record) = record
             && let Some(kind) = advisory_kind
         {
@@ -485,7 +508,7 @@ impl Consumer {
         self.ack_floor.active_ms = Some(cx.now().unix_ms);
 
         // In key order, the next record with the same key can now be delivered.
-        Ok(self.config.is_ordered_by_key)
+        self.config.is_ordered_by_key
     }
 
     /// Returns the event for an acknowledgement that belongs to the sample.
@@ -518,26 +541,18 @@ impl Consumer {
         offset: Option<u64>,
         effects: &mut Effects,
     ) -> Result<(), RequestError> {
-        let current = self.acks.first().map_or(self.position.next, |(first, _)| first);
-        let lowest_allowed = match self.config.start {
-            ConsumerStart::First => 0,
-            ConsumerStart::Offset(start) => start,
-            // The offset that the time stood for is not kept, so only a move forward is allowed.
-            ConsumerStart::Time(_) => current,
-            // A consumer with such a start cannot be reset to a chosen offset.
-            ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => u64::MAX,
-        };
-        if offset.is_some_and(|offset| offset < lowest_allowed) {
+        let first_pending = self.acks.first().map_or(self.position.next, |(first, _)| first);
+        if offset.is_some_and(|offset| offset < self.lowest_reset_offset(first_pending)) {
             return Err(RequestError::OutOfRange);
         }
 
-        let next = offset.unwrap_or(current);
-        for held in self.acks.held(0..u64::MAX).collect::<Vec<_>>() {
-            self.acks.remove(held);
+        let next = offset.unwrap_or(first_pending);
+        for unsettled in self.acks.held(0..u64::MAX).collect::<Vec<_>>() {
+            self.acks.remove(unsettled);
         }
 
-        // Rebuild the unchanged selection in order to discard the result of a running read. A
-        // result is accepted only if it points to the same allocation of the filters.
+        // A read can be running, and its result is obsolete now. A result is accepted only if it
+        // points to the same allocation of the filters, so allocate them again.
         self.selection = Selection::new(self.log(), &self.config.filters);
         self.position = ReadPosition::new(next, self.position.snapshot_end);
         self.ack_floor = ConsumerProgress { sequence: 0, offset: next, active_ms: None };
@@ -546,6 +561,21 @@ impl Consumer {
         self.throttle = None;
         effects.is_changed = true;
         Ok(())
+    }
+
+    /// Returns the lowest offset to which a client can reset the consumer.
+    fn lowest_reset_offset(&self, first_pending: u64) -> u64 {
+        const NOT_RESETTABLE: u64 = u64::MAX;
+
+        match self.config.start {
+            ConsumerStart::First => 0,
+            ConsumerStart::Offset(start) => start,
+            // The offset that the time stood for is not kept, so only a move forward is allowed.
+            ConsumerStart::Time(_) => first_pending,
+            ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => {
+                NOT_RESETTABLE
+            }
+        }
     }
 
     /// Removes an unsettled record.

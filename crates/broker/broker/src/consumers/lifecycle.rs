@@ -135,7 +135,7 @@ impl Description {
 
 impl SharedConsumers {
     /// Checks a request to create or update a consumer (a put) against the existing consumers and
-    /// the rules of its stream.
+    /// the rules of its stream. For an existing consumer, it also copies the pause into `put`.
     pub(crate) fn check_put(
         &self,
         put: &mut PendingPut,
@@ -150,11 +150,11 @@ impl SharedConsumers {
 
                 // Repeating a creation succeeds if nothing but `needs_single_partition` differs.
                 let needs_single_partition = old.config.needs_single_partition;
-                if mode == PutMode::Create
-                    && *old.config
-                        != (ConsumerConfig { needs_single_partition, ..put.config.clone() })
-                {
-                    return Err(RequestError::Exists);
+                if mode == PutMode::Create {
+                    let requested = ConsumerConfig { needs_single_partition, ..put.config.clone() };
+                    if requested != *old.config {
+                        return Err(RequestError::Exists);
+                    }
                 }
                 old.check_update(&put.config)?;
             }
@@ -226,8 +226,8 @@ impl SharedConsumers {
         let replaced_config = None;
         write_config(cx, ops, put.reply_to, id, replaced_config);
 
-        // Scan the records before the consumer's start again. Those that the stream has kept only
-        // because they had no reader can now be removed.
+        // With `keeps_unread`, the stream keeps records until their subject has a durable reader.
+        // This consumer can be the first, so a scan may now remove the records before its start.
         if rules.keeps_unread {
             self.by_log.entry(put.log).and_modify(|partition| partition.queue_scan(skipped));
             self.schedule_scan(cx, put.log);
@@ -290,20 +290,20 @@ impl SharedConsumers {
     /// Handles the result of a configuration write. Returns `true` if the caller must still reply
     /// with a description of the consumer, and `false` if the reply has been sent.
     ///
-    /// `before` is the configuration that an update has replaced, or `None` after a creation. A
-    /// failed write undoes the update or the creation.
+    /// `replaced_config` is the configuration that an update has replaced, or `None` after a
+    /// creation. A failed write undoes the update or the creation.
     pub(crate) fn on_configured(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         reply_to: ReplyTo,
         id: ConsumerId,
-        before: Option<Box<ConsumerConfig>>,
+        replaced_config: Option<Box<ConsumerConfig>>,
         error: Option<SubmitError>,
     ) -> bool {
         if let Some(error) = error {
-            if let Some(before) = before {
-                self.replace_config(cx, id, *before);
+            if let Some(replaced_config) = replaced_config {
+                self.replace_config(cx, id, *replaced_config);
             } else {
                 // The consumer's rows were not stored, so discard the operations that remove them.
                 self.remove(cx, timers, id, &mut Vec::new());
@@ -312,7 +312,7 @@ impl SharedConsumers {
             return false;
         }
 
-        let is_update = before.is_some();
+        let is_update = replaced_config.is_some();
         if is_update {
             return true;
         }
@@ -471,13 +471,13 @@ impl SharedConsumers {
         let rules = StreamRules::of(stream);
         for (number, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
             // Only interest retention needs a state for a partition without consumers.
-            let needs_scan = rules.consumption == Consumption::Interest && cx.serves(log);
-            if !needs_scan && !self.by_log.contains_key(&log) {
+            let needs_state = rules.consumption == Consumption::Interest && cx.serves(log);
+            if !needs_state && !self.by_log.contains_key(&log) {
                 continue;
             }
 
             let partition = self.by_log.entry(log).or_default();
-            let before = std::mem::replace(&mut partition.rules, rules);
+            let old_rules = std::mem::replace(&mut partition.rules, rules);
             // Start a scan for records that no consumer needs. The first one covers the whole log,
             // so it also repeats the removals that a crash has lost.
             if partition.has_interest_retention() && !partition.is_scanning {
@@ -486,15 +486,16 @@ impl SharedConsumers {
             }
 
             // The empty name stands for all consumers of the partition.
-            let name =
+            let all_consumers =
                 ConsumerName { stream: stream.name.clone(), partition: number, name: Bytes::new() };
-            if before.consumption != rules.consumption || before.keeps_unread != rules.keeps_unread
+            if old_rules.consumption != rules.consumption
+                || old_rules.keeps_unread != rules.keeps_unread
             {
-                self.apply_consumption(&name, log);
+                self.apply_consumption(&all_consumers, log);
             }
             self.update_partition(log);
-            if before.partitions != rules.partitions {
-                self.set_partitions(cx, &name, rules.partitions);
+            if old_rules.partitions != rules.partitions {
+                self.set_partitions(cx, &all_consumers, rules.partitions);
             }
             if rules.keeps_unread {
                 self.keeping_unread.insert(log);
@@ -587,7 +588,9 @@ impl SharedConsumers {
         Description { reply_to, total, plans: ids.iter().filter_map(plan).collect() }
     }
 
-    /// Applies the results of the reads of [`Self::begin_description`], and returns the reply.
+    /// Returns the status of the consumers of a description. `outputs` has the results of the reads
+    /// that [`Self::begin_description`] planned, which counted each consumer's backlog without the
+    /// lock.
     pub(crate) fn finish_description(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -620,6 +623,8 @@ impl SharedConsumers {
             {
                 consumer.position = output.position;
             }
+
+            // Settle the unacknowledged records that the read has found removed from the log.
             let mut effects = Effects::default();
             output.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
 

@@ -30,8 +30,8 @@ impl SharedConsumers {
         // A partition without consumers usually has no state.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
 
-        // Put everything into one last write, because this shard makes no later one: the replies
-        // that wait for a scan, and the changes of the write in flight.
+        // This shard makes only one more write for the partition. It must therefore also answer the
+        // clients that wait for a scan, and repeat the write in flight, which can still fail.
         partition.confirmations.append(&mut partition.during_scan);
         partition.confirmations.append(&mut partition.before_scan);
         // `repeat_write` only marks those changes as unwritten, and `write` submits them.

@@ -159,6 +159,27 @@ impl PartitionConsumers {
         }
     }
 
+    /// Moves the waiting consumers whose filters match `subject` to `woken`. They leave the index
+    /// at once, so that a further subject does not wake them again.
+    #[inline]
+    pub(super) fn take_waiting_for(
+        &mut self,
+        subject: &Subject,
+        consumers: &mut ConsumerMap,
+        woken: &mut Vec<ConsumerId>,
+    ) {
+        let woken_before = woken.len();
+        self.waiting_filtered.matches(subject, |id| woken.push(id));
+        for id in &woken[woken_before..] {
+            let Some(consumer) = consumers.get_mut(id) else {
+                debug_assert!(false, "a deleted consumer has left the index");
+                continue;
+            };
+            self.waiting_filtered.remove(&consumer.config.filters, *id);
+            consumer.awaits_records = false;
+        }
+    }
+
     /// Applies interest retention to a run, which is a range of records with the same subject. It
     /// marks those for removal that every matching consumer and session has finished with.
     pub(super) fn release_unneeded(
@@ -171,37 +192,44 @@ impl PartitionConsumers {
         // Find the part of the run that all matching consumers have passed, and the records in it
         // that they have not settled.
         let mut passed = run;
-        let mut held = Vec::new();
-        let mut has_durable_reader = false;
+        let mut unsettled = Vec::new();
+        let mut has_durable_consumer = false;
         self.interested.read().matches(subject, |id| {
             if !passed.is_empty()
                 && let Some(consumer) = consumers.get(&id)
             {
                 passed.end = passed.end.min(consumer.position.next).max(passed.start);
-                held.extend(consumer.acks.held(passed.clone()));
-                has_durable_reader |= is_durable_reader(&consumer.config);
+                unsettled.extend(consumer.acks.held(passed.clone()));
+                has_durable_consumer |= is_durable_reader(&consumer.config);
             }
         });
         if passed.is_empty() {
             return;
         }
 
-        held.sort_unstable();
-        held.dedup();
-        let mut unneeded = ranges::subtract(&[passed], &ranges::of(held));
+        unsettled.sort_unstable();
+        unsettled.dedup();
+        let mut unneeded = ranges::subtract(&[passed], &ranges::of(unsettled));
         if let Some(acked) = &self.acked_by_sessions {
             unneeded = ranges::intersect(&unneeded, acked);
         }
 
-        // A stream that keeps unread records removes none until their subject has a durable reader.
-        // Ask the router whether a session is one. Its acknowledged offsets do not show that,
-        // because its cursor also passes the subjects that it does not read.
-        let has_session =
-            || self.acked_by_sessions.is_some() && router.read().has_durable_session(subject);
-        let awaits_first_reader = self.rules.keeps_unread && !has_durable_reader && !has_session();
+        // A stream that keeps unread records removes none until their subject has a durable reader,
+        // which is a consumer or a session.
+        let awaits_first_reader = self.rules.keeps_unread
+            && !has_durable_consumer
+            && !self.is_read_by_session(router, subject);
         if !awaits_first_reader {
             self.removable.extend(unneeded);
         }
+    }
+
+    /// Returns `true` if a durable session subscribes to `subject`. The acknowledged offsets cannot
+    /// tell, because a session's cursor also passes the subjects that it does not subscribe to.
+    #[inline]
+    fn is_read_by_session(&self, router: &SharedRouter, subject: &Subject) -> bool {
+        let has_sessions = self.acked_by_sessions.is_some();
+        has_sessions && router.read().has_durable_session(subject)
     }
 }
 

@@ -257,9 +257,13 @@ impl FlowWindow {
         self.request.map(|(id, _)| id)
     }
 
-    /// Adds sent bytes. Returns `true` if a request with this id must be sent now.
-    pub(super) fn add(&mut self, bytes: u64, id: u64) -> bool {
+    /// Adds sent bytes.
+    pub(super) fn add(&mut self, bytes: u64) {
         self.unconfirmed += bytes;
+    }
+
+    /// Like [`Self::ask`], but only if more than half of the window is in use.
+    pub(super) fn ask_if_half_full(&mut self, id: u64) -> bool {
         self.unconfirmed > self.size / 2 && self.ask(id)
     }
 

@@ -5,6 +5,9 @@
 //!
 //! A snapshot is the list of each subject's newest record, which a `LastPerSubject` consumer
 //! delivers first. `Storage::admit` fails if a search is too large to run on a worker.
+//!
+//! A read passes an offset if it loads its record, or finds it removed, expired or damaged.
+//! Suspects are the unsettled records that may have been removed from the log.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use model::subject::Subject;
 use storage::{Bounds, Engine, Isolation, LogId, ReadError, ReadLimits, Subjects};
 
 use super::ConsumerEvent;
-use crate::context::batch_cache::{BatchCache, StepLimits};
+use crate::context::batch_cache::{BatchCache, Decoded, StepLimits};
 use crate::streams::contents::{each_subject_of_any, has_many_wildcards};
 use crate::streams::reader::OffsetMessages;
 use crate::streams::source::{OPTIONAL_READ_WAIT, read_available};
@@ -236,6 +239,22 @@ struct BacklogCount {
     removals: u64,
 }
 
+impl BacklogCount {
+    /// Returns the count of the empty range at `offset`, from which counting starts again.
+    #[inline]
+    fn empty_at(offset: u64) -> Self {
+        Self { end: offset, matching: 0, is_dense: true, removals: 0 }
+    }
+
+    /// Returns `true` if all the records that were counted from `start` on certainly still exist.
+    #[inline]
+    fn has_lost_no_record(self, start: u64, bounds: &Bounds) -> bool {
+        let is_nothing_removed = self.removals == removals(bounds);
+        let has_no_gaps = bounds.contiguous_from <= start;
+        is_nothing_removed || has_no_gaps || self.matching == 0
+    }
+}
+
 /// The position of a consumer in its log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadPosition {
@@ -381,24 +400,19 @@ impl ReadPlan {
         };
         let from = position.next;
         position.next = from.max(bounds.first);
-        // The offsets of a snapshot are not stored, so a restored or reset consumer finds them
-        // again.
-        if position.next < position.snapshot_end && position.snapshot.is_none() {
-            let offsets = self.selection.newest(storage, position.next..position.snapshot_end)?;
-            position.snapshot = Some((offsets.into(), removals(&bounds)));
-        }
+        self.find_missing_snapshot(storage, &bounds, &mut position)?;
 
         let mut removed = storage.removed_among(log, &self.suspects)?;
         let mut budget = READ_BYTES;
         let redeliveries = self.load_redeliveries(storage, &bounds, &mut budget, &mut removed)?;
 
-        // If the budget ends early, the next read starts at the first offset that is left.
         let (wanted, searched_to) = self.next_offsets(storage, &bounds, &position)?;
-        let (records, handled) = self.load(storage, &bounds, &wanted, &mut budget)?;
-        position.next = wanted.get(handled).copied().unwrap_or(searched_to);
+        let (records, passed_count) = self.load(storage, &bounds, &wanted, &mut budget)?;
+        let (passed, beyond_budget) = wanted.split_at(passed_count);
+        // If the budget has ended early, the next read starts at the first offset that is left.
+        position.next = beyond_budget.first().copied().unwrap_or(searched_to);
         debug_assert!(position.next >= from, "a read never moves the position back");
 
-        let passed = &wanted[..handled];
         let is_new_consumer = self.start.is_some();
         if is_new_consumer {
             self.count_first_backlog(storage, &mut position, from, passed, &bounds)?;
@@ -407,8 +421,25 @@ impl ReadPlan {
         }
 
         let filters = self.selection.filters.clone();
+        // The read is exact unless it has skipped a record, for example an expired one.
         let is_exact = records.len() == passed.len();
         Ok(ReadOutput { filters, position, redeliveries, records, removed, is_exact })
+    }
+
+    /// Finds the offsets of the snapshot if the position is within one and lacks them. They are not
+    /// stored, so a restored or reset consumer must find them again.
+    #[inline]
+    fn find_missing_snapshot(
+        &self,
+        storage: Storage<'_>,
+        bounds: &Bounds,
+        position: &mut ReadPosition,
+    ) -> Result<(), ReadError> {
+        if position.next < position.snapshot_end && position.snapshot.is_none() {
+            let offsets = self.selection.newest(storage, position.next..position.snapshot_end)?;
+            position.snapshot = Some((offsets.into(), removals(bounds)));
+        }
+        Ok(())
     }
 
     /// Loads the redeliveries that fit the budget. Adds those without a record to `removed`.
@@ -518,12 +549,12 @@ impl ReadPlan {
         };
 
         // With fewer than `limit` offsets, the search has reached the end of its range.
-        let searched_to = wanted.get(limit - 1).map_or(end, |last| last + 1);
+        let searched_to = if wanted.len() < limit { end } else { wanted[limit - 1] + 1 };
         Ok((wanted, searched_to))
     }
 
-    /// Loads records until `budget` bytes are used. Also returns the number of offsets that were
-    /// handled. Those without a message were removed, have expired or are damaged.
+    /// Loads the records at the ascending `offsets` until `budget` bytes are used. Also returns the
+    /// number of offsets that it has passed.
     fn load(
         &self,
         storage: Storage<'_>,
@@ -531,36 +562,22 @@ impl ReadPlan {
         offsets: &[u64],
         budget: &mut usize,
     ) -> Result<(OffsetMessages, usize), ReadError> {
-        let average_bytes = bounds.bytes / bounds.records.max(1) + 1;
         let mut messages = Vec::with_capacity(offsets.len());
         let mut rest = offsets;
         while *budget > 0
             && let Some(&from) = rest.first()
         {
-            // One read covers the leading offsets that are close to each other.
-            let last_near_index =
-                rest.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
-            let span = rest[last_near_index] + 1 - from;
-            let max_bytes =
-                usize::try_from(span * average_bytes).unwrap_or(usize::MAX).min(*budget);
-            let limits = ReadLimits { max_bytes, include_pinned: false };
-            let batches = match read_available(storage.engine, self.selection.log, from, limits) {
-                // Treat offsets beyond the end as removed. A crash can lose the unsynced end of
-                // the log while the consumer's state survives.
-                Err(ReadError::OutOfRange { end, .. }) if from > end => Vec::new(),
-                read => read?,
+            let decoded = self.read_leading_offsets(storage, bounds, rest, *budget)?;
+            let passed_count = match decoded.next {
+                // Always include `from`, so that the loop makes progress.
+                Some(next) => rest.partition_point(|offset| *offset < next.max(from + 1)),
+                // The log has no further records, so all remaining offsets were removed.
+                None => rest.len(),
             };
+            let (passed, later) = rest.split_at(passed_count);
 
-            let records = usize::try_from(span).unwrap_or(usize::MAX);
-            let decoded =
-                storage.batches.decode(&batches, from, StepLimits { records, bytes: *budget });
-
-            // Each read handles at least one offset, and an empty read handles all that are left.
-            let decoded_end = decoded.next.map_or(u64::MAX, |next| next.max(from + 1));
-            let (handled, later) =
-                rest.split_at(rest.partition_point(|offset| *offset < decoded_end));
             let is_wanted = |(offset, message): &(u64, Arc<Message>)| {
-                handled.binary_search(offset).is_ok() && !message.record.is_expired(self.unix_ms)
+                passed.binary_search(offset).is_ok() && !message.record.is_expired(self.unix_ms)
             };
             messages.extend(decoded.messages.into_iter().filter(is_wanted));
             rest = later;
@@ -569,15 +586,48 @@ impl ReadPlan {
         Ok((messages, offsets.len() - rest.len()))
     }
 
-    /// Updates the backlog after a read that began at `from` and has passed the matching records at
-    /// `passed`. `before` holds the bounds at the start of that read.
+    /// Makes one read for the leading `offsets` that are close to each other. The result also has
+    /// the records between them. `offsets` must not be empty.
+    #[inline]
+    fn read_leading_offsets(
+        &self,
+        storage: Storage<'_>,
+        bounds: &Bounds,
+        offsets: &[u64],
+        budget: usize,
+    ) -> Result<Decoded, ReadError> {
+        let from = offsets[0];
+        let last_near_index =
+            offsets.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
+        let offsets_spanned = offsets[last_near_index] + 1 - from;
+
+        let average_bytes = bounds.bytes / bounds.records.max(1) + 1;
+        let estimated_bytes =
+            usize::try_from(offsets_spanned * average_bytes).unwrap_or(usize::MAX);
+        let limits = ReadLimits { max_bytes: estimated_bytes.min(budget), include_pinned: false };
+        let batches = match read_available(storage.engine, self.selection.log, from, limits) {
+            // Treat offsets beyond the end as removed. A crash can lose the unsynced end of the
+            // log while the consumer's state survives.
+            Err(ReadError::OutOfRange { end, .. }) if from > end => Vec::new(),
+            read => read?,
+        };
+
+        let records = usize::try_from(offsets_spanned).unwrap_or(usize::MAX);
+        Ok(storage.batches.decode(&batches, from, StepLimits { records, bytes: budget }))
+    }
+
+    /// Updates `position.count`, the cached number of matching records that the consumer has yet to
+    /// read. To avoid counting them all again, it corrects the earlier count and adds the records
+    /// appended since.
+    ///
+    /// The preceding read began at `from`, and has passed the matching records at `passed`.
     fn update_backlog(
         &self,
         storage: Storage<'_>,
         position: &mut ReadPosition,
         from: u64,
         passed: &[u64],
-        before: &Bounds,
+        bounds_before_read: &Bounds,
     ) -> Result<(), ReadError> {
         let log = self.selection.log;
         let bounds = storage.bounds(log)?;
@@ -586,37 +636,28 @@ impl ReadPlan {
         // A count covers only the records after the snapshot.
         let old_start = from.max(position.snapshot_end);
         let new_start = position.next.max(position.snapshot_end);
-        // A count still holds if the log has removed nothing since, has no gaps in the counted
-        // range, or had no matching record to lose.
-        let has_lost_no_record = |count: BacklogCount| {
-            count.removals == removals(&bounds)
-                || bounds.contiguous_from <= old_start
-                || count.matching == 0
-        };
-
-        // Reuse the part of the earlier count that is still ahead, or else start with an empty one.
-        let reused_count = match position.count.filter(|count| count.end > new_start) {
-            Some(count) if has_lost_no_record(count) => {
-                let passed = passed.iter().filter(|offset| **offset >= old_start).count();
-                BacklogCount { matching: count.matching.saturating_sub(passed as u64), ..count }
+        let reused_count = match position.count {
+            Some(count) if count.end <= new_start => BacklogCount::empty_at(new_start),
+            Some(count) if count.has_lost_no_record(old_start, &bounds) => {
+                let newly_read = passed.iter().filter(|offset| **offset >= old_start).count();
+                BacklogCount { matching: count.matching.saturating_sub(newly_read as u64), ..count }
             }
-            // Every record of the range matches, so count those that remain without the filters.
+            // Records were removed, but all that remain match, so count them without the filters.
             Some(count) if count.is_dense => {
                 BacklogCount { matching: storage.count_all(log, new_start..count.end)?, ..count }
             }
-            // There is no earlier count, or removals have made it unreliable.
-            Some(_) | None => {
-                BacklogCount { end: new_start, matching: 0, is_dense: true, removals: 0 }
-            }
+            // Removals have made the earlier count unreliable, or there is none.
+            Some(_) | None => BacklogCount::empty_at(new_start),
         };
 
         let count = self.count_to_end(storage, reused_count, bounds)?;
         // Store the removals from before the read, so that the next read notices any since then.
-        position.count = Some(BacklogCount { removals: removals(before), ..count });
+        position.count = Some(BacklogCount { removals: removals(bounds_before_read), ..count });
         Ok(())
     }
 
-    /// Extends a count to the end of the log.
+    /// Adds the matching records between `count.end` and the end of the log to `count`. The count
+    /// stays dense as long as every record that it covers matches the filters.
     #[inline]
     fn count_to_end(
         &self,
@@ -680,7 +721,7 @@ impl SubjectScan {
     /// It stops at a limit on runs, bytes or reads, and returns the unread ranges in `rest`.
     pub(crate) fn run(&self, storage: Storage<'_>) -> Result<ScannedSubjects, ReadError> {
         let bounds = storage.bounds(self.log)?;
-        let average = bounds.bytes / bounds.records.max(1) + 1;
+        let average_record_bytes = bounds.bytes / bounds.records.max(1) + 1;
 
         let mut scanned = ScannedSubjects::default();
         let mut bytes = 0;
@@ -692,8 +733,9 @@ impl SubjectScan {
                 && bytes < 2 * READ_BYTES
                 && reads < SCAN_READS
             {
-                let size = usize::try_from((range.end - range.start).saturating_mul(average));
-                let max_bytes = size.unwrap_or(usize::MAX).min(READ_BYTES);
+                let estimated_bytes =
+                    usize::try_from((range.end - range.start).saturating_mul(average_record_bytes));
+                let max_bytes = estimated_bytes.unwrap_or(usize::MAX).min(READ_BYTES);
                 let limits = ReadLimits { max_bytes, include_pinned: false };
                 let batches = read_available(storage.engine, self.log, range.start, limits)?;
 

@@ -223,10 +223,10 @@ impl ReceiverLookup<'_> {
             }
 
             let is_ready = self.connections.is_ready(conn);
-            // Only a member makes the consumer deliver. For a push consumer, it must name the
-            // subject and the group. Other subscribers only observe.
+            // The consumer delivers only if one of its members is ready. For a pull consumer, every
+            // subscriber is a member. For a push consumer, a member must name the subject and the
+            // group, and other subscribers only observe.
             let is_member = push.is_none_or(|push| self.starts_push(push, conn, &matched));
-            // One member that can take output is enough for the consumer to deliver.
             if is_member && is_ready {
                 receivers.is_ready = true;
             } else if is_member {

@@ -64,27 +64,31 @@ impl Consumer {
     fn infer_passed_status(&self, offset: u64, timestamp_ms: i64) -> RecordStatus {
         // The record was either consumed or lies before the consumer's start. That offset is not
         // kept unless it was configured, so it is inferred from the time and the delivery count.
-        let is_older = timestamp_ms < self.created_ms;
+        let predates_consumer = timestamp_ms < self.created_ms;
         // `sequence` counts all deliveries. If the consumer is more offsets past the record than
         // that, it cannot have delivered them all, which suggests that it started later.
         let has_too_few_deliveries = self.position.next - offset > self.sequence;
-        RecordStatus::from(match self.config.start {
-            ConsumerStart::Offset(start) if offset < start => RecordState::Skipped,
-            ConsumerStart::Time(start_ms) if timestamp_ms < start_ms => RecordState::Skipped,
-            ConsumerStart::New if has_too_few_deliveries && (is_older || self.sequence == 0) => {
-                RecordState::Skipped
+
+        let is_before_start = match self.config.start {
+            ConsumerStart::Offset(start) => offset < start,
+            ConsumerStart::Time(start_ms) => timestamp_ms < start_ms,
+            ConsumerStart::New => {
+                has_too_few_deliveries && (predates_consumer || self.sequence == 0)
             }
+            ConsumerStart::First | ConsumerStart::Last | ConsumerStart::LastPerSubject => false,
+        };
+        if is_before_start {
+            return RecordState::Skipped.into();
+        }
+
+        // These starts depend on the contents of the log at the consumer's creation.
+        let is_start_unknown = matches!(
+            self.config.start,
             ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject
-                if is_older =>
-            {
-                RecordState::Unknown
-            }
-            ConsumerStart::First
-            | ConsumerStart::Offset(_)
-            | ConsumerStart::Time(_)
-            | ConsumerStart::New
-            | ConsumerStart::Last
-            | ConsumerStart::LastPerSubject => RecordState::Consumed,
-        })
+        );
+        if is_start_unknown && predates_consumer {
+            return RecordState::Unknown.into();
+        }
+        RecordState::Consumed.into()
     }
 }

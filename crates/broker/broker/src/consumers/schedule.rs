@@ -1,4 +1,8 @@
 //! Wakes shared consumers, runs their rounds and applies the effects.
+//!
+//! A round is one read for a consumer and the delivery of its result. Waking a consumer schedules a
+//! round. A consumer has demand while a client waits for its records. A scan reads the subjects of
+//! a partition's records as runs, which are ranges of offsets with the same subject.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -386,6 +390,8 @@ impl SharedConsumers {
         }
         consumer.awaits_records = awaits;
 
+        // Any new record wakes a consumer without filters. For one with filters, the partition must
+        // scan the subjects of its new records.
         let was_scanning_subjects = partition.needs_subjects();
         match (awaits, consumer.selection.is_filtered()) {
             (true, true) => partition.waiting_filtered.insert(filters, id),
@@ -419,7 +425,9 @@ impl SharedConsumers {
         Some(SubjectScan { log, ranges: partition.take_unscanned(end) })
     }
 
-    /// Wakes the consumers that match the scanned subjects, and applies interest retention.
+    /// Handles the result of a scan, which has read the subjects of the records in `ranges`. Wakes
+    /// the waiting consumers whose filters match. Under interest retention, it also deletes the
+    /// records that no reader needs.
     pub(crate) fn finish_scan(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -437,31 +445,23 @@ impl SharedConsumers {
             Err(_) => {
                 ranges.into_iter().for_each(|range| partition.queue_scan(range));
                 timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer::Scan(log));
-                // Confirmations do not wait for the retry.
+                // Clients can be waiting for this scan before their acknowledgements are confirmed.
+                // Do not make them wait for the retry.
                 self.confirm_scanned(cx, log);
                 return;
             }
         };
 
-        // Look for sessions if none is known, because the first can have subscribed since the last
-        // sweep. Further sessions need no lookup, because they start at the end of the log.
+        // A stream that keeps unread records also waits for durable sessions. A periodic sweep
+        // collects their acknowledged offsets, but the first session can have subscribed since
+        // then. Further sessions can wait for the sweep, because they start at the end of the log.
         if partition.rules.keeps_unread && partition.acked_by_sessions.is_none() {
             partition.set_acked_by_sessions(cx.engine().acked_offsets(log));
         }
 
         let mut woken = Vec::new();
         for (run, subject) in runs {
-            // Remove each matching consumer from the index at once, so that it is woken only once.
-            let woken_before = woken.len();
-            partition.waiting_filtered.matches(&subject, |id| woken.push(id));
-            for id in &woken[woken_before..] {
-                let Some(consumer) = self.map.get_mut(id) else {
-                    debug_assert!(false, "a deleted consumer has left the index");
-                    continue;
-                };
-                partition.waiting_filtered.remove(&consumer.config.filters, *id);
-                consumer.awaits_records = false;
-            }
+            partition.take_waiting_for(&subject, &mut self.map, &mut woken);
             if partition.has_interest_retention() {
                 partition.release_unneeded(&self.map, router, run, &subject);
             }

@@ -44,7 +44,7 @@ impl SharedConsumers {
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let log = consumer.log();
-        let floor = consumer.floor();
+        let old_ack_floor = consumer.floor();
         let bounds = cx.engine().bounds(log).ok_or(RequestError::NotFound)?;
         let end = readable_end(&bounds, isolation_of(&consumer.config));
         // Limit the imported position to the readable end, or to the current position if higher.
@@ -65,10 +65,10 @@ impl SharedConsumers {
 
         // Release the skipped records only under interest retention. A work queue keeps them,
         // because they were not acknowledged.
-        let has_interest =
+        let has_interest_retention =
             self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention());
-        if has_interest && floor < next {
-            effects.release(floor..next);
+        if has_interest_retention && old_ack_floor < next {
+            effects.release(old_ack_floor..next);
         }
 
         self.apply(cx, timers, id, effects);

@@ -66,7 +66,8 @@ impl BatchCache {
         Self { budget, entries: Mutex::default() }
     }
 
-    /// Decodes the messages with offsets from `from` on. Undecodable records are skipped.
+    /// Decodes the messages with offsets from `from` on, until one of the `limits` is reached. The
+    /// result's `next` is the offset at which to continue. Undecodable records are skipped.
     pub(crate) fn decode(&self, batches: &[StoredBatch], from: u64, limits: StepLimits) -> Decoded {
         let mut step = Decoded::default();
         let mut opened_bytes = 0;

@@ -107,12 +107,14 @@ impl Lookup {
         let version = self.version(engine, log);
         let value = match self {
             Self::OlderThan(age_ms) => {
-                let oldest = version.cast_signed().saturating_sub_unsigned(*age_ms);
+                let clock_ms = version.cast_signed();
+                let oldest = clock_ms.saturating_sub_unsigned(*age_ms);
                 Some(engine.appended_since(log, oldest)?)
             }
             Self::NewestBatch => {
+                let end_offset = version;
+                let last = end_offset.saturating_sub(1);
                 // Include transaction markers in the read, because the newest batch can be one.
-                let last = version.saturating_sub(1);
                 let batches =
                     engine.read_isolated(log, last, 1, Isolation::CommittedWithMarkers)?;
                 first_header(&batches).map(|header| header.base)

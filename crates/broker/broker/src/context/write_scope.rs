@@ -59,8 +59,8 @@ impl CrossScopeWrite {
     /// Returns `true` if a write of this kind can consist of these operations.
     fn allows(self, ops: &[Op], is_partition: impl Fn(LogId) -> bool) -> bool {
         let accompanies_publish = |op: &Op| can_accompany_publish(op, &is_partition);
-        // The log of bookmark values is allowed where other logs are not, because each shard has
-        // its own for the bookmarks of its partitions.
+        // Each shard has its own log of bookmark values, so writing to it never involves another
+        // shard.
         let is_bookmark_value = |op: &Op| log_of(op) == Some(BOOKMARK_VALUES);
 
         match (self, ops) {

@@ -117,11 +117,12 @@ impl Rewrite {
         expired_until_ms: i64,
     ) -> Result<Self, ReadError> {
         let mut rewrite = Self::default();
-        let mut done = 0;
+        let mut merged_count = 0;
         while rewrite.old.len() < STEP_PAGES
-            && let Some(first) = ids.get(done)
+            && let Some(first) = ids.get(merged_count)
         {
-            // Find the page of the next id. `ids[done..end]` are all the ids that belong to it.
+            // Find the page of the next id. `ids[merged_count..end]` are all the ids that belong to
+            // it.
             // If there is no such page, all remaining ids go into a new last page.
             let page = Page::of(engine, &first.id);
             let stored = page.as_ref().map_or(Ok(Vec::new()), |page| page.read(engine))?;
@@ -131,12 +132,13 @@ impl Rewrite {
 
             // An added id replaces its stored copy.
             let mut merged = BTreeMap::new();
-            merged.extend(stored.iter().chain(&ids[done..end]).map(|idle| (&idle.id, idle)));
+            merged
+                .extend(stored.iter().chain(&ids[merged_count..end]).map(|idle| (&idle.id, idle)));
             rewrite.replace(page, merged.into_values().cloned().collect(), expired_until_ms);
-            done = end;
+            merged_count = end;
         }
 
-        ids.truncate(done);
+        ids.truncate(merged_count);
         Ok(Self { added: ids, ..rewrite })
     }
 
@@ -165,18 +167,19 @@ impl Rewrite {
         let page_count = total_bytes.div_ceil(PAGE_BYTES).max(1);
         let bytes_per_page = total_bytes.div_ceil(page_count);
 
-        let mut first = 0;
-        let mut bytes = 0;
+        let mut page_start = 0;
+        let mut page_bytes = 0;
         for (index, idle) in ids.iter().enumerate() {
-            bytes += size(idle);
-            if index + 1 == ids.len() {
+            page_bytes += size(idle);
+            let is_last_id = index + 1 == ids.len();
+            if is_last_id {
                 let key =
                     old.as_ref().map_or(Bytes::from_static(LAST_PAGE_KEY), |old| old.key.clone());
-                self.new.push((key, encode(&ids[first..])));
-            } else if bytes >= bytes_per_page {
-                self.new.push((key_of(&idle.id), encode(&ids[first..=index])));
-                first = index + 1;
-                bytes = 0;
+                self.new.push((key, encode(&ids[page_start..])));
+            } else if page_bytes >= bytes_per_page {
+                self.new.push((key_of(&idle.id), encode(&ids[page_start..=index])));
+                page_start = index + 1;
+                page_bytes = 0;
             }
         }
 

@@ -26,11 +26,14 @@ pub(crate) enum OwnedKind {
 
 impl OwnedKind {
     fn key(self, name: &[u8]) -> Bytes {
-        let kind: &[u8] = match self {
+        [self.key_prefix(), name].concat().into()
+    }
+
+    fn key_prefix(self) -> &'static [u8] {
+        match self {
             Self::Stream => b"s",
             Self::Queue => b"q",
-        };
-        [kind, name].concat().into()
+        }
     }
 }
 
@@ -119,17 +122,16 @@ impl ResourceOwners {
         catalog: &Catalog,
     ) -> bool {
         let of_streams = self.counts.keys().filter(|(kind, _)| *kind == OwnedKind::Stream);
-        let mut free_bytes = authorizer.stored_bytes(of_streams.map(|(_, user)| user));
+        let mut free_bytes = authorizer.storage_quotas(of_streams.map(|(_, user)| user));
         let has_quotas = !free_bytes.is_empty();
         if !has_quotas && self.over_quota.is_empty() {
             return false;
         }
 
-        // `free_bytes` starts as each user's whole quota. Subtract the sizes of the user's streams,
-        // whose keys start with `s`.
+        // `free_bytes` starts as each user's whole quota. Subtract the sizes of the user's streams.
         for (key, (user, _)) in &self.by_key {
             if let Some(free) = free_bytes.get_mut(user)
-                && let Some(name) = key.strip_prefix(b"s")
+                && let Some(name) = key.strip_prefix(OwnedKind::Stream.key_prefix())
                 && let Some(stream) = catalog.stream(name)
             {
                 *free = free.saturating_sub(stored_bytes(cx, stream));

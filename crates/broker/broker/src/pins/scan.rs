@@ -247,6 +247,7 @@ impl UnpinScan {
             if floor < upper {
                 let (passed_unacked, first_unread) = cursor.needed_ranges(processed);
                 positions.insert(id, SessionPosition { floor, first_unread });
+                // `open` has the offsets that are in flight, buffered or awaiting redelivery.
                 let unacked = passed_unacked.into_iter().flatten().chain(cursor.open());
                 unacked_deliveries
                     .extend(unacked.filter(|offset| *offset < upper).map(|offset| (offset, id)));
@@ -254,6 +255,7 @@ impl UnpinScan {
         });
 
         let start = positions.values().map(|position| position.floor).min()?;
+        // Pause less between steps if the log pins several times the bytes that start a scan.
         let is_far_behind = limit.pinned_bytes / 4 > limit.scan_bytes;
         Some(Self {
             log,
@@ -288,43 +290,68 @@ impl UnpinScan {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
         let batches = engine.read(self.log, self.next_offset, limits)?;
         let from = self.next_offset;
-        let step = cache.decode(&batches, from, DECODE_LIMITS);
+        let decoded = cache.decode(&batches, from, DECODE_LIMITS);
         self.session_lookups = 0;
         self.expired = 0;
-        // `next_offset` becomes the end of this step. The loop lowers it if it has to stop early.
-        self.next_offset = step.next.unwrap_or(self.upper).min(self.upper);
 
-        let mut needed = Vec::new();
-        for (offset, message) in step.messages {
+        let mut step_end = decoded.next.unwrap_or(self.upper).min(self.upper);
+        let mut needed_offsets = Vec::new();
+        for (offset, message) in decoded.messages {
             // A step that has looked up too many sessions leaves its other records to the next.
-            if offset >= self.next_offset || self.session_lookups > STEP_SESSIONS {
-                self.next_offset = offset.min(self.next_offset);
+            if self.session_lookups > STEP_SESSIONS {
+                step_end = step_end.min(offset);
+            }
+            if offset >= step_end {
                 break;
             }
+
             // Close the current part of the scanned range. Backlogs are measured per part, so that
             // a session over its limit can lose its oldest parts and keep the rest.
             if offset >= self.part.end {
                 self.end_part(offset);
             }
 
-            // With a subject transform, a session can match the published or the stored subject.
-            let published =
-                if self.inverse_transform.is_some() { as_published(&message) } else { None };
             let bytes = record_bytes(&batches, offset);
-            let is_needed_as_published = published
-                .is_some_and(|original| self.count_if_needed(router, offset, bytes, &original));
-            if is_needed_as_published || self.count_if_needed(router, offset, bytes, &message) {
-                needed.push(offset);
+            let is_needed = self.count_under_either_subject(router, offset, bytes, &message);
+            if is_needed {
+                needed_offsets.push(offset);
             }
         }
 
-        // After the last step, rank the sessions by the bytes that they need.
-        if self.next_offset == self.upper {
-            self.end_part(self.upper);
-            self.largest = self.needed.drain().collect();
-            self.largest.sort_unstable_by_key(|(id, needed)| (Reverse(needed.bytes), *id));
+        self.next_offset = step_end;
+        if step_end == self.upper {
+            self.rank_sessions();
         }
-        Ok(ranges::gaps(&(from..self.next_offset), &ranges::of(needed)))
+        Ok(ranges::gaps(&(from..step_end), &ranges::of(needed_offsets)))
+    }
+
+    /// Like [`Self::count_if_needed`], but if the stream transforms subjects, it tries the
+    /// published subject before the stored one. A session can subscribe to either.
+    #[inline]
+    fn count_under_either_subject(
+        &mut self,
+        router: &SharedRouter,
+        offset: u64,
+        bytes: u64,
+        stored: &Message,
+    ) -> bool {
+        if self.inverse_transform.is_some()
+            && let Some(published) = as_published(stored)
+        {
+            let is_needed = self.count_if_needed(router, offset, bytes, &published);
+            if is_needed {
+                return true;
+            }
+        }
+        self.count_if_needed(router, offset, bytes, stored)
+    }
+
+    /// Ends the measurement after the last step, and sorts the sessions by the bytes that they
+    /// need.
+    fn rank_sessions(&mut self) {
+        self.end_part(self.upper);
+        self.largest = self.needed.drain().collect();
+        self.largest.sort_unstable_by_key(|(id, needed)| (Reverse(needed.bytes), *id));
     }
 
     /// Returns `true` if a session needs a record, and adds the record to the totals in that case.
@@ -387,10 +414,11 @@ impl UnpinScan {
             return matching.add_record(offset, bytes);
         }
 
-        // The record has expired. Count one drop for each session that has yet to read it, unless
-        // an unacknowledged delivery keeps the record in the log.
+        // The message's own TTL has passed. Count one drop for each session that has yet to read
+        // it, unless an unacknowledged delivery keeps the record in the log.
         if !is_unacked {
-            self.expired += matching.sessions.partition_point(|session| session.from <= offset);
+            let unread_by = matching.sessions.partition_point(|session| session.from <= offset);
+            self.expired += unread_by;
         }
         false
     }
@@ -551,8 +579,8 @@ impl PinLimiter {
         let Some((log, &limit)) = self.scanner.next(&self.unscanned) else { return };
         self.unscanned.remove(&log);
 
-        // Scan only records that are both expired and handled. A subscription that is created
-        // during the scan needs none of them, so the scan need not know it.
+        // Scan only records that have expired and whose commit events the broker has handled. A
+        // subscription that is created during the scan needs none of them, so it can be ignored.
         let upper = limit.first.min(commits.handled(cx.engine(), log));
         let Some(scan) = UnpinScan::new(log, upper, limit, commits, sessions, cx.now().unix_ms)
         else {
@@ -627,21 +655,22 @@ impl PinLimiter {
         sessions: &mut Sessions,
         scan: &UnpinScan,
     ) {
+        // Two limits apply: one for each session, and a multiple of it for all sessions together.
         let UnpinScan { log, upper, max_bytes: session_max, .. } = *scan;
         let total_max = session_max.saturating_mul(TOTAL_LIMIT_FACTOR);
         let candidates = Self::drop_candidates(commits, sessions, scan, total_max);
 
         // The largest sessions lose their records until both limits hold. A record's size is
         // divided into shares among the sessions that need it, so the total counts it once. Shares
-        // and `excess` are in units of `1 / SHARE_SCALE` bytes.
+        // and `total_excess` are in units of `1 / SHARE_SCALE` bytes.
         let total_share: u64 = candidates.iter().map(|(_, needed)| needed.share).sum();
-        let mut excess = total_share.saturating_sub(total_max.saturating_mul(SHARE_SCALE));
+        let mut total_excess = total_share.saturating_sub(total_max.saturating_mul(SHARE_SCALE));
         let mut has_dropped = false;
         for (session, needed) in candidates {
-            if needed.bytes <= session_max && excess == 0 {
+            if needed.bytes <= session_max && total_excess == 0 {
                 break;
             }
-            excess = excess.saturating_sub(needed.share);
+            total_excess = total_excess.saturating_sub(needed.share);
             if let Some((name, lost)) =
                 self.unpin_for_session(cx, commits, sessions, session, log, upper)
             {

@@ -62,8 +62,11 @@ impl SessionLimits {
         (self.max_bytes.map_or(0, |max| bytes.saturating_sub(max)), SETTING_EXCEEDED)
     }
 
-    /// Returns the offsets below which an offline shared subscription loses its messages. `refs` are
-    /// the oldest references of its queue, from which its size is estimated.
+    /// Applies the limit for offline sessions to the queue of a shared subscription. Returns, for
+    /// each log, the offset below which the queue must drop its messages, or an empty map if it
+    /// keeps all.
+    ///
+    /// `refs` are the oldest references of the queue, from which its size is estimated.
     pub(super) fn group_floors(
         &mut self,
         queue: &Queue,
@@ -71,27 +74,13 @@ impl SessionLimits {
         limits: &BTreeMap<LogId, PinLimit>,
     ) -> BTreeMap<LogId, u64> {
         let mut floors = BTreeMap::new();
-        let Some(max) = self.offline_max_bytes else { return floors };
+        let Some(max_bytes) = self.offline_max_bytes else { return floors };
         if !is_offline_group(queue) {
             return floors;
         }
 
-        // A record is pinned if it is below the log's start offset, `first`. It counts with the
-        // average size of the log's records.
-        let pinned_size = |reference: &Reference| {
-            let limit = limits.get(&reference.log)?;
-            (reference.offset < limit.first).then_some(limit.record_bytes)
-        };
-        // Estimate the pinned bytes, assuming that the references after `refs` are like the last
-        // one. Cap the estimate at what the logs pin, and at the queue's size if that is known.
-        let unseen = queue.len().saturating_sub(refs.len()) as u64;
-        let mut bytes: u64 = refs.iter().filter_map(pinned_size).sum();
-        bytes += unseen * refs.last().and_then(pinned_size).unwrap_or(0);
-        bytes = bytes.min(limits.values().map(|limit| limit.pinned_bytes).sum());
-        if !queue.lacks_sizes {
-            bytes = bytes.min(queue.ready_bytes() + queue.len() as u64 * RECORD_OVERHEAD);
-        }
-        if bytes <= max {
+        let mut estimated_bytes = Self::estimate_pinned_bytes(queue, refs, limits);
+        if estimated_bytes <= max_bytes {
             return floors;
         }
 
@@ -104,14 +93,41 @@ impl SessionLimits {
 
         // Drop the oldest messages down to half of the limit, which leaves room for new ones.
         for reference in refs {
-            if bytes > max / 2
-                && let Some(size) = pinned_size(reference)
+            if estimated_bytes > max_bytes / 2
+                && let Some(size) = Self::pinned_size(reference, limits)
             {
-                bytes = bytes.saturating_sub(size);
+                estimated_bytes = estimated_bytes.saturating_sub(size);
                 floors.insert(reference.log, reference.offset + 1);
             }
         }
         floors
+    }
+
+    /// Estimates the bytes that a queue pins, from its oldest references.
+    fn estimate_pinned_bytes(
+        queue: &Queue,
+        refs: &[Reference],
+        limits: &BTreeMap<LogId, PinLimit>,
+    ) -> u64 {
+        let pinned_size = |reference: &Reference| Self::pinned_size(reference, limits);
+        let mut bytes: u64 = refs.iter().filter_map(pinned_size).sum();
+        // Assume that the references after `refs` are like the last one.
+        let later_refs = queue.len().saturating_sub(refs.len()) as u64;
+        bytes += later_refs * refs.last().and_then(pinned_size).unwrap_or(0);
+
+        // The queue cannot pin more than all logs have pinned, or more than its own size.
+        bytes = bytes.min(limits.values().map(|limit| limit.pinned_bytes).sum());
+        if !queue.lacks_sizes {
+            bytes = bytes.min(queue.ready_bytes() + queue.len() as u64 * RECORD_OVERHEAD);
+        }
+        bytes
+    }
+
+    /// Returns the average record size of its log if a record is pinned, which means that it is
+    /// below the log's start offset.
+    fn pinned_size(reference: &Reference, limits: &BTreeMap<LogId, PinLimit>) -> Option<u64> {
+        let limit = limits.get(&reference.log)?;
+        (reference.offset < limit.first).then_some(limit.record_bytes)
     }
 }
 
@@ -176,24 +192,22 @@ impl PinLimiter {
         let oversized = self.oversized(commits, sessions, max_bytes);
         let SessionLimits { offline_max_bytes, announced, groups, .. } = &mut self.session_limits;
         *offline_max_bytes = max_bytes;
+        if max_bytes.is_none() {
+            announced.clear();
+            groups.clear();
+            return;
+        }
 
-        // Announce the oversized sessions, and forget those that are connected or deleted. Without
-        // a limit, forget all.
+        // An oversized session is announced at every call, until it connects or is deleted.
         announced.extend(oversized.into_keys());
-        announced.retain(|id| {
-            let is_offline = sessions.owner(*id).is_none();
-            let is_affected = max_bytes.is_some() && is_offline;
-            let Some(name) = sessions.name_of(*id) else { return false };
-            if is_affected {
-                announce("session", name);
-            }
-            is_affected
-        });
+        announced.retain(|id| sessions.owner(*id).is_none() && sessions.name_of(*id).is_some());
+        for name in announced.iter().filter_map(|id| sessions.name_of(*id)) {
+            announce("session", name);
+        }
 
         // Do the same for the shared subscriptions that `group_floors` has found oversized.
         groups.retain(|name, _| {
-            max_bytes.is_some()
-                && queues.id(name).and_then(|id| queues.get(id)).is_some_and(is_offline_group)
+            queues.id(name).and_then(|id| queues.get(id)).is_some_and(is_offline_group)
         });
         for (name, is_announced) in groups {
             announce("the members of", &queue_label(name));
@@ -240,8 +254,8 @@ impl PinLimiter {
         commits: &CommitOffsets,
         sessions: &mut Sessions,
     ) {
-        let lowest = self.session_limits.lowest();
-        for (id, mut logs) in self.oversized(commits, sessions, lowest) {
+        let lowest_limit = self.session_limits.lowest();
+        for (id, mut logs) in self.oversized(commits, sessions, lowest_limit) {
             let (mut excess, reason) = self.session_limits.excess(sessions, id, total_bytes(&logs));
 
             logs.sort_unstable_by_key(|log| Reverse(log.bytes));
@@ -251,16 +265,20 @@ impl PinLimiter {
                 }
 
                 // The scan has measured the backlog only at certain offsets, its marks. Drop the
-                // records below the first mark that leaves at most `kept` bytes in this log.
-                let kept = bytes.saturating_sub(excess);
-                let mut offsets = measured.marks.iter().map(|(offset, _)| *offset);
-                let upto = offsets.find(|offset| measured.bytes_from(*offset) <= kept);
-                let Some(upto) = upto else { break };
-                excess = excess.saturating_sub(bytes - measured.bytes_from(upto));
+                // records below the first mark that leaves at most `bytes_to_keep` bytes in this
+                // log.
+                let bytes_to_keep = bytes.saturating_sub(excess);
+                let mut marks = measured.marks.iter().map(|(offset, _)| *offset);
+                let new_floor = marks.find(|offset| measured.bytes_from(*offset) <= bytes_to_keep);
+                let Some(new_floor) = new_floor else { break };
+                let dropped_bytes = bytes - measured.bytes_from(new_floor);
+                excess = excess.saturating_sub(dropped_bytes);
+
                 if let Some((name, lost)) =
-                    self.unpin_for_session(cx, commits, sessions, id, log, upto)
+                    self.unpin_for_session(cx, commits, sessions, id, log, new_floor)
                 {
-                    let records = measured.records_below(upto) - measured.records_below(floor);
+                    // `lost` counts all skipped offsets, including other subscribers' records.
+                    let records = measured.records_below(new_floor) - measured.records_below(floor);
                     self.count_dropped(cx, name, lost.min(records), reason);
                 }
 

@@ -153,7 +153,8 @@ impl Broadcasts {
             return;
         }
 
-        // Note who has yet to receive the message, so that later ones for them queue behind it.
+        // Note who has yet to receive the message, so that later ones for them queue behind it. A
+        // large route is noted as a whole, and its `subscribers` are empty.
         for route in &routes {
             if route.large.is_some() {
                 self.large_routes.push_back(route.clone());
@@ -191,7 +192,8 @@ impl Broadcasts {
         }
     }
 
-    /// Returns the next slice of the oldest batch, which the caller must deliver.
+    /// Returns the messages of the oldest batch with the next group of their subscribers (a slice).
+    /// These count as served from now on, so the caller must deliver the messages.
     pub(crate) fn next_slice(&mut self) -> Option<Slice<'_>> {
         let batch = self.batches.front_mut()?;
         let route = batch.routes.front()?.clone();
@@ -200,8 +202,8 @@ impl Broadcasts {
         let slice = if let Some(large) = &route.large {
             // Each subscriber gets the whole batch, so a larger batch means fewer per slice.
             let bytes: usize = batch.messages.iter().map(|entry| entry.message.record.size()).sum();
-            let size = large.slice_size.0.min(SLICE_BYTES / bytes.max(1));
-            let (slice, resume_after) = large.slice(batch.last_served, size);
+            let subscriptions_max = large.slice_size.0.min(SLICE_BYTES / bytes.max(1));
+            let (slice, resume_after) = large.slice(batch.last_served, subscriptions_max);
             batch.last_served = resume_after;
             let is_route_finished = resume_after.is_none();
             if is_route_finished {

@@ -2,6 +2,9 @@
 //!
 //! A message with its own write follows this decision, and a message joins a batch only if the batch
 //! does the same.
+//!
+//! A message is captured if a stream stores its subject. A publisher with `AckLevel::Captured` asks
+//! to wait for the commit only in that case.
 
 use broker_api::AckLevel;
 
@@ -90,15 +93,7 @@ pub(crate) struct PublishDurability {
 #[inline(always)]
 pub(crate) fn decide_durability(facts: &PublishFacts) -> PublishDurability {
     let is_captured = facts.capture != Capture::None;
-    let queue_stores_all = facts.queues == Queuing::StoresAll;
-    let is_persistent = facts.is_persistent || queue_stores_all;
-
-    let reply = match facts.ack_level {
-        AckLevel::Stored => ReplyTime::AfterCommit,
-        AckLevel::Captured if is_captured => ReplyTime::AfterCommit,
-        AckLevel::Captured | AckLevel::Routed if queue_stores_all => ReplyTime::AfterCommit,
-        AckLevel::Captured | AckLevel::Routed => ReplyTime::AfterRouting,
-    };
+    let is_persistent = facts.is_persistent || facts.queues == Queuing::StoresAll;
 
     // A stream defers only the writes on which no reply and no queue depends.
     let can_defer =
@@ -108,10 +103,10 @@ pub(crate) fn decide_durability(facts: &PublishFacts) -> PublishDurability {
         Capture::Stream { .. } | Capture::None => 0,
     };
 
-    // Deliver only at the commit in three cases: the message is persistent; a stream stores it
-    // without a delay, and its offset must not be seen earlier; or it follows a retained message,
-    // which it must not overtake.
+    // Subscribers must not see a persistent message before it is stored. The same holds if a stream
+    // stores it without a delay, because its offset must not be seen earlier.
     let needs_commit = is_persistent || (is_captured && delay_ms == 0);
+    // Any other message waits only if it would overtake a retained one.
     let visibility = if needs_commit || facts.follows_retained {
         Visibility::AtCommit
     } else {
@@ -129,7 +124,21 @@ pub(crate) fn decide_durability(facts: &PublishFacts) -> PublishDurability {
         WriteTime::Configured
     };
 
-    PublishDurability { visibility, reply, write }
+    PublishDurability { visibility, reply: reply_time(facts), write }
+}
+
+#[inline(always)]
+fn reply_time(facts: &PublishFacts) -> ReplyTime {
+    let asks_for_commit = match facts.ack_level {
+        AckLevel::Stored => true,
+        AckLevel::Captured => facts.capture != Capture::None,
+        AckLevel::Routed => false,
+    };
+    if asks_for_commit || facts.queues == Queuing::StoresAll {
+        ReplyTime::AfterCommit
+    } else {
+        ReplyTime::AfterRouting
+    }
 }
 
 impl PublishDurability {

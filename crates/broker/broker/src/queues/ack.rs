@@ -12,6 +12,8 @@ use crate::context::timers::Timers;
 
 impl Queues {
     /// Applies the outcome of a delivery. The caller must dispatch the queue after a requeue.
+    ///
+    /// A requeued message whose queue has been deleted is dropped like an acknowledged one.
     pub(crate) fn settle_one(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -23,6 +25,7 @@ impl Queues {
         // Every outcome ends the delivery, but only an acknowledgement counts in the statistics.
         let acks = if outcome == Settlement::Ack { 1 } else { 0 };
         if let Some(queue) = self.count_event(cx, id, MessageEvent::Ack, acks) {
+            debug_assert!(queue.unacked > 0, "every unacknowledged delivery was counted");
             queue.unacked = queue.unacked.saturating_sub(1);
         }
 
@@ -30,33 +33,32 @@ impl Queues {
             Settlement::Ack => {
                 self.acknowledge(id, &entry);
                 timers.flush_soon(cx);
-                return;
             }
             Settlement::Reject => {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
-                return;
             }
             Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
                 // This attempt does not count towards the delivery limit.
                 entry.deliveries = entry.deliveries.saturating_sub(1);
                 self.record_state(id, &entry);
+                match self.get_mut(id) {
+                    Some(queue) => queue.backlog.put_back(entry),
+                    None => self.acknowledge(id, &entry),
+                }
             }
-            Settlement::Requeue => entry.redelivered = true,
-        }
-
-        // The remaining outcomes requeue the message, unless it has exceeded the delivery limit.
-        let Some(queue) = self.get_mut(id) else {
-            // Drop the message, because its queue has been deleted.
-            self.acknowledge(id, &entry);
-            return;
-        };
-        let limit = queue.declaration.options().delivery_limit;
-        let was_seen =
-            !matches!(outcome, Settlement::RequeueUndelivered | Settlement::Unsubscribed);
-        if was_seen && limit.is_some_and(|limit| entry.deliveries > limit) {
-            self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
-        } else {
-            queue.backlog.put_back(entry);
+            Settlement::Requeue => {
+                entry.redelivered = true;
+                let Some(queue) = self.get_mut(id) else {
+                    self.acknowledge(id, &entry);
+                    return;
+                };
+                let limit = queue.declaration.options().delivery_limit;
+                if limit.is_some_and(|limit| entry.deliveries > limit) {
+                    self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
+                } else {
+                    queue.backlog.put_back(entry);
+                }
+            }
         }
     }
 

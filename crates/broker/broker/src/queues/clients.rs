@@ -1,6 +1,6 @@
 //! The queue state of each connection: consumers, prefetch windows and unacknowledged deliveries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::{ConnId, DeliveryTag, Settle};
@@ -21,6 +21,8 @@ pub(crate) const WINDOW_BYTES: usize = 32;
 pub(crate) struct ConsumerState {
     /// Maps consumer numbers to queue ids.
     pub(super) consumers: HashMap<u32, QueueId>,
+    /// The queues whose consumer has lost its permission, with that consumer's number.
+    pub(super) revoked: BTreeMap<QueueId, u32>,
     pub(super) windows: HashMap<u32, PrefetchWindow>,
     /// Exclusive queues, which are deleted when the connection closes.
     pub(super) exclusive: BTreeSet<QueueId>,
@@ -41,6 +43,7 @@ impl ConsumerState {
     pub(super) fn vacate(&mut self, windows: &[u32]) {
         for window in windows {
             if let Some(window) = self.windows.get_mut(window) {
+                debug_assert!(window.used > 0, "a message vacates only what it has occupied");
                 window.used = window.used.saturating_sub(1);
             }
         }
@@ -48,7 +51,7 @@ impl ConsumerState {
 
     fn memory(&self) -> usize {
         2 * size_of::<Self>()
-            + self.consumers.len() * CONSUMER_BYTES
+            + (self.consumers.len() + self.revoked.len()) * CONSUMER_BYTES
             + self.windows.len() * WINDOW_BYTES
     }
 }

@@ -1,5 +1,6 @@
 //! Adds and removes queue consumers, and chooses the consumer for each message.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_api::{
@@ -48,6 +49,9 @@ impl QueueConsumer {
 pub(super) struct QueueConsumers {
     /// Sorted by descending priority, then by arrival.
     all: Vec<QueueConsumer>,
+    /// The open connections whose consumer has lost its permission. They keep the queue from being
+    /// deleted as unused, because the permission can return.
+    pub(super) revoked: BTreeSet<ConnId>,
     /// The round-robin index, applied to the highest-priority consumers that have capacity.
     round_robin: usize,
     /// The active consumer of a single-active-consumer queue.
@@ -160,6 +164,7 @@ impl Queues {
         queue.consumers.add(consumer, consume.exclusive);
         self.client_bytes += CONSUMER_BYTES;
         self.clients.entry(conn).consumers.insert(consume.number, id);
+        self.forget_revoked(conn, id);
 
         cx.reply(reply_to, Reply::Subscribed);
         self.dispatch(cx, timers, connections, id);
@@ -204,17 +209,28 @@ impl Queues {
     }
 
     /// Tells the consumers of a deleted queue that they are cancelled.
-    pub(super) fn cancel_all_consumers(&mut self, cx: &mut impl Context, queue: &Queue) {
+    pub(super) fn cancel_all_consumers(
+        &mut self,
+        cx: &mut impl Context,
+        id: QueueId,
+        queue: &Queue,
+    ) {
         for consumer in &queue.consumers.all {
             if let Some(client) = self.clients.get_mut(consumer.conn) {
                 client.consumers.remove(&consumer.number);
             }
             cx.sink().notice(consumer.conn, Notice::ConsumerCancelled(consumer.number));
         }
+
+        for conn in &queue.consumers.revoked {
+            if let Some(client) = self.clients.get_mut(*conn) {
+                client.revoked.remove(&id);
+            }
+        }
     }
 
-    /// Redelivers to a connection the deliveries that its session kept, even from queues that it no
-    /// longer consumes.
+    /// Sends a resumed session's new connection the queue messages that its previous connection
+    /// left unacknowledged. This includes messages of queues that it no longer consumes.
     pub(crate) fn redeliver_held(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -229,6 +245,7 @@ impl Queues {
                 self.settle_one(cx, timers, unacked, Settlement::Requeue);
                 continue;
             };
+            // The delivery has the message now, so the entry need not keep a stored one in memory.
             unacked.entry.evict();
 
             let client = self.clients.entry(conn);
@@ -240,6 +257,7 @@ impl Queues {
             };
             client.occupy(&unacked.windows);
             client.unsettled.insert(tag, unacked);
+            // Hold it for the session again if this connection ends before the client learns of it.
             client.inherited.push(tag);
 
             let delivery = Delivery {
@@ -264,6 +282,7 @@ impl Queues {
         let mut unacked: Vec<_> = client.unsettled.drain().map(|(_, delivery)| delivery).collect();
         let mut queues: Vec<QueueId> = client.consumers.drain().map(|(_, queue)| queue).collect();
         queues.extend(unacked.iter().map(|delivery| delivery.queue));
+        queues.extend(client.revoked.keys());
         queues.sort_unstable();
         queues.dedup();
 
@@ -409,6 +428,11 @@ impl Queue {
                 consumer.is(conn, number) && used_capacity(consumer, clients).is_some()
             })
             && self.consumed_by(conn, number).is_active
+    }
+
+    /// Returns whether a consumer has lost its permission, and is still connected.
+    pub(crate) fn has_revoked_consumers(&self) -> bool {
+        !self.consumers.revoked.is_empty()
     }
 
     /// Returns whether this is an auto-delete queue that has had a consumer.

@@ -323,22 +323,21 @@ impl Queues {
         entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
-        let declaration = self.get(id).map(|queue| &queue.declaration);
-        let options = declaration.map(|declaration| declaration.options());
-        // A stream queue uses dead-lettering to move messages to its stream. They are always kept
-        // for a retry if the stream does not accept them.
-        let is_for_stream = options.is_some_and(|options| options.is_stream);
-        let is_kept = is_for_stream || options.is_some_and(|options| options.keep_dead_letters);
-        let destination = if is_for_stream {
-            Some(DeadLetter::ByName)
-        } else {
-            options.and_then(|options| options.dead_letter.clone())
+        let Some(queue) = self.get(id) else {
+            // The queue has been deleted.
+            self.discard_unconsumed(cx, timers, id, &entry, reason);
+            return;
         };
-        let (Some(declaration), Some(to)) = (declaration, destination) else {
-            // Drop the message, because the queue has no destination or has been deleted.
-            count_discarded(cx, self.name_of(id), reason);
-            self.acknowledge(id, &entry);
-            timers.flush_soon(cx);
+
+        // A stream queue only passes its messages on to a stream, and reuses dead-lettering for
+        // that. If the stream does not accept a message, it is always kept for a retry.
+        let options = queue.declaration.options();
+        let is_for_stream = options.is_stream;
+        let is_kept = is_for_stream || options.keep_dead_letters;
+        let destination =
+            if is_for_stream { Some(DeadLetter::ByName) } else { options.dead_letter.clone() };
+        let Some(to) = destination else {
+            self.discard_unconsumed(cx, timers, id, &entry, reason);
             return;
         };
 
@@ -351,12 +350,11 @@ impl Queues {
             }
         }
 
-        let creators = self.get(id).and_then(|queue| queue.creators.clone());
         let dead = PendingDeadLetter {
             queue: id,
-            name: declaration.name.clone(),
+            name: queue.declaration.name.clone(),
             to,
-            creators,
+            creators: queue.creators.clone(),
             entry,
             reason,
             is_kept,
@@ -366,8 +364,23 @@ impl Queues {
         };
         let number = self.dead_letters.push(cx, dead);
         if !is_for_stream && let Some(queue) = self.map.get_mut(&id) {
+            // A deletion of the queue completes only after this dead letter is written.
             queue.last_dead_letter = number;
         }
+    }
+
+    /// Drops a message that has no dead-letter destination.
+    fn discard_unconsumed(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+        entry: &QueueEntry,
+        reason: DeadLetterReason,
+    ) {
+        count_discarded(cx, self.name_of(id), reason);
+        self.acknowledge(id, entry);
+        timers.flush_soon(cx);
     }
 
     /// Dead-letters a message that a full queue has rejected, and marks its reference.

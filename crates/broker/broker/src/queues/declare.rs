@@ -1,4 +1,7 @@
 //! Adds, describes, restores and deletes queues.
+//!
+//! A reference is the stored form of a queue entry. It points to a record in a log, and has a
+//! delivery count and a queue offset, which is its position in the queue.
 
 use broker_api::{ConnId, Declared, QueueDeclaration, Reply, RequestError};
 use bytes::Bytes;
@@ -83,6 +86,20 @@ pub(crate) fn sample_size(engine: &dyn Engine, id: QueueId) -> Option<u64> {
         count += 1;
     }
     (sum as u64).checked_div(count)
+}
+
+/// Returns `true` if a limit on time or length may already apply to a restored queue.
+fn needs_timer_after_restore(queue: &Queue) -> bool {
+    let options = queue.declaration.options();
+    let has_queue_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
+    // Even without a TTL of the queue, a message can have its own, and be owed a dead letter.
+    let must_check_expiry = !queue.is_empty() && (has_queue_ttl || options.dead_letter.is_some());
+    let has_messages_held_by_clients = !queue.awaited.is_empty();
+
+    must_check_expiry
+        || queue.must_drop_head()
+        || has_messages_held_by_clients
+        || options.unused_ms.is_some()
 }
 
 impl Queues {
@@ -175,14 +192,8 @@ impl Queues {
         queue.may_have_ttls |= !queue.is_empty();
         queue.past_ttls = TtlHistory::read(engine, id);
 
-        // If a limit may apply, start a timer that is due at once. It enforces the limits even if
-        // no client uses the queue.
-        let options = queue.declaration.options();
-        let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
-        let must_check_expiry = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
-        let has_messages_held_by_clients = !queue.awaited.is_empty();
-        let must_check_limits = queue.must_drop_head() || has_messages_held_by_clients;
-        if must_check_expiry || must_check_limits || options.unused_ms.is_some() {
+        // A timer that is due at once enforces the limits even if no client uses the queue.
+        if needs_timer_after_restore(&queue) {
             queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
         }
 
@@ -202,23 +213,28 @@ impl Queues {
         let needs_sizes = queue.declaration.options().max_bytes.is_some();
         let mut sizes = PayloadSizes::default();
         // If the previous broker has handed its clients over, they still hold the delivered
-        // messages below this queue offset. After a crash it is 0, so no message counts as held.
-        let unacked_below = shutdown.map_or(0, |clean| clean.unacked_below(id));
+        // messages below this queue offset. After a crash, no message counts as held.
+        let unacked_below = shutdown.map(|clean| clean.unacked_below(id));
 
         let mut from = 0;
         loop {
             let page = engine.refs(id.log(), from, PAGE);
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
-            // Entries below `uncounted_below` are marked as redelivered. A crash can have lost any
-            // delivery count, so in that case move the bound past every reference read so far.
-            queue.uncounted_below = shutdown.map_or(from, |clean| clean.uncounted_below(id));
+            // Below this offset, a message may have been delivered although its stored count is 0,
+            // so it is marked as redelivered.
+            queue.uncounted_below = match shutdown {
+                Some(clean) => clean.uncounted_below(id),
+                // A crash can have lost the delivery count of any message.
+                None => last.queue_offset + 1,
+            };
 
             for reference in &page {
                 let mut entry = QueueEntry::restored(reference, queue.uncounted_below);
                 self.entries += 1;
                 if reference.deliveries == OVERFLOW_MARK {
-                    // The full queue had rejected this message, so it must still be dead-lettered.
+                    // This value is a marker in place of a count: the full queue had rejected the
+                    // message, which must still be dead-lettered.
                     self.restored_overflow.push((id, entry));
                     continue;
                 }
@@ -226,9 +242,10 @@ impl Queues {
                 if needs_sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }
-                let is_held_by_client =
-                    reference.deliveries > 0 && reference.queue_offset < unacked_below;
+                let is_held_by_client = reference.deliveries > 0
+                    && unacked_below.is_some_and(|end| reference.queue_offset < end);
                 if is_held_by_client {
+                    // The queue suspends expiry while it awaits the redelivery (ADR 118).
                     queue.awaited.insert(reference.queue_offset, entry.bytes());
                 }
                 queue.backlog.push(entry);
@@ -274,6 +291,6 @@ impl Queues {
         if let Some(client) = queue.owner.and_then(|owner| self.clients.get_mut(owner)) {
             client.exclusive.remove(&id);
         }
-        self.cancel_all_consumers(cx, &queue);
+        self.cancel_all_consumers(cx, id, &queue);
     }
 }

@@ -134,13 +134,16 @@ impl Queues {
             return 0;
         };
 
+        // No entry needs to be marked as having lost its delivery count.
+        let uncounted_below = 0;
         let mut last_number = 0;
+        // A run is a range of queue offsets that were dead-lettered for the same reason.
         for (reason, mut run) in runs {
             while !run.is_empty() {
                 let limit = usize::try_from(run.end - run.start).unwrap_or(usize::MAX);
                 let mut page = cx.engine().refs(id.log(), run.start, limit.min(OFFSETS_PER_OP));
-                // Drop the references beyond the run. The page can include some, because the dead
-                // letters that were already written have left gaps in the run.
+                // Dead letters that were already written have left gaps in the run, so the page can
+                // reach beyond its end.
                 page.retain(|reference| reference.queue_offset < run.end);
                 run.start = page.last().map_or(run.end, |reference| reference.queue_offset + 1);
 
@@ -150,7 +153,7 @@ impl Queues {
                         name: name.clone(),
                         to: to.clone(),
                         creators: Some(creators.clone()),
-                        entry: QueueEntry::restored(reference, 0),
+                        entry: QueueEntry::restored(reference, uncounted_below),
                         reason,
                         is_kept: false,
                         is_for_stream: false,

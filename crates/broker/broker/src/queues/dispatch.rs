@@ -1,9 +1,13 @@
 //! Enqueues messages, dispatches them to consumers, and serves pull requests.
+//!
+//! The backlog of a queue has an entry for each ready message, and its head is the next one. The
+//! entry of a stored message has a reference, which is its durable form, and can be evicted, which
+//! removes the message from memory. An assignment gives an entry to a consumer on any worker.
 
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, Delivery, Limit, Matched, Message, MessageEvent, Notice, Overflow, Pull, Pulled, Reply,
+    ConnId, Delivery, Limit, Matched, Message, MessageEvent, Overflow, Pull, Pulled, Reply,
     RequestError,
 };
 use bytes::Bytes;
@@ -89,6 +93,61 @@ enum Head {
     /// It has just entered an empty queue, so it is delivered even with a TTL of zero.
     JustArrived,
     Waited,
+}
+
+impl Queue {
+    /// Fills in the size and the expiry time, which an entry can lack after a restart. The backlog
+    /// needs the size if the entry is requeued.
+    #[inline]
+    fn complete_entry(&self, entry: &mut QueueEntry, message: &Message) {
+        entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
+        if !entry.is_expiry_known() {
+            self.restore_expiry(entry, message);
+        }
+    }
+
+    /// Returns the reason why an entry must be dead-lettered instead of delivered, if any.
+    #[inline]
+    fn undeliverable_reason(
+        &self,
+        cx: &impl Context,
+        entry: &QueueEntry,
+        head: Head,
+    ) -> Option<DeadLetterReason> {
+        // No limit applies to an `awaited` message: a client held it unacknowledged when the
+        // previous broker handed over (ADR 118).
+        if entry.queue_offset().is_some_and(|offset| self.awaited.contains(offset)) {
+            return None;
+        }
+
+        let is_expired = head == Head::Waited
+            && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
+        let delivery_limit = self.declaration.options().delivery_limit;
+        if is_expired {
+            Some(DeadLetterReason::Expired)
+        } else if delivery_limit.is_some_and(|limit| entry.deliveries > limit) {
+            Some(DeadLetterReason::DeliveryLimit)
+        } else {
+            None
+        }
+    }
+
+    /// Sets the expiry time of a new entry. The clock is read only if a TTL applies.
+    #[inline]
+    fn set_entry_expiry(&self, cx: &impl Context, entry: &mut QueueEntry, message: &Message) {
+        let ttl_ms = self.declaration.options().message_ttl_ms;
+        let needs_clock = ttl_ms.is_some() || has_queue_ttl(message);
+        let clock_ms = if needs_clock { cx.engine().clock_ms() } else { 0 };
+        entry.set_expiry(message, ttl_ms, clock_ms);
+    }
+
+    /// Returns the assigned bytes that another worker can have before a dispatch waits. A new
+    /// message gets more if waiting would expose it to the queue's TTL or length limit.
+    #[inline]
+    fn assigned_bytes_limit(&self, head: Head) -> usize {
+        let is_urgent = head == Head::JustArrived && self.has_limits();
+        if is_urgent { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES }
+    }
 }
 
 impl Queues {
@@ -242,32 +301,29 @@ impl Queues {
         queue.meter.add(cx.now().unix_ms, MessageEvent::Publish, 1);
 
         // Compute the balancing key and the expiry time while the message is in memory.
-        // `start_queue_ttl` can have noted the start of the TTL in the message's properties.
-        let has_ttl_start = entry.message().is_some_and(|message| has_queue_ttl(message));
         if let Some(message) = entry.message().cloned() {
             entry.key = queue.strategy.key(random, &message, client_hash);
-            let ttl_ms = queue.declaration.options().message_ttl_ms;
-            let needs_clock = ttl_ms.is_some() || has_ttl_start;
-            let clock_ms = if needs_clock { cx.engine().clock_ms() } else { 0 };
-            entry.set_expiry(&message, ttl_ms, clock_ms);
+            queue.set_entry_expiry(cx, &mut entry, &message);
         }
+        let expires = entry.expires_ms().is_some();
+        queue.may_have_ttls |= expires;
+        // After a restart, the expiry time is computed from the enqueue time in the record. A
+        // client's batch is stored unchanged and lacks it, so the reference must store the expiry.
+        let has_enqueue_time = entry.message().is_some_and(|message| has_queue_ttl(message));
+        let must_store_expiry = expires && !has_enqueue_time;
 
         // A stored message stays in memory only if it is delivered next, or if the cache has room.
         let was_empty = queue.backlog.ready() == 0;
         let has_consumers = queue.consumers() > 0;
-        let is_next = was_empty && has_consumers && !self.cache.is_full();
-        let stays_cached = is_next
+        let is_delivered_next = was_empty && has_consumers && !self.cache.is_full();
+        let stays_cached = is_delivered_next
             || (self.cache.admits(has_consumers)
                 && cx.budget().level() < PressureLevel::ShrinkCaches);
         if !stays_cached {
             entry.evict();
         }
 
-        let expires = entry.expires_ms().is_some();
-        queue.may_have_ttls |= expires;
-        // Store the expiry time in the queue's reference if the record has no TTL start, so that it
-        // survives a restart. This applies to a client's batch, which is stored unchanged.
-        let entry_to_store = if expires && !has_ttl_start { Some(entry.clone()) } else { None };
+        let entry_to_store = if must_store_expiry { Some(entry.clone()) } else { None };
         queue.backlog.push(entry);
         let was_over_limit = queue.must_drop_head();
         if let Some(entry) = entry_to_store {
@@ -332,16 +388,14 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
         id: QueueId,
-        mut next_head: Head,
+        first_head: Head,
     ) {
         let mut bytes = 0;
-        for _ in 0..DISPATCH_MAX {
+        for attempt in 0..DISPATCH_MAX {
             if bytes >= DISPATCH_BYTES {
                 break;
             }
-            // Only the first message can have just arrived. All later ones have waited.
-            let head = next_head;
-            next_head = Head::Waited;
+            let head = if attempt == 0 { first_head } else { Head::Waited };
 
             // A delivery can outlive its queue, so its settlement can dispatch a deleted one.
             let Some(queue) = self.map.get_mut(&id) else { return };
@@ -354,11 +408,11 @@ impl Queues {
             let uses_credit = consumer.credit.is_some();
 
             // Stop if the consumer's worker has too many bytes to deliver. It continues this
-            // dispatch once it has caught up. A new message gets a higher threshold if waiting
-            // would expose it to the queue's TTL or length limit.
-            let is_urgent = head == Head::JustArrived && queue.has_limits();
-            let limit = if is_urgent { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES };
-            if conn.worker != cx.worker() && self.wait_for_worker(id, conn.worker, limit) {
+            // dispatch once it has caught up.
+            let limit = queue.assigned_bytes_limit(head);
+            let is_waiting =
+                conn.worker != cx.worker() && self.wait_for_worker(id, conn.worker, limit);
+            if is_waiting {
                 return;
             }
 
@@ -375,8 +429,9 @@ impl Queues {
                 // The consumer is not permitted to receive the message. Cancel it, and keep the
                 // entry for the other consumers.
                 self.put_back(id, entry);
-                self.remove_consumer(cx, conn, number);
-                cx.sink().notice(conn, Notice::ConsumerCancelled(number));
+                if let Some(notice) = self.revoke_consumer(cx, conn, number) {
+                    cx.sink().notice(conn, notice);
+                }
                 continue;
             }
 
@@ -436,6 +491,8 @@ impl Queues {
         if redelivered {
             self.count_event(cx, id, MessageEvent::Redeliver, 1);
             if let Some(queue_offset) = entry.queue_offset() {
+                // If a client held this message when the previous broker handed over, the queue has
+                // suspended expiry while waiting for this redelivery (ADR 118).
                 self.stop_awaiting(cx, timers, id, queue_offset);
             }
         }
@@ -447,6 +504,7 @@ impl Queues {
         }
         if let Some(windows) = windows {
             entry.count_delivery();
+            // A stored message need not stay in memory, because it can be read again for a requeue.
             entry.evict();
             self.record_state(id, &entry);
             let unacked = UnackedDelivery { queue: id, entry, windows };
@@ -479,9 +537,7 @@ impl Queues {
     ) -> Option<(QueueEntry, Arc<Message>)> {
         for _ in 0..EXPIRE_MAX {
             let queue = self.map.get_mut(&id)?;
-            let options = queue.declaration.options();
-            let delivery_limit = options.delivery_limit;
-            let mut entry = match options.fair_priorities {
+            let mut entry = match queue.declaration.options().fair_priorities {
                 true => queue.backlog.take_fairly()?,
                 false => queue.backlog.take()?,
             };
@@ -505,31 +561,13 @@ impl Queues {
                 continue;
             };
 
-            // Fill in the size and the expiry time, which an entry can lack after a restart. The
-            // backlog needs the size if the entry is requeued.
-            entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
-            if !entry.is_expiry_known() {
-                queue.restore_expiry(&mut entry, &message);
+            queue.complete_entry(&mut entry, &message);
+            match queue.undeliverable_reason(cx, &entry, head) {
+                Some(reason) => self.dead_letter(cx, timers, id, entry, reason),
+                None => return Some((entry, message)),
             }
-
-            // A message that has just arrived is delivered even with a TTL of zero. Only the first
-            // one that this loop takes can be such a message.
-            let has_waited = head == Head::Waited;
+            // Only the first message can have just arrived.
             head = Head::Waited;
-            // No limit applies to an `awaited` message: a client held it unacknowledged when the
-            // previous broker handed over (ADR 118).
-            if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(offset)) {
-                return Some((entry, message));
-            }
-            let is_expired = has_waited
-                && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
-            if is_expired {
-                self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired);
-            } else if delivery_limit.is_some_and(|limit| entry.deliveries > limit) {
-                self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
-            } else {
-                return Some((entry, message));
-            }
         }
 
         self.continue_expiry(cx, timers, id);

@@ -13,13 +13,16 @@ use crate::context::ids::{QueueId, SessionId};
 /// hold the unacknowledged messages of queues.
 pub(crate) const EXAMINED_MAX: usize = 200_000;
 
+/// The number of deliveries on one connection for each list of prefetch windows.
+type HeldCounts<'a> = BTreeMap<&'a [u32], u64>;
+
 /// Counts the deliveries of a queue on a connection, by the prefetch windows that they occupy.
 /// Returns `None` if the budget does not cover them.
 fn count_held<'a>(
     client: &'a ConsumerState,
     queue: QueueId,
     budget: &mut usize,
-) -> Option<BTreeMap<&'a [u32], u64>> {
+) -> Option<HeldCounts<'a>> {
     *budget = budget.checked_sub(client.unsettled.len() + 1)?;
     let mut counts = BTreeMap::new();
     for delivery in client.unsettled.values().filter(|delivery| delivery.queue == queue) {
@@ -54,8 +57,9 @@ impl Queues {
         let is_counted = !queue.declaration.options().is_stream;
 
         let mut members = Vec::new();
-        // For each connection, the numbers of deliveries that are not attributed to a consumer yet,
-        // by their prefetch windows. The value is `None` if the budget did not cover them.
+        // A delivery does not name its consumer, only the prefetch windows that it occupies. So
+        // count each connection's deliveries by their windows, and let each consumer take the count
+        // of its own. A connection's counts are `None` if the budget did not cover them.
         let mut unattributed = BTreeMap::new();
         let consumers = (0..queue.consumers.len()).map(|index| queue.consumers.get(index));
         for consumer in consumers.filter(|consumer| is_selected(consumer.conn)) {
@@ -74,17 +78,29 @@ impl Queues {
                 ..Member::default()
             });
         }
-        let attributed: u64 = members.iter().filter_map(|member| member.unacked).sum();
-        if attributed >= queue.unacked {
-            return members;
-        }
 
-        // Some deliveries belong to no consumer: they were pulled, or their consumer has left. Add
-        // one member for each connection that holds any.
+        let attributed: u64 = members.iter().filter_map(|member| member.unacked).sum();
+        if attributed < queue.unacked {
+            members.extend(self.holders_without_consumer(id, only, unattributed, budget));
+        }
+        members
+    }
+
+    /// Returns a member for each connection with deliveries that were pulled, or whose consumer has
+    /// left. For the connections that were already counted, `unattributed` has these deliveries.
+    fn holders_without_consumer<'a>(
+        &'a self,
+        id: QueueId,
+        only: Option<ConnId>,
+        mut unattributed: BTreeMap<ConnId, Option<HeldCounts<'a>>>,
+        budget: &mut usize,
+    ) -> Vec<Member> {
         let candidates: Vec<_> = match only {
             Some(conn) => self.clients.get(conn).map(|client| (conn, client)).into_iter().collect(),
             None => self.clients.iter().take(*budget).collect(),
         };
+
+        let mut members = Vec::new();
         for (conn, client) in candidates {
             let counts =
                 unattributed.remove(&conn).unwrap_or_else(|| count_held(client, id, budget));

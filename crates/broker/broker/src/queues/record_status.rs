@@ -114,8 +114,9 @@ impl Queues {
             return Some(*status);
         }
 
-        // Search the waiting entries. An entry is spooled if it refers to a copy of its message in
-        // a spool log. `ruled_out` counts the entries that are certainly other messages.
+        // Search the waiting entries. An entry refers either to the record in its stream, or to a
+        // copy in a spool, which is a log that stores messages only for queues. `ruled_out` counts
+        // the entries that are certainly other messages.
         let mut has_spooled = false;
         let mut ruled_out = 0;
         for entry in queue.backlog.near(wanted.offset) {

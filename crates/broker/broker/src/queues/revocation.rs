@@ -1,8 +1,10 @@
-//! Takes unsettled deliveries back from a client that has lost the permission for their queues.
+//! Stops the consumers of a client that has lost the permission for their queues, and takes its
+//! unsettled deliveries back.
 
 use std::collections::BTreeSet;
 
-use broker_api::{ConnId, Settlement};
+use broker_api::{ConnId, Notice, Settlement};
+use bytes::Bytes;
 
 use super::clients::UnackedDelivery;
 use super::{QueueEvent, QueueTimer, Queues};
@@ -10,8 +12,71 @@ use crate::connections::ConnectionStates;
 use crate::context::EventContext;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::Timers;
+use crate::routing::groups::{SHARE_WINDOW, is_shared_queue};
 
 impl Queues {
+    /// Removes a consumer that has lost its permission, and returns the notice for its client.
+    /// Returns `None` if there is no such consumer.
+    ///
+    /// The client has not asked to leave, so a queue that ends with its last consumer keeps its
+    /// messages until [`Self::forget_revoked`] is called.
+    pub(crate) fn revoke_consumer(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        conn: ConnId,
+        number: u32,
+    ) -> Option<Notice> {
+        let id = self.remove_consumer(cx, conn, number)?;
+        let is_share_member = self.is_share_member(conn, id);
+
+        let queue = self.map.get_mut(&id)?;
+        if is_share_member || queue.declaration.auto_delete {
+            queue.consumers.revoked.insert(conn);
+            self.clients.entry(conn).revoked.insert(id, number);
+        }
+
+        if is_share_member {
+            Some(Notice::ShareSuspended)
+        } else {
+            Some(Notice::ConsumerCancelled(number))
+        }
+    }
+
+    /// Returns whether a connection uses this queue through a shared subscription, not by its name.
+    fn is_share_member(&self, conn: ConnId, id: QueueId) -> bool {
+        self.has_prefetch(conn, SHARE_WINDOW)
+            && self.get(id).is_some_and(|queue| is_shared_queue(&queue.declaration.name))
+    }
+
+    /// Returns the number and the queue name of each shared subscription for which a connection
+    /// has lost the permission.
+    pub(crate) fn suspended_shares(&self, conn: ConnId) -> impl Iterator<Item = (u32, &Bytes)> {
+        let revoked = self.clients.get(conn).into_iter().flat_map(|client| &client.revoked);
+        let shares = revoked.filter(move |(id, _)| self.is_share_member(conn, **id));
+        shares.filter_map(|(id, number)| Some((*number, &self.get(*id)?.declaration.name)))
+    }
+
+    /// Ends a suspended shared subscription, and returns its queue. Returns `None` if the
+    /// connection has none with this number.
+    pub(crate) fn end_suspended_share(&mut self, conn: ConnId, number: u32) -> Option<QueueId> {
+        let revoked = &self.clients.get(conn)?.revoked;
+        let (&id, _) = revoked
+            .iter()
+            .find(|(id, other)| **other == number && self.is_share_member(conn, **id))?;
+        self.forget_revoked(conn, id);
+        Some(id)
+    }
+
+    /// Stops keeping a queue for a connection's revoked consumer, if it has one.
+    pub(crate) fn forget_revoked(&mut self, conn: ConnId, id: QueueId) {
+        if let Some(client) = self.clients.get_mut(conn) {
+            client.revoked.remove(&id);
+        }
+        if let Some(queue) = self.map.get_mut(&id) {
+            queue.consumers.revoked.remove(&conn);
+        }
+    }
+
     /// Returns the queues from which a connection has unsettled deliveries.
     pub(crate) fn with_deliveries_to(&self, conn: ConnId) -> BTreeSet<QueueId> {
         let deliveries = self.clients.get(conn).into_iter().flat_map(|it| it.unsettled.values());

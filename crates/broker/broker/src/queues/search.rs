@@ -80,18 +80,17 @@ impl QueueScan {
         let mut scan = Scan::new(request, SearchPage { next: end, end, ..SearchPage::default() });
         let mut loaded = LoadedRecords::default();
         let mut states = BTreeMap::new();
+        let mut resume_at = end;
         let clock_ms = engine.clock_ms();
 
         for (index, mut entry) in entries.iter().cloned().enumerate() {
-            // Stop at the limits of a step, and let the next step start at this entry. `entries`
-            // has one more than `STEP_ENTRIES` for this purpose.
-            // Set the position before the check, because `is_over` compares it with the end.
+            // `entries` has up to one entry more than a step examines, so that a full step knows
+            // where the next one starts.
             scan.page.next = entry.position();
             if scan.is_over() || index == STEP_ENTRIES {
+                resume_at = entry.position();
                 break;
             }
-            // Mark the search as complete. The next iteration, if any, overwrites this.
-            scan.page.next = end;
 
             // Take the message from the last read. If it is not there, read on from this entry.
             entry.supply_from(&loaded);
@@ -111,6 +110,8 @@ impl QueueScan {
                 states.insert(entry.position(), (entry.tag(id), entry.redelivered));
             }
         }
+
+        scan.page.next = resume_at;
         Ok(QueuePage { page: scan.page, states, ready })
     }
 }

@@ -138,29 +138,34 @@ impl RowDecoder {
         subject: &Subject,
         row: Bytes,
     ) -> Option<RetainedMessage> {
-        let RowFields { plain, timestamp_ms, principal: encoded, content } = split(row)?;
-        // Decode the principal only if it differs from that of the previous row. An empty field
-        // means that the message has none.
-        if encoded.is_empty() {
-            self.last_principal = None;
-            self.last_encoded = encoded;
-        } else if encoded != self.last_encoded {
-            self.last_principal = Some(Arc::new(Principal::decode(encoded.clone())?));
-            self.last_encoded = encoded;
-        }
+        let RowFields { plain, timestamp_ms, principal, content } = split(row)?;
+        self.update_last_principal(principal)?;
 
         // In the short format, `content` is the payload. Otherwise it is a whole encoded record.
         let record = match plain {
-            Some(bits) => Record {
+            Some(flags) => Record {
                 value: Some(content),
                 timestamp_ms,
-                guarantee: *GUARANTEES.get(usize::from((bits & GUARANTEE_MASK) >> 1))?,
-                retain: bits & RETAIN_MASK != 0,
+                guarantee: *GUARANTEES.get(usize::from((flags & GUARANTEE_MASK) >> 1))?,
+                retain: flags & RETAIN_MASK != 0,
                 ..Record::default()
             },
             None => record_of(subject, timestamp_ms, content)?,
         };
         let address = Address::Subject(exchange.clone(), subject.clone());
         Some((Arc::new(Message::new(address, record, None)), self.last_principal.clone()))
+    }
+
+    /// Makes `last_principal` the publisher that a row names. Returns `None` if that is malformed.
+    fn update_last_principal(&mut self, encoded: Bytes) -> Option<()> {
+        let has_no_publisher = encoded.is_empty();
+        if has_no_publisher {
+            self.last_principal = None;
+            self.last_encoded = encoded;
+        } else if encoded != self.last_encoded {
+            self.last_principal = Some(Arc::new(Principal::decode(encoded.clone())?));
+            self.last_encoded = encoded;
+        }
+        Some(())
     }
 }

@@ -111,25 +111,22 @@ impl RetainedStore {
         subject: &Subject,
         record: &Record,
     ) -> bool {
-        // Update the memory budget first. The engine's rows hold the messages, and can have grown
-        // by much since the last periodic measurement.
-        let own_tenant = 0;
-        let index = self.engine.index_memory(own_tenant);
-        self.budget.set_long_lived(MemoryClass::State, index.rows + index.subjects);
+        self.measure_engine_memory();
         let has_memory = |bytes| bytes <= available(&self.budget, Priority::Bulk);
 
         // An empty payload clears the subject. That is always allowed if the subject has a message
         // or a write in flight. Otherwise it needs memory for a new tombstone.
-        let is_clearing = record.payload().is_empty();
-        if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {
-            return true;
-        }
-        let values = self.read();
-        let existing = values.get(exchange, subject).and_then(counted_message);
-        if is_clearing {
-            return existing.is_some() || has_memory(tombstone_memory(subject));
+        if record.payload().is_empty() {
+            if self.pending().contains_key(&subject_hash(exchange, subject)) {
+                return true;
+            }
+            let values = self.read();
+            let has_message = values.get(exchange, subject).and_then(counted_message).is_some();
+            return has_message || has_memory(tombstone_memory(subject));
         }
 
+        let values = self.read();
+        let existing = values.get(exchange, subject).and_then(counted_message);
         let subject_bytes = subject.as_bytes().len();
         let new = self.summary(record);
         let replaced_bytes = existing.map_or(0, |old| subject_bytes + old.size);
@@ -147,6 +144,15 @@ impl RetainedStore {
         // Require twice the growth, because the write needs a second copy. Without that much
         // memory, still allow replacing a message by one of about its size.
         has_memory(2 * growth) || (existing.is_some() && self.can_grow(growth))
+    }
+
+    /// Updates the memory budget with the size of the engine's rows. They hold the messages, and
+    /// can have grown by much since the last periodic measurement.
+    #[inline]
+    fn measure_engine_memory(&self) {
+        let own_tenant = 0; // Each tenant is number 0 in its own view of the engine.
+        let index = self.engine.index_memory(own_tenant);
+        self.budget.set_long_lived(MemoryClass::State, index.rows + index.subjects);
     }
 
     /// Returns `true` if an existing message can grow by `bytes` although new ones are rejected.
@@ -336,17 +342,16 @@ impl RetainedStore {
         self.read().sequence
     }
 
-    /// Returns the matching messages after subject `after` whose sequence number is at most `mark`.
-    /// The page ends at `count` messages, at `bytes` bytes, or when too many subjects were
-    /// examined.
+    /// Returns the matching messages after the subject `after`, without those that are newer than
+    /// `max_sequence`. The page ends at either limit, or when too many subjects were examined.
     pub(crate) fn page(
         &self,
         exchange: &Exchange,
         filter: &Filter,
-        mark: u64,
+        max_sequence: u64,
         after: Option<&Subject>,
-        count: usize,
-        mut bytes: usize,
+        max_messages: usize,
+        mut byte_budget: usize,
     ) -> RetainedPage {
         let values = self.read();
         let mut page = RetainedPage::default();
@@ -356,7 +361,7 @@ impl RetainedStore {
         page.more_after = index.scan(filter, after, |subject, entry| {
             // An entry without a message is a tombstone.
             let Some(summary) = entry.message else { return ControlFlow::Continue(()) };
-            if entry.sequence > mark {
+            if entry.sequence > max_sequence {
                 return ControlFlow::Continue(());
             }
 
@@ -374,8 +379,8 @@ impl RetainedStore {
                 page.messages.push(message);
             }
 
-            bytes = bytes.saturating_sub(summary.size);
-            let is_full = bytes == 0 || page.messages.len() >= count;
+            byte_budget = byte_budget.saturating_sub(summary.size);
+            let is_full = byte_budget == 0 || page.messages.len() >= max_messages;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         page

@@ -1,4 +1,7 @@
 //! The per-worker cache of computed routes.
+//!
+//! The router's epoch advances when it changes. A route is stale if a change since its own epoch
+//! concerns it. A stale route can stay cached, so each lookup of a subject checks its route.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -84,47 +87,59 @@ impl RouteCache {
         subject: &Subject,
         compute: impl FnOnce() -> Route,
     ) -> Arc<Route> {
-        self.evict_stale(router);
-        let cache =
+        self.follow_epoch(router);
+        let table =
             if exchange.is_shared() { Some(&self.shared) } else { self.named.get(exchange) };
-        let cached = cache.and_then(|cache| cache.get(subject));
-        if let Some(route) = cached.filter(|route| router.is_current(route)) {
-            return route.clone();
-        }
 
-        // A route that is still cached at this point is stale. Reuse its copy of the subject, which
-        // the table keeps as its key. A new subject is copied out of the message's buffer.
-        let key = cached.and_then(|stale| stale.subject.clone());
-        let key = key.unwrap_or_else(|| subject.detached());
-        let is_new = cached.is_none();
-        if let Some(stale) = cached {
-            self.bytes -= entry_bytes(exchange, subject, stale) + SLOT_BYTES;
-            self.len -= 1;
-        }
-        let route =
-            Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() });
+        match table.and_then(|table| table.get(subject)) {
+            Some(route) if router.is_current(route) => route.clone(),
+            Some(stale) => {
+                // Reuse the stale route's copy of the subject.
+                let key = stale.subject.clone().unwrap_or_else(|| subject.detached());
+                let stale_bytes = entry_bytes(exchange, subject, stale);
+                self.uncount_entry(stale_bytes);
 
-        // Once the cache is large, return the route uncached at a subject's first use, so that
-        // subjects that are used only once do not fill it.
-        if is_new && self.len >= ROUTES_UNFILTERED {
-            let was_used_before = self.record_use(subject);
-            if !was_used_before {
-                return route;
+                let route = self.new_route(&key, compute);
+                self.count_entry(workers, entry_bytes(exchange, subject, &route));
+                self.store(exchange, key, &route);
+                route
+            }
+            None => {
+                // The key must not point into the message's buffer.
+                let key = subject.detached();
+                let route = self.new_route(&key, compute);
+
+                // A large cache takes a subject only at its second use, so that subjects that are
+                // used only once do not fill it.
+                let is_admitted = self.len < ROUTES_UNFILTERED || self.record_use(subject);
+                if is_admitted {
+                    self.count_entry(workers, entry_bytes(exchange, subject, &route));
+                    self.store(exchange, key, &route);
+                }
+                route
             }
         }
+    }
 
-        self.reserve(workers, entry_bytes(exchange, subject, &route));
+    /// Computes a route, and gives it its subject and the current epoch.
+    #[inline]
+    fn new_route(&self, key: &Subject, compute: impl FnOnce() -> Route) -> Arc<Route> {
+        Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() })
+    }
+
+    /// Puts a route into the table of its exchange, in place of any stale one.
+    #[inline]
+    fn store(&mut self, exchange: &Exchange, key: Subject, route: &Arc<Route>) {
         // A large route holds snapshots of the router's index. Their memory is not counted, so
-        // `evict_stale` must not keep them after a change.
+        // `follow_epoch` must not keep them after a change.
         self.has_snapshots |=
             route.large.is_some() || route.chained.values().any(|chained| chained.large.is_some());
-        let cache = if exchange.is_shared() {
+        let table = if exchange.is_shared() {
             &mut self.shared
         } else {
             self.named.entry_ref(exchange).or_default()
         };
-        cache.insert(key, route.clone());
-        route
+        table.insert(key, route.clone());
     }
 
     /// Returns the route to a named queue. `find` looks up the queue id on a cache miss.
@@ -135,7 +150,7 @@ impl RouteCache {
         name: &Bytes,
         find: impl FnOnce() -> Option<QueueId>,
     ) -> Arc<Route> {
-        self.evict_stale(router);
+        self.follow_epoch(router);
         if let Some(route) = self.queues.get(name) {
             return route.clone();
         }
@@ -143,7 +158,7 @@ impl RouteCache {
         // A miss is not cached, because creating a queue does not invalidate routes.
         let Some(queue) = find() else { return Arc::default() };
         let route = Arc::new(Route { queues: vec![queue], ..Route::default() });
-        self.reserve(workers, route.memory() + heap_bytes(name.len()));
+        self.count_entry(workers, route.memory() + heap_bytes(name.len()));
         self.queues.insert(Bytes::copy_from_slice(name), route.clone());
         route
     }
@@ -162,7 +177,7 @@ impl RouteCache {
 
     /// Clears the cache after a change that concerns all routes. Other stale routes are replaced
     /// when they are looked up, and removed whenever the cache has doubled.
-    fn evict_stale(&mut self, router: &SharedRouter) {
+    fn follow_epoch(&mut self, router: &SharedRouter) {
         let epoch = router.epoch();
         if epoch != self.epoch {
             let general_epoch = router.general_epoch();
@@ -193,7 +208,7 @@ impl RouteCache {
 
     /// Accounts for a new route of `bytes` bytes, and clears the cache first if it is full. A route
     /// that exceeds the limit by itself is still cached, because it is expensive to compute.
-    fn reserve(&mut self, workers: &AtomicU16, bytes: usize) {
+    fn count_entry(&mut self, workers: &AtomicU16, bytes: usize) {
         let bytes = bytes + SLOT_BYTES;
         if self.len >= ROUTES_MAX || (self.bytes + bytes > self.charged && self.is_full(workers)) {
             self.clear();
@@ -204,6 +219,13 @@ impl RouteCache {
             self.charge(self.bytes.next_multiple_of(CHARGE_BYTES));
         }
         debug_assert!(self.bytes <= self.charged, "the account covers all cached routes");
+    }
+
+    /// Reverses [`Self::count_entry`] for a route that is about to be replaced.
+    #[inline]
+    fn uncount_entry(&mut self, bytes: usize) {
+        self.len -= 1;
+        self.bytes -= bytes + SLOT_BYTES;
     }
 
     fn is_full(&self, workers: &AtomicU16) -> bool {

@@ -31,6 +31,8 @@ pub(crate) fn resolve_header_bindings<'a>(
 /// Follows the conditional bindings that select this message, from `route` through every exchange
 /// that they reach. Returns the distinct target queues, including those of `route` itself, and the
 /// routes of the reached exchanges.
+///
+/// `route.chained` has a prepared route for each exchange that only such bindings lead to.
 fn follow_conditional_bindings(
     route: &Route,
     routing_headers: &[(Bytes, Bytes)],

@@ -153,13 +153,13 @@ impl MatchCost {
         }
         let key = self.key(entry);
         let Some(shape) = self.shapes.get_mut(&entry.shape) else { return };
-        let Some(weight) = shape.weight(key).checked_sub(entry.weight) else { return };
+        let Some(remaining_weight) = shape.weight(key).checked_sub(entry.weight) else { return };
 
         // `total` includes only the heaviest filter of each shape. Reduce it by the difference
         // between the shape's highest weight before and after the removal.
         let heaviest_before = shape.heaviest();
-        shape.set_weight(key, weight);
-        if weight == 0 && entry.weight > 0 {
+        shape.set_weight(key, remaining_weight);
+        if remaining_weight == 0 && entry.weight > 0 {
             self.filters -= 1;
         }
         self.total -= heaviest_before - shape.heaviest();

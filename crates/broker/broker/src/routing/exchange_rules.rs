@@ -1,5 +1,8 @@
 //! Decides which of an exchange's matching bindings a message follows: header conditions, alternate
 //! exchanges, and the selection of one binding (ADR 81).
+//!
+//! An exchange with weighted bindings sends each message along one of them. A share is the weight
+//! and the hash seed of such a binding, and the selector names the key by which one is chosen.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -252,7 +255,9 @@ impl ExchangeRules {
         self.options.get(exchange)?.selector.as_ref()
     }
 
-    /// Decides which of the `matching` bindings of one exchange are followed.
+    /// Sorts the `matching` bindings of one exchange into `followed`. The result must hold for
+    /// every message with this subject, so a binding that depends on the message is added as a
+    /// conditional one.
     pub(super) fn follow(
         &self,
         exchange: &Exchange,
@@ -264,7 +269,7 @@ impl ExchangeRules {
         let mut alternate = None;
         // Whether every message of this subject follows a declared binding, whatever its headers
         // are.
-        let mut is_routed = false;
+        let mut is_always_routed = false;
         let mut conditions = Vec::new();
         // The weighted bindings, of which a message follows one.
         let mut shares = Vec::new();
@@ -276,19 +281,19 @@ impl ExchangeRules {
                 conditions.push(condition);
                 followed.conditional.push(ConditionalBinding::Headers(condition.clone(), to));
             } else if let Some(share) = self.shares.get(&id) {
-                is_routed = true;
+                is_always_routed = true;
                 shares.push(*share);
                 destinations.push(to);
             } else {
                 // The implicit binding to or from the shared exchange is not a declared one, so it
                 // does not keep a message from the alternate exchange.
-                is_routed |= id != SHARING;
+                is_always_routed |= id != SHARING;
                 followed.add(to);
             }
         }
 
         // The alternate exchange gets the messages that follow no declared binding.
-        if !is_routed && let Some(to) = alternate {
+        if !is_always_routed && let Some(to) = alternate {
             if conditions.is_empty() {
                 followed.add(to);
             } else {
@@ -297,9 +302,23 @@ impl ExchangeRules {
             }
         }
 
-        if shares.is_empty() {
-            return;
+        if !shares.is_empty() {
+            self.follow_one_of(exchange, subject, shares, destinations, random, followed);
         }
+    }
+
+    /// Adds the choice among weighted bindings to `followed`. Each has a share and a destination,
+    /// at the same index.
+    #[inline]
+    fn follow_one_of(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+        shares: Vec<Share>,
+        mut destinations: Vec<BindingDestination>,
+        random: &AtomicU64,
+        followed: &mut FollowedBindings,
+    ) {
         // A selection by subject can be made now. Any other selector needs the message.
         match self.selector(exchange) {
             Some(Selector::Subject) | None => {

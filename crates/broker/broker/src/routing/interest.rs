@@ -2,6 +2,9 @@
 //!
 //! The table counts the router's entries by filter and group. It exists only while a link does, so
 //! a broker without links pays one branch for each change of the router.
+//!
+//! A link is a connection to another server, and its origin identifies that server's cluster. An
+//! isolated link is told only the local interest, and its own is not announced to other links.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -184,8 +187,8 @@ impl InterestTable {
         entry: &Contribution,
         change: EntryChange,
     ) {
-        // If the entry belongs to a link, count it for that link, and note the link's origin, which
-        // identifies the remote cluster. The origin stays `None` for a local entry.
+        // An entry of a link stands for subscribers in a remote cluster, which the link's origin
+        // identifies. A local entry has no origin.
         let mut origin = None;
         if let Some(conn) = entry.conn
             && let Some(link) = self.links.get_mut(&conn)
@@ -203,27 +206,25 @@ impl InterestTable {
             }
         }
 
-        // Links carry private (`$`) filters from the private exchange, and all others from the
-        // shared one. Ignore the rest: a leading wildcard on the private exchange, for example,
-        // only repeats a subscription on the shared one.
-        let is_carried =
-            if is_private(filter) { *exchange == self.private } else { exchange.is_shared() };
-        if is_carried {
-            for filter in filter.portable() {
-                // Ignore a local subscription that looks like a loop-detection marker, so that a
-                // client cannot make another server report a loop.
-                let is_local = origin.is_none();
-                if is_local && self.is_marker(&filter) {
-                    continue;
-                }
-                self.update_counts(
-                    (filter, entry.group.clone()),
-                    origin,
-                    entry.weight.into(),
-                    change,
-                );
-            }
+        if !self.is_carried_by_links(exchange, filter) {
+            return;
         }
+        for filter in filter.portable() {
+            // Ignore a local subscription that looks like a loop-detection marker, so that a
+            // client cannot make another server report a loop.
+            let is_local = origin.is_none();
+            if is_local && self.is_marker(&filter) {
+                continue;
+            }
+            self.update_counts((filter, entry.group.clone()), origin, entry.weight.into(), change);
+        }
+    }
+
+    /// Links carry private (`$`) filters from the private exchange, and all others from the shared
+    /// one. A leading wildcard on the private exchange, for example, is not carried, because it
+    /// only repeats a subscription on the shared one.
+    fn is_carried_by_links(&self, exchange: &Exchange, filter: &Filter) -> bool {
+        if is_private(filter) { *exchange == self.private } else { exchange.is_shared() }
     }
 
     /// Adds a weight to the counts of a key or subtracts it. The first change since the last
@@ -358,7 +359,9 @@ impl InterestTable {
         announcements
     }
 
-    /// Adds the new weight of a key to `by_link`, for each link that sees a different one now.
+    /// Adds an announcement to `by_link` for each link whose view of the interest in `key` has
+    /// changed. A link is told a weight: the count for a group, and otherwise only whether there is
+    /// any interest.
     fn announce_change(
         &self,
         key: &InterestKey,
@@ -388,13 +391,15 @@ impl InterestTable {
             return;
         }
 
-        // Any other link sees all interest except the share of its own origin.
+        // Any other link sees all interest except the share that comes from its own cluster.
         for (conn, watcher) in &self.connected {
-            let share = new.share(watcher.origin);
-            // `old.shares` has only the shares that have changed, so a missing one equals `share`.
-            let old_share = old.shares.get(&watcher.origin).copied().unwrap_or(share);
-            if weight(key, old.total - old_share) != weight(key, new.total - share) {
-                announce(conn, watcher, new.total - share);
+            let new_share = new.share(watcher.origin);
+            // `old.shares` has only the shares that have changed.
+            let old_share = old.shares.get(&watcher.origin).copied().unwrap_or(new_share);
+            let seen_before = old.total - old_share;
+            let seen_now = new.total - new_share;
+            if weight(key, seen_before) != weight(key, seen_now) {
+                announce(conn, watcher, seen_now);
             }
         }
     }

@@ -431,7 +431,7 @@ impl SubjectRouter {
         filter: &Filter,
         target: &RouteTarget,
     ) -> bool {
-        let entry = CostEntry::routed(filter, self.weight(target));
+        let cost_entry = CostEntry::routed(filter, self.weight(target));
         let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
         let memory_before = routes.memory();
         let steps_before = routes.cost.total();
@@ -439,6 +439,8 @@ impl SubjectRouter {
             return false;
         }
 
+        // Update what is derived from the entries: the groups, the demand for records of other
+        // shards, the direct routes, and the interest that leaf links announce.
         if let Some(group) = group_of(target) {
             self.round_robin.remove_member(group);
         }
@@ -450,7 +452,7 @@ impl SubjectRouter {
 
         // Account for the removal. `chained_steps` is the total routing cost of the exchanges that
         // are the destination of a binding, and `inbound` counts the bindings to each of them.
-        routes.cost.remove(entry);
+        routes.cost.remove(cost_entry);
         let freed = memory_before - routes.memory() + target.memory(filter);
         debug_assert!(freed <= self.memory, "the entry was counted when it was added");
         self.memory -= freed;
@@ -657,18 +659,12 @@ impl SubjectRouter {
         subject: &Subject,
         extra: &[&Subject],
     ) -> Route {
-        let mut builder = RouteBuilder::default();
-        // Route the audit subject only on the audit exchange. On any other it gets an empty route,
-        // so that no client can forge an audit event.
         if subject.as_bytes() == model::system_subjects::AUDIT.as_bytes() {
-            if *exchange == super::audit::audit_exchange() {
-                let no_extra_subjects = &[];
-                self.collect(exchange, subject, no_extra_subjects, &mut builder);
-            }
-            return builder.into_route(&self.round_robin, &self.random, self.slice_size);
+            return self.route_audit_subject(exchange, subject);
         }
 
         // The receivers of all exchanges that unconditional bindings reach form one route.
+        let mut builder = RouteBuilder::default();
         let mut visited = HashSet::new();
         let mut pending = vec![exchange.clone()];
         while let Some(reached) = pending.pop() {
@@ -679,23 +675,32 @@ impl SubjectRouter {
         }
         let mut route = builder.into_route(&self.round_robin, &self.random, self.slice_size);
 
-        // Find the stream that captures the message, if any.
+        // Find the stream that stores (captures) the message, if any.
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         } else if subject.is_private() {
-            // A subject that is private to a protocol is captured on that protocol's exchange.
-            route.stream = self.target_stream(exchange, subject);
-            let (lease, stores_sender) = self.captures.of(subject);
-            route.capture_lease = lease;
-            route.stores_sender = stores_sender;
+            self.capture_private(exchange, subject, &mut route);
         }
         route.bound_exchanges =
             visited.iter().filter(|other| *other != exchange).cloned().collect();
 
-        // `pending` is empty now. Reuse it for the exchanges behind conditional bindings.
+        // Whether a message reaches an exchange behind a conditional binding depends on the
+        // message, so each such exchange gets a separate route. `pending` is empty, and is reused
+        // for them.
         pending.extend(route.exchanges_by_headers());
         self.add_conditional_routes(subject, extra, pending, visited, &mut route);
         route
+    }
+
+    /// Routes the audit subject only on the audit exchange. On any other it gets an empty route, so
+    /// that no client can forge an audit event.
+    fn route_audit_subject(&self, exchange: &Exchange, subject: &Subject) -> Route {
+        let mut builder = RouteBuilder::default();
+        if *exchange == super::audit::audit_exchange() {
+            let no_extra_subjects = &[];
+            self.collect(exchange, subject, no_extra_subjects, &mut builder);
+        }
+        builder.into_route(&self.round_robin, &self.random, self.slice_size)
     }
 
     /// Gives a separate route to each exchange behind a conditional binding, such as one on
@@ -853,18 +858,19 @@ impl SubjectRouter {
 
         // For the `extra` subjects, collect only bindings. Skip those to the shared exchange, which
         // would otherwise get the message under a subject that its binding excludes.
-        let mut add_extra = |target: &RouteTarget| {
+        let mut add_binding = |target: &RouteTarget| {
             if !bound_exchange(target).is_some_and(Exchange::is_shared) {
                 bindings.extend(binding_of(target));
             }
         };
-        for other in extra {
-            self.matching_filters(exchange, other, |items| match items {
-                Items::Few(targets) => targets.iter().for_each(&mut add_extra),
-                Items::Many(set) => other_entries(set).for_each(&mut add_extra),
+        for extra_subject in extra {
+            self.matching_filters(exchange, extra_subject, |items| match items {
+                Items::Few(targets) => targets.iter().for_each(&mut add_binding),
+                Items::Many(set) => other_entries(set).for_each(&mut add_binding),
             });
         }
 
+        // The exchange's rules, such as header conditions, decide which bindings are followed.
         self.rules.follow(exchange, subject, bindings, &self.random, &mut builder.bindings);
         take(&mut builder.bindings.exchanges)
     }
@@ -879,6 +885,15 @@ impl SubjectRouter {
         route.capture_lease = lease.or_else(|| self.leases.get(subject).cloned());
         route.stores_sender = stores_sender;
         route.is_birth = is_birth(subject.as_bytes());
+    }
+
+    /// Like [`Self::capture`], for a subject that is private to the protocol of `exchange`.
+    #[inline]
+    fn capture_private(&self, exchange: &Exchange, subject: &Subject, route: &mut Route) {
+        route.stream = self.target_stream(exchange, subject);
+        let (lease, stores_sender) = self.captures.of(subject);
+        route.capture_lease = lease;
+        route.stores_sender = stores_sender;
     }
 
     /// Returns the stream that captures a subject on an exchange.
@@ -952,6 +967,12 @@ pub(crate) fn count_receivers(route: &Route, chained_routes: &[Arc<Route>], queu
     let all =
         route.receivers() + chained_routes.iter().map(|r| r.receivers()).sum::<usize>() + queues;
     u32::try_from(all).unwrap_or(u32::MAX)
+}
+
+/// Returns the number of receivers other than queues on all routes of a message.
+#[inline(always)]
+pub(crate) fn count_subscribers(route: &Route, chained_routes: &[Arc<Route>]) -> u32 {
+    count_receivers(route, chained_routes, 0)
 }
 
 #[cfg(test)]

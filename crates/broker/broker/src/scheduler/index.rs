@@ -113,15 +113,17 @@ impl DueIndex {
         reserved_logs::read(engine, DELAYED, offsets)
     }
 
-    /// Indexes the records that were appended since the last call. A run, which is a range of
-    /// records already sorted by due time, gets one slot. Every other record gets its own.
+    /// Indexes the records from `self.end`, where the last call stopped, to the end of the log. A
+    /// run, which is a range of records already sorted by due time, gets one slot. Every other
+    /// record gets its own.
     fn scan(&mut self, engine: &dyn Engine, buffer_bytes: usize) -> Result<(), ReadError> {
-        let end = engine.bounds(DELAYED).map_or(0, |bounds| bounds.end);
-        while self.end < end {
-            let records = self.read(engine, self.end..end)?;
+        let log_end = engine.bounds(DELAYED).map_or(0, |bounds| bounds.end);
+        while self.end < log_end {
+            let records = self.read(engine, self.end..log_end)?;
             if records.is_empty() {
-                // No readable record remains, so this ends the loop.
-                self.end = end;
+                // No readable record remains.
+                self.end = log_end;
+                break;
             }
 
             for record in records {
@@ -156,9 +158,9 @@ impl DueIndex {
         buffer_bytes: usize,
     ) -> Result<Vec<LogEntry>, ReadError> {
         let mut due = Vec::new();
-        let mut unread = Vec::new();
+        let mut due_offsets_to_read = Vec::new();
         let mut due_bytes = 0;
-        while due.len() + unread.len() < ROUND_MESSAGES
+        while due.len() + due_offsets_to_read.len() < ROUND_MESSAGES
             && due_bytes < buffer_bytes
             && let Some(first) = self.slots.first_entry()
             && first.key().at_ms <= clock_ms
@@ -167,7 +169,7 @@ impl DueIndex {
                 Slot::Unsorted { offset, bytes } => {
                     self.unsorted_bytes -= bytes;
                     due_bytes += bytes;
-                    unread.push(offset);
+                    due_offsets_to_read.push(offset);
                 }
                 Slot::Loaded(entry) => {
                     self.loaded_bytes -= entry.value.len();
@@ -183,7 +185,7 @@ impl DueIndex {
             }
         }
 
-        due.append(&mut read_entries(engine, unread)?);
+        due.append(&mut read_entries(engine, due_offsets_to_read)?);
         due.sort_unstable_by_key(|entry| entry.key);
         Ok(due)
     }

@@ -101,7 +101,7 @@ impl DelayedMessage {
     /// Returns `None` if they are malformed. It reverses [`Self::write_fields`].
     pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
         let at_ms = row.number().ok()?.cast_signed();
-        let [retain, is_delayed, is_to_queue] = row.flags().ok()?;
+        let [retain, is_not_will, is_to_queue] = row.flags().ok()?;
 
         let name = row.bytes().ok()?;
         let subject = row.bytes().ok()?;
@@ -127,6 +127,8 @@ impl DelayedMessage {
         };
 
         let publish = Publish::new(to, record);
-        Some(Self { publish, principal, at_ms, due_unix_ms: at_ms, is_will: !is_delayed })
+        // These fields lack the wall-clock time. `decode` replaces this estimate if the row has it.
+        let due_unix_ms = at_ms;
+        Some(Self { publish, principal, at_ms, due_unix_ms, is_will: !is_not_will })
     }
 }

@@ -12,6 +12,10 @@
 //! The session can change while the lock is released, so its cursor is checked again afterwards.
 //! Records below the cursor were delivered or dropped meanwhile. If the cursor has moved back, the
 //! log is read again.
+//!
+//! The owner of a session is its connection. The session has credit while its receive window has
+//! room. A commit is handled once the broker has processed its event. The `returned` offsets of a
+//! cursor await redelivery, and a cursor is sparse if its last read found few matches.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,20 +96,21 @@ impl CatchUpRead {
     ) -> Result<CatchUpBatch, ReadError> {
         let log = self.log;
         let from = self.from;
-        let read = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
-        let Some(search) = &self.search else { return read(from..u64::MAX, self.max_bytes) };
+        let read_range = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
+        let read_onward = |start: u64, max_bytes| read_range(start..u64::MAX, max_bytes);
+        let Some(search) = &self.search else { return read_onward(from, self.max_bytes) };
 
         let mut scanned = 0;
         let batch = match search.find(engine, log, from, &mut scanned)? {
             // The match is near, so read on beyond it: further ones probably follow soon.
             IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => {
-                read(start..u64::MAX, PROBE_BYTES)
+                read_onward(start, PROBE_BYTES)
             }
             // The match is far away, so matches are rare. Read only a few records there.
-            IndexAnswer::Start(start) => read(start..start + NEAR_OFFSETS, MESSAGE_BYTES),
+            IndexAnswer::Start(start) => read_range(start..start + NEAR_OFFSETS, MESSAGE_BYTES),
             // The index lacks these offsets, so this read extends it for all sessions.
             IndexAnswer::Missing(offsets) => {
-                let batch = read(offsets.start..u64::MAX, READ_BYTES)?;
+                let batch = read_onward(offsets.start, READ_BYTES)?;
                 if search.has_room() {
                     let covered = offsets.start..offsets.end.min(batch.next);
                     search.index.add(router, log, covered, &batch.messages);
@@ -185,9 +190,11 @@ impl RecordSearch {
             return Ok(None);
         }
 
-        let mut start = offsets.end;
+        let mut first_match = offsets.end;
         for filter in &self.filters {
             let needs_scan = !is_lookup(engine, log, filter, from)?;
+            // The engine must scan for some filters. Once such scans have cost more than extending
+            // the backlog index would, prefer that index, which all sessions share.
             if needs_scan && self.index.is_worthwhile(log, &offsets) && self.has_room() {
                 return Ok(None);
             }
@@ -196,11 +203,11 @@ impl RecordSearch {
                 self.index.count_scan(log, next_match - from);
                 *scanned += next_match - from;
             }
-            start = start.min(next_match);
+            first_match = first_match.min(next_match);
         }
 
         // Check again, because records may have expired during the search.
-        Ok(is_indexed().then_some(start))
+        Ok(is_indexed().then_some(first_match))
     }
 }
 
@@ -293,11 +300,7 @@ impl Sessions {
             return None;
         }
 
-        // Take the next lagging log from the round-robin position on, and wrap around at the end.
-        let next_lagging = |first: u32| {
-            session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
-        };
-        let (log, cursor) = next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
+        let (log, cursor) = next_lagging_cursor(session)?;
         if let Some(budget) = self.read_budgets.get_mut(&owner.worker)
             && budget.is_spent()
         {
@@ -308,9 +311,7 @@ impl Sessions {
             return None;
         }
 
-        let log = *log;
         let from = cursor.next;
-        // Do not skip a pending redelivery, even if it matches no current subscription.
         let first_redelivery = cursor.returned.range(from..).next().copied();
         let free_window = (session.window - session.outstanding) as usize;
         // If the last read found few matches, search by the session's filters to skip ahead.
@@ -321,20 +322,16 @@ impl Sessions {
         };
         session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
 
-        // The search skips at most to `upto`. It must not pass records whose commit events the
-        // broker has yet to handle, because a subscription that is created during the read applies
-        // to them.
-        let upto = commits.handled(cx.engine(), log).min(first_redelivery.unwrap_or(u64::MAX));
+        let upto = search_end(cx, commits, log, first_redelivery);
         let inverse_transform = InverseTransform::of(catalog, log);
-        // Give the backlog index no room to grow until the first commit of the log is handled.
-        // Until then, a later subscription can start below `upto`, and would lack its entries.
-        let index_bytes_max = if upto <= commits.end(log) { INDEX_BYTES_MAX } else { 0 };
         let search = filters.map(|filters| RecordSearch {
+            // If the stream transforms subjects, a session can match a record's published subject.
+            // The engine cannot search for that, because it indexes only the stored one.
             can_ask_engine: filters.len() <= SEARCH_FILTERS_MAX && inverse_transform.is_none(),
             filters,
             upto,
             index: self.backlog_index.clone(),
-            index_bytes_max: cx.budget().share(INDEX_SHARE, index_bytes_max),
+            index_bytes_max: index_bytes_max(cx, commits, log, upto),
         });
         Some(CatchUpRead { session: id, owner, log, from, max_bytes, search, inverse_transform })
     }
@@ -389,12 +386,13 @@ impl Sessions {
             return true;
         }
 
-        // Cut the batch at the first held message, which is one whose live delivery is unfinished.
-        // Also cut it at the first unhandled commit, whose records can follow such a message.
-        let handled = commits.handled(cx.engine(), plan.log);
-        let end = handled.min(commits.first_held(plan.log));
-        batch.messages.retain(|(offset, _)| *offset < end);
-        batch.next = batch.next.min(end);
+        // The catch-up must not overtake live deliveries. So cut the batch at the first message
+        // whose live delivery is unfinished (a held message), and at the first record whose commit
+        // event the broker has yet to handle.
+        let handled_end = commits.handled(cx.engine(), plan.log);
+        let deliverable_end = handled_end.min(commits.first_held(plan.log));
+        batch.messages.retain(|(offset, _)| *offset < deliverable_end);
+        batch.next = batch.next.min(deliverable_end);
         let id = plan.session;
         let owner = plan.owner;
         let log = plan.log;
@@ -403,21 +401,60 @@ impl Sessions {
         let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
         // Switch to live delivery if the cursor has passed all handled commits. No record is
         // missed, because the lock is held: every later commit sees the flag.
-        cursor.caught_up = is_batch_delivered && handled <= cursor.next;
+        cursor.caught_up = is_batch_delivered && handled_end <= cursor.next;
         // Send the transient messages that waited behind the delivered records.
         release_waiting(cx, cursor, owner, cursor.first_undelivered());
-        let has_reached_held_message = (end..handled).contains(&cursor.next);
-        if is_batch_delivered && has_reached_held_message {
+        if !is_batch_delivered {
+            // The window is full.
+            return false;
+        }
+
+        let has_reached_held_message = (deliverable_end..handled_end).contains(&cursor.next);
+        if has_reached_held_message {
             // Suspend the catch-up until the delivery of the held message has finished.
             self.parked.insert(id);
         }
-        is_batch_delivered && cursor.next < end
+        cursor.next < deliverable_end
     }
 
     /// Takes the sessions that have read up to an unfinished broadcast.
     pub(crate) fn take_parked(&mut self) -> impl Iterator<Item = SessionId> + use<> {
         std::mem::take(&mut self.parked).into_iter()
     }
+}
+
+/// Returns the first lagging cursor from the round-robin position on, wrapping around at the end.
+#[inline]
+fn next_lagging_cursor(session: &Session) -> Option<(LogId, &SessionCursor)> {
+    let next_lagging = |first: u32| {
+        session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
+    };
+    let (log, cursor) = next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
+    Some((*log, cursor))
+}
+
+/// Returns the offset up to which a search by the session's current filters can skip records.
+#[inline]
+fn search_end(
+    cx: &impl Context,
+    commits: &CommitOffsets,
+    log: LogId,
+    first_redelivery: Option<u64>,
+) -> u64 {
+    // A subscription that is created during the read applies to the records whose commits are not
+    // handled yet. The search lacks its filter, so it must stop before them.
+    let handled_end = commits.handled(cx.engine(), log);
+    // It must also stop at a pending redelivery, which may match no current subscription.
+    handled_end.min(first_redelivery.unwrap_or(u64::MAX))
+}
+
+/// Returns the size to which a search that ends at `upto` can let the backlog index grow.
+#[inline]
+fn index_bytes_max(cx: &impl Context, commits: &CommitOffsets, log: LogId, upto: u64) -> usize {
+    // Before the first commit of the log is handled, a later subscription can still start below
+    // `upto`. The backlog index would lack its entries, so it must not grow yet.
+    let can_grow = upto <= commits.end(log);
+    cx.budget().share(INDEX_SHARE, if can_grow { INDEX_BYTES_MAX } else { 0 })
 }
 
 /// Delivers the messages from the cursor's position on. Returns `false` if the window filled first.
@@ -431,6 +468,7 @@ fn deliver_batch(
 ) -> bool {
     let owner = plan.owner;
     let log = plan.log;
+    // The share of matching records decides whether the next read searches ahead (`is_sparse`).
     let mut matches = 0;
     for (offset, mut message) in batch.messages {
         let Some(cursor) = session.cursors.get(&log) else {
@@ -441,20 +479,21 @@ fn deliver_batch(
             continue;
         }
 
-        // A transformed record is delivered as it was published, if the session subscribes to that.
+        // A stream can store a record under a transformed subject. If the session subscribes to the
+        // original subject, deliver the record as it was published.
         if plan.inverse_transform.is_some()
             && let Some(published) = as_published(&message)
             && matching_subscriptions(router, session, &plan, offset, &published).is_some()
         {
             message = published;
         }
-        let numbers =
+        let subscriptions =
             select_subscriptions(cx, authorizer, router, session, cursor, &plan, offset, &message);
 
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
         // Move past a record that the session does not get. That needs no room in the window.
-        let Some(numbers) = numbers else {
+        let Some(subscriptions) = subscriptions else {
             cursor.next = offset + 1;
             cursor.returned.remove(&offset);
             continue;
@@ -465,7 +504,7 @@ fn deliver_batch(
             return false;
         }
         cursor.next = offset + 1;
-        deliver_record(cx, session, owner, log, offset, message, numbers);
+        deliver_record(cx, session, owner, log, offset, message, subscriptions);
     }
 
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");

@@ -82,8 +82,8 @@ impl Sessions {
     ) {
         let claims = &mut self.claims;
         let grace = Duration::from_millis(CLAIM_GRACE_MS);
-        // Forget the delayed attaches one grace period after takeovers became possible, because all
-        // of them were due long before.
+        // After a failover, the attaches that would take a session over are delayed until
+        // `takeovers_from`. One grace period later, all of them have run and can be forgotten.
         if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
             claims.delayed.clear();
         }
@@ -178,21 +178,23 @@ impl Sessions {
         if is_intact { Ok(()) } else { Err(RequestError::NotFound) }
     }
 
-    /// Gives a session the claim of its new connection, which ends that of any earlier one. `number`
-    /// is the number for a new claim, or `None` if none can be stored. Returns the stored number.
+    /// Replaces a session's claim with the one that its new connection requests, if any. Returns
+    /// the number with which that connection can continue the session after a failover.
+    ///
+    /// `new_number` is used for a new claim. It is `None` if no claim can be stored now.
     pub(crate) fn claim(
         &mut self,
         cx: &impl Context,
         id: SessionId,
         claim: Option<SessionClaim>,
-        number: Option<u64>,
+        new_number: Option<u64>,
         ops: &mut Vec<Op>,
     ) -> Option<u64> {
         let session = self.map.get_mut(&id)?;
         let was_claimed = self.claims.by_name.remove(&session.name).is_some();
 
-        let (state, number) = match (claim, number) {
-            // The row of a replayed claim is already stored.
+        let (state, number) = match (claim, new_number) {
+            // The connection has returned after a failover, and its row is still stored.
             (Some(SessionClaim::Replay(number)), _) => (ClaimState::Replayed, Some(number)),
             (Some(SessionClaim::New), Some(number)) if session.name.len() <= NAME_BYTES_MAX => {
                 ops.push(put_op(&session.name, Bytes::copy_from_slice(&number.to_be_bytes())));

@@ -1,4 +1,8 @@
 //! Delivers messages to sessions as they commit, and settles these deliveries.
+//!
+//! The owner of a session is its connection, and the session has credit while its receive window
+//! has room. A cursor that has caught up gets records as they commit. Any other lags, and reads
+//! them from the log. No Local is the MQTT option that excludes a session's own messages.
 
 use std::sync::Arc;
 
@@ -25,8 +29,7 @@ impl Sessions {
     /// Delivers a message to the durable sessions of its route, and returns the number of sessions.
     ///
     /// A stored persistent message is delivered once, through the session's cursor. Other messages
-    /// reach only connected sessions. `from` is the session that published the message, whose
-    /// connection may have closed since.
+    /// reach only connected sessions. The connection of `publisher_session` may have closed since.
     pub(crate) fn deliver(
         &mut self,
         cx: &mut impl EventContext<SessionEvent>,
@@ -34,73 +37,112 @@ impl Sessions {
         message: &Arc<Message>,
         route: &Route,
         position: LogPosition,
-        from: Option<SessionId>,
+        publisher_session: Option<SessionId>,
     ) -> u32 {
-        let LogPosition { log, offset, is_stored } = position;
-        let uses_cursor = message.record.is_persistent() && is_stored;
-        // Skip the offline sessions for which such a message is known to change nothing. The loop
-        // adds each one that it finds, so that later messages do not look it up again.
-        let skipped = self.offline.skip_set(uses_cursor.then_some(log));
+        if message.record.is_persistent() && position.is_stored {
+            self.deliver_by_cursor(cx, connections, message, route, position, publisher_session);
+        } else {
+            self.deliver_to_connected(cx, message, route, position, publisher_session);
+        }
+        u32::try_from(route.sessions.len()).unwrap_or(u32::MAX)
+    }
 
-        for (id, numbers) in &route.sessions {
+    /// Sends a message that needs no acknowledgement to each connected session, behind its backlog.
+    #[inline]
+    fn deliver_to_connected(
+        &mut self,
+        cx: &mut impl EventContext<SessionEvent>,
+        message: &Arc<Message>,
+        route: &Route,
+        position: LogPosition,
+        publisher_session: Option<SessionId>,
+    ) {
+        // Offline sessions are remembered, so that later messages do not look them up.
+        let known_offline = self.offline.skip_set(None);
+
+        for (id, subscriptions) in &route.sessions {
+            if known_offline.contains(id.0) && publisher_session != Some(*id) {
+                continue;
+            }
+            // The session can have ended since the route was computed.
+            let Some(session) = self.map.get_mut(id) else { continue };
+            if session.owner.is_none() {
+                known_offline.insert(id.0);
+                continue;
+            }
+
+            // A new connection gets nothing until its attach is confirmed.
+            let Some(owner) = session.attached_owner() else { continue };
+            let is_publisher =
+                publisher_session == Some(*id) || session.is_owned_by(message.publisher);
+            if let Some(subscriptions) = session.without_no_local(subscriptions, is_publisher) {
+                cx.counters().add_deliveries(message, 1);
+                let delivery = Delivery::live(message.clone(), subscriptions);
+                session.deliver_behind(cx, &self.waiting_bytes, owner, position, delivery);
+            }
+        }
+    }
+
+    /// Passes a stored record to each session's cursor, which is its position in the log. A session
+    /// that cannot take the record now buffers it, or reads it from the log later (a catch-up).
+    #[inline]
+    fn deliver_by_cursor(
+        &mut self,
+        cx: &mut impl EventContext<SessionEvent>,
+        connections: &ConnectionStates,
+        message: &Arc<Message>,
+        route: &Route,
+        LogPosition { log, offset, .. }: LogPosition,
+        publisher_session: Option<SessionId>,
+    ) {
+        // An offline session needs no work once its cursor lags. Such sessions are remembered, so
+        // that later messages do not look them up.
+        let known_offline = self.offline.skip_set(Some(log));
+
+        for (id, subscriptions) in &route.sessions {
             // The publisher's session is always visited, because No Local can apply to it.
-            if skipped.contains(id.0) && from != Some(*id) {
+            if known_offline.contains(id.0) && publisher_session != Some(*id) {
                 continue;
             }
             // The session can have ended since the route was computed.
             let Some(session) = self.map.get_mut(id) else { continue };
             let is_offline = session.owner.is_none();
-            let is_publisher = from == Some(*id) || session.is_owned_by(message.publisher);
-            // `numbers` becomes `None` if No Local excludes all matching subscriptions. `owner` is
-            // `None` for an offline session, and also until a new connection is confirmed.
-            let numbers = session.without_no_local(numbers, is_publisher);
+            let is_publisher =
+                publisher_session == Some(*id) || session.is_owned_by(message.publisher);
+            // This is `None` if No Local excludes all matching subscriptions.
+            let subscriptions = session.without_no_local(subscriptions, is_publisher);
+            // This is `None` for an offline session, and also until a new connection is confirmed.
             let owner = session.attached_owner();
-
-            // Without the cursor, only an attached session gets the message, behind its backlog.
-            if !uses_cursor {
-                if let (Some(owner), Some(numbers)) = (owner, numbers) {
-                    cx.counters().add_deliveries(message, 1);
-                    let delivery = Delivery::live(message.clone(), numbers);
-                    session.deliver_behind(cx, &self.waiting_bytes, owner, position, delivery);
-                }
-                if is_offline {
-                    skipped.insert(id.0);
-                }
-                continue;
-            }
 
             let has_credit = session.has_credit();
             let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(offset));
-            let is_excluded = numbers.is_none();
+            let is_excluded = subscriptions.is_none();
             if is_excluded {
                 // No Local excludes the record. Acknowledge it now, because a later read of the log
-                // could not tell who published it. The cursor is moved further below.
+                // could not tell who published it.
                 cursor.settle(offset);
                 self.dirty.insert(*id);
             }
-            if !cursor.caught_up {
-                // The session will read the record from the log.
-                if is_offline {
-                    skipped.insert(id.0);
-                }
-                continue;
-            }
-            let is_already_passed = offset < cursor.next;
-            if is_already_passed {
-                continue;
-            }
 
-            // The cursor has caught up, so this record is its next one.
-            self.dirty.insert(*id);
+            let is_next_record = cursor.caught_up && offset >= cursor.next;
+            if is_next_record {
+                self.dirty.insert(*id);
+            }
             let Some(owner) = owner else {
                 // No connection can take the record, so the session must read it from the log.
-                cursor.start_catch_up(offset);
-                if is_offline {
-                    skipped.insert(id.0);
+                if is_next_record {
+                    cursor.start_catch_up(offset);
+                }
+                if is_offline && !cursor.caught_up {
+                    known_offline.insert(id.0);
                 }
                 continue;
             };
-            let Some(numbers) = numbers else {
+            if !is_next_record {
+                // The cursor has passed the record, or will read it from the log.
+                continue;
+            }
+            let Some(subscriptions) = subscriptions else {
                 // Move past the record that No Local excludes.
                 cursor.next = offset + 1;
                 continue;
@@ -117,10 +159,10 @@ impl Sessions {
                 cursor.next = offset + 1;
                 cursor.inflight.insert(offset);
                 session.outstanding += 1;
-                cx.sink().deliver(owner, tagged_delivery(message, numbers, log, offset));
+                cx.sink().deliver(owner, tagged_delivery(message, subscriptions, log, offset));
                 cx.counters().add_deliveries(message, 1);
             } else {
-                buffer_or_catch_up(cursor, offset, message, numbers);
+                buffer_or_catch_up(cursor, offset, message, subscriptions);
             }
 
             if !is_on_this_worker {
@@ -132,7 +174,6 @@ impl Sessions {
                 }
             }
         }
-        u32::try_from(route.sessions.len()).unwrap_or(u32::MAX)
     }
 
     /// Makes the sessions of a route read a stored record from the log, if a transaction has kept
@@ -190,6 +231,7 @@ impl Sessions {
             // not.
             let was_in_flight = cursor.inflight.remove(&tag.offset);
             if was_in_flight {
+                debug_assert!(session.outstanding > 0, "every delivery in flight is counted");
                 session.outstanding = session.outstanding.saturating_sub(1);
             } else if outcome != Settlement::RequeueUndelivered {
                 are_all_known &= settle_earlier_delivery(cursor, tag.offset, outcome);

@@ -120,9 +120,9 @@ impl Sessions {
         let (epoch, handover) = *previous;
         self.memory.adjust(handover.memory(), 0);
 
-        // Drop the handover unless the new connection may receive all its messages, because the
-        // protocol sends them without a further check. Their earlier authorization is not enough:
-        // the policy can have changed since `epoch`, and this token can have fewer permissions.
+        // The protocol sends these messages without a further check, but they were authorized for
+        // the previous connection, under the policy version `epoch`. A restricted connection gets
+        // the handover only if that policy still applies and lets it receive all of them.
         let is_permitted = || {
             let mut subjects = handover.messages().iter().filter_map(|message| message.subject());
             epoch == authorizer.epoch()
@@ -135,9 +135,10 @@ impl Sessions {
     }
 
     /// Removes the owner of a session and rewinds its cursors to the unacknowledged records.
+    /// Returns `false` if `conn` is not the owner.
     ///
-    /// `handover` is paired with the current policy epoch. Returns `false` if `conn` is not the
-    /// owner.
+    /// `handover` is the protocol state that the connection leaves for the next one, together with
+    /// the current version (epoch) of the access policy.
     pub(crate) fn detach(
         &mut self,
         commits: &CommitOffsets,
@@ -164,6 +165,7 @@ impl Sessions {
         if let Some(expiry) = expiry {
             session.expiry = expiry;
         }
+        // A session that an administrator has deleted ends together with its connection.
         if session.deleted {
             session.expiry = Expiry::After(0);
         }
@@ -221,9 +223,10 @@ impl Sessions {
                 continue;
             }
 
-            if session.expires_ms().unwrap_or(i64::MAX) > latest_ms {
-                // Change a claimed session only in memory. Its client can still be connected after
-                // a failover, so its timers are stored only when the claim expires.
+            let outlasts_limit = session.expires_ms().unwrap_or(i64::MAX) > latest_ms;
+            if outlasts_limit {
+                // After a failover, a claim reserves the session for a client that can still be
+                // connected. Its timers are stored only when the claim expires.
                 if self.claims.contains(&session.name) {
                     session.start_expiry(clock_ms, max_ms);
                 } else {
@@ -233,6 +236,7 @@ impl Sessions {
                     deadlines.extend(session.deadlines(id));
                 }
             }
+            // `get_mut` has unpacked the offline session, so restore its compact form.
             self.map.pack(id);
         }
 

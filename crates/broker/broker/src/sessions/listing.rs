@@ -148,28 +148,29 @@ impl Session {
         }
     }
 
-    /// Adds `gaps`, the ascending unread ranges of a log, to `unread`, each with the filters that
-    /// apply to it. A range is divided where a subscription begins to apply.
+    /// Adds the ascending `unread_offsets` of a log to `unread`, each range with the filters that
+    /// apply to it. A subscription applies only from the offset at which it was made, so ranges are
+    /// divided at those offsets.
     fn add_unread(
         &self,
         log: LogId,
         LogState { end, has_transform }: LogState,
-        gaps: &[Range<u64>],
+        unread_offsets: &[Range<u64>],
         unread: &mut Vec<UnreadRange>,
     ) {
-        // Without a gap, the session has read the whole log.
-        let Some(first) = gaps.first() else { return };
+        // The session can have read the whole log.
+        let Some(first_range) = unread_offsets.first() else { return };
 
         let starts =
             self.subscriptions.values().filter_map(|subscription| subscription.start_in(log));
-        let inner_starts = starts.filter(|start| (first.start..end).contains(start));
-        let mut boundaries: Vec<u64> = inner_starts.chain([first.start, end]).collect();
+        let inner_starts = starts.filter(|start| (first_range.start..end).contains(start));
+        let mut boundaries: Vec<u64> = inner_starts.chain([first_range.start, end]).collect();
         boundaries.sort_unstable();
         boundaries.dedup();
         // With too many parts, use a single one, as if all subscriptions applied from its start.
         let is_estimate = boundaries.len() > PARTS_MAX + 1;
         if is_estimate {
-            boundaries = vec![first.start, end];
+            boundaries = vec![first_range.start, end];
         }
 
         for part in boundaries.windows(2).map(|pair| pair[0]..pair[1]) {
@@ -183,7 +184,9 @@ impl Session {
                 continue;
             }
 
-            let overlaps = gaps.iter().map(|gap| gap.start.max(part.start)..gap.end.min(part.end));
+            let overlaps = unread_offsets
+                .iter()
+                .map(|range| range.start.max(part.start)..range.end.min(part.end));
             for offsets in overlaps.filter(|offsets| !offsets.is_empty()) {
                 let filters = filters.clone();
                 unread.push(UnreadRange { log, offsets, filters, has_transform, is_estimate });

@@ -44,6 +44,8 @@ struct Sweep {
 impl SessionMemory {
     /// Records that the attachments of a session changed from `before` to `after` bytes.
     pub(super) fn adjust(&mut self, before: usize, after: usize) {
+        // The total is only an estimate: a sweep replaces it by measurements that were taken over
+        // several steps, so it can lack some of `before`.
         self.attachments = (self.attachments + after).saturating_sub(before);
     }
 }
@@ -106,8 +108,9 @@ impl Sessions {
         let begin = || Sweep { attachments_before: memory.attachments, ..Sweep::default() };
         let mut sweep = memory.sweep.take().unwrap_or_else(begin);
 
+        // The map of sessions is divided into shards, and each call visits some of them completely.
         let mut visited = 0;
-        let mut offline = Vec::new();
+        let mut to_pack = Vec::new();
         while visited < SWEEP_SESSIONS
             && let Some(shard) = self.map.slots().shard(sweep.next_shard)
         {
@@ -120,14 +123,14 @@ impl Sessions {
                 let is_offline = slot.owner().is_none();
                 if is_offline {
                     if !slot.is_packed() {
-                        offline.push(*id);
+                        to_pack.push(*id);
                     }
                 } else if summary.has_cursors {
                     self.dirty.insert(*id);
                 }
             }
         }
-        for id in offline {
+        for id in to_pack {
             self.map.pack(id);
         }
 

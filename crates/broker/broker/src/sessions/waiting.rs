@@ -57,6 +57,7 @@ impl Sessions {
     /// Records the response to a [`SessionEvent::Flush`].
     pub(crate) fn on_worker_flushed(&mut self, id: SessionId, log: LogId) {
         if let Some(cursor) = self.get_mut(id).and_then(|session| session.cursors.get_mut(&log)) {
+            // The count is already 0 if the cursor was removed and created again since the request.
             cursor.flushing = cursor.flushing.saturating_sub(1);
         }
     }

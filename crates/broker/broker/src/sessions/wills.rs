@@ -5,6 +5,9 @@
 //!                |                                        |
 //!                '--> discarded by the client             '--> cancelled by an attach in time
 //! ```
+//!
+//! After a failover, a claim reserves a session for its last connection (ADR 88). The timers and
+//! the delayed will of a claimed session are stored only when the claim expires.
 
 use std::num::NonZero;
 
@@ -138,7 +141,8 @@ impl Sessions {
                 return false;
             };
 
-            // A will keeps its requested delay only until the end of its connection schedules it.
+            // When a connection ends, the delay of its will is replaced by a due time. A will that
+            // still has its delay therefore belongs to a client that was connected.
             let was_connected = will.delay_ms().is_some();
             let connected_name = was_connected.then_some(name);
             let Some(owner) = self.find_or_create_session(id, session, connected_name) else {
@@ -198,9 +202,7 @@ impl Sessions {
 
         let engine = cx.engine();
         let session = self.map.get_mut(&id)?;
-        // A claim reserves the session for its last connection after a failover (ADR 88).
         let is_claimed = self.claims.contains(&session.name);
-        let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
 
         let Some(requested_delay_ms) = will.delay_ms() else {
             // The connection had already ended, so the will keeps its schedule.
@@ -208,6 +210,9 @@ impl Sessions {
             return None;
         };
 
+        // The client was connected when the broker stopped. Start the will's delay now, but give
+        // the client at least the grace period to reconnect.
+        let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
         let delay_ms = session.cap_will_delay(requested_delay_ms);
         let timer_ms = delay_ms.max(grace_ms);
         will.schedule(engine.clock_ms(), cx.now().unix_ms, delay_ms, timer_ms);
@@ -219,10 +224,9 @@ impl Sessions {
         // A session that is not durable lasts only until its will is published.
         if !session.expiry.is_durable() {
             session.expires_ms = NonZero::new(will.will.at_ms);
-            let end = if is_claimed { None } else { session.expires_ms() };
-            // Note the timer as missing unless it is stored. A claimed session gets its timers only
-            // when the claim expires.
-            deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end);
+            let end_timer_ms = if is_claimed { None } else { session.expires_ms() };
+            // This notes the timer as missing unless it is stored.
+            deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end_timer_ms);
         }
 
         self.attach_restored_will(cx, deadlines, id, will, is_claimed);

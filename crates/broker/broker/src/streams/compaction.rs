@@ -242,6 +242,8 @@ impl Compactor {
             // map, and skips the prefix of the predecessor log that is known to have none.
             None => (CompactionStage::CleanOlder, due.state.skippable_end),
         };
+
+        // A stream that has taken over the subject of a view has older records in that view's log.
         let older = stream.predecessor.zip(stream.single_subject()).map(|(older, subject)| {
             OlderRecords { log: LogId(older.log), end: older.end_offset, subject }
         });
@@ -310,8 +312,8 @@ impl Compactor {
         let tombstones_upto =
             state.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
 
-        // Skip the check if the last one asked for more records, and neither the end of the log nor
-        // its settings have changed since.
+        // If the last check found too few dirty records, it has saved the log's end and settings.
+        // Another check is pointless until one of them changes.
         let idle_state = (bounds.end, compaction);
         if *last_idle_state != Some(idle_state) {
             match check_dirty_range(cx, stream, log, &bounds, cleaned, spared_ms) {
@@ -481,7 +483,9 @@ pub(crate) struct CompactionRun {
 
 impl CompactionRun {
     /// Reads and examines the next records. A step that fails can be repeated.
-    /// The stages run in the order `BuildOffsetMap`, `CleanOlder`, `Clean`.
+    ///
+    /// A run has three stages: `BuildOffsetMap` maps the keys, `CleanOlder` cleans the predecessor
+    /// log, which stored the subjects before the stream existed, and `Clean` cleans its own log.
     pub(crate) fn step(
         &mut self,
         engine: &dyn Engine,
@@ -504,10 +508,14 @@ impl CompactionRun {
             self.deleted.extend(deleted);
         }
 
+        let mut done = false;
         let is_stage_complete = self.next_offset >= self.upper;
-        let done = is_stage_complete && self.stage == CompactionStage::Clean;
-        if is_stage_complete && self.stage == CompactionStage::BuildOffsetMap {
-            self.begin_clean_older();
+        if is_stage_complete {
+            if self.stage == CompactionStage::BuildOffsetMap {
+                self.begin_clean_older();
+            } else {
+                done = true;
+            }
         }
 
         // Collect the deletions of several steps for one write.
@@ -516,7 +524,9 @@ impl CompactionRun {
         Ok(StepResult { log: self.log, deleted, done })
     }
 
-    /// Examines the next batches of the run's own log. Returns the ascending offsets to delete.
+    /// Reads the next batches of the run's own log, and advances `next_offset` past them. In the
+    /// stage `BuildOffsetMap`, it only adds their keys to the map. In the stage `Clean`, it returns
+    /// the ascending offsets to delete.
     fn examine_batches(
         &mut self,
         engine: &dyn Engine,
@@ -538,33 +548,36 @@ impl CompactionRun {
                 self.next_offset = self.upper;
                 break;
             }
-            if let Ok(records) = batch::records(&stored.bytes) {
-                let is_map_full = self.process_batch(&records, &mut deleted);
-                if is_map_full {
-                    // Lower the end of this run to the first record that did not fit into the
-                    // offset map. A later run handles the rest.
-                    self.upper = self.next_offset;
-                    break;
+            match batch::records(&stored.bytes) {
+                Ok(records) if self.stage == CompactionStage::BuildOffsetMap => {
+                    if let Some(first_unmapped) = self.map_keys(&records) {
+                        // The map is full, so this run ends here. A later run handles the rest.
+                        self.next_offset = first_unmapped;
+                        self.upper = first_unmapped;
+                        break;
+                    }
                 }
-            } else {
-                add(&counters.undecodable, 1);
+                Ok(records) => self.collect_obsolete(&records, &mut deleted),
+                Err(_) => add(&counters.undecodable, 1),
             }
             self.next_offset = self.next_offset.max(stored.last.saturating_add(1));
         }
 
-        if self.stage == CompactionStage::Clean {
-            // Also delete the transaction markers and aborted records, which the read has left out.
-            let examined = from..self.next_offset.min(self.upper);
-            match excluded_offsets(engine, self.log, examined, &batches) {
-                Ok(excluded) => deleted.extend(excluded),
-                Err(error) => {
-                    // Go back, so that the repetition of the step finds the same deletions again.
-                    self.next_offset = from;
-                    return Err(error);
-                }
-            }
-            deleted.sort_unstable();
+        if self.stage == CompactionStage::BuildOffsetMap {
+            return Ok(Vec::new());
         }
+
+        // Also delete the transaction markers and aborted records, which the read has left out.
+        let examined = from..self.next_offset.min(self.upper);
+        match excluded_offsets(engine, self.log, examined, &batches) {
+            Ok(excluded) => deleted.extend(excluded),
+            Err(error) => {
+                // Go back, so that the repetition of the step finds the same deletions again.
+                self.next_offset = from;
+                return Err(error);
+            }
+        }
+        deleted.sort_unstable();
         Ok(deleted)
     }
 
@@ -588,7 +601,8 @@ impl CompactionRun {
         }
     }
 
-    /// Cleans the next records in the predecessor log. Returns `None` if none are left.
+    /// Cleans the next records in the predecessor log, which stored the stream's subject before the
+    /// stream existed. Returns `None` if none are left.
     fn clean_older(&mut self, engine: &dyn Engine) -> Result<Option<StepResult>, ReadError> {
         let Some(OlderRecords { log, end, subject }) = &self.older else { return Ok(None) };
         let log = *log;
@@ -604,7 +618,7 @@ impl CompactionRun {
             is_skippable &= records.iter().all(|record| {
                 record.value.is_some() && record.key.as_ref().is_none_or(|key| *key == subject_key)
             });
-            self.process_batch(&records, &mut deleted);
+            self.collect_obsolete(&records, &mut deleted);
         }
 
         // Extend the prefix of the log that has no tombstone and no key other than the subject
@@ -616,41 +630,38 @@ impl CompactionRun {
         Ok(Some(StepResult { log, deleted, done: false }))
     }
 
-    /// Adds the keys of a batch to the offset map, or, in the cleaning stages, adds its obsolete
-    /// records to `deleted`. Returns `true` if the map is full. `self.next_offset` is then the
+    /// Adds the keys of a batch to the offset map. If the map fills up, returns the offset of the
     /// first record that did not fit.
-    fn process_batch(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) -> bool {
-        for record in records {
-            if record.offset < self.next_offset || record.offset >= self.upper {
-                continue;
+    fn map_keys(&mut self, records: &[batch::RecordView]) -> Option<u64> {
+        let unexamined = self.next_offset..self.upper;
+        for record in records.iter().filter(|record| unexamined.contains(&record.offset)) {
+            let Some(key) = &record.key else { continue };
+            let has_room = self.keys.put(key, record.offset);
+            if !has_room {
+                return Some(record.offset);
             }
+        }
+        None
+    }
+
+    /// Adds the superseded records and the expired tombstones of a batch to `deleted`.
+    fn collect_obsolete(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) {
+        let unexamined = self.next_offset..self.upper;
+        for record in records.iter().filter(|record| unexamined.contains(&record.offset)) {
             // A record without a key is always kept.
             let Some(key) = &record.key else { continue };
 
-            match self.stage {
-                CompactionStage::BuildOffsetMap => {
-                    let has_room = self.keys.put(key, record.offset);
-                    if !has_room {
-                        self.next_offset = record.offset;
-                        return true;
-                    }
-                }
-                CompactionStage::CleanOlder | CompactionStage::Clean => {
-                    let is_tombstone = record.value.is_none();
-                    // Keep all tombstones once a lost object was skipped, because the object can
-                    // come back with older values of their keys.
-                    let is_expired_tombstone = is_tombstone
-                        && !self.has_skipped_lost
-                        && record.offset < self.tombstones_upto;
-                    if self.keys.is_superseded(key, record.offset) || is_expired_tombstone {
-                        deleted.push(record.offset);
-                    } else if is_tombstone {
-                        self.has_tombstones = true;
-                    }
-                }
+            let is_tombstone = record.value.is_none();
+            // If the run has skipped records that are missing from the object store, they can come
+            // back with older values of any key. All tombstones must then stay.
+            let is_expired_tombstone =
+                is_tombstone && !self.has_skipped_lost && record.offset < self.tombstones_upto;
+            if self.keys.is_superseded(key, record.offset) || is_expired_tombstone {
+                deleted.push(record.offset);
+            } else if is_tombstone {
+                self.has_tombstones = true;
             }
         }
-        false
     }
 
     /// Returns the cleaner state after a finished run.
@@ -752,36 +763,40 @@ fn check_dirty_range(
 ) -> DirtyRange {
     let compaction = stream.retention.compaction;
     let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
-    let mut depends_on_time = compaction.max_lag_ms.is_some() && cleaned < bounds.end;
-    // Clean regardless of the dirty share if a dirty record is older than the maximum lag.
-    if let Some(lag_ms) = compaction.max_lag_ms
-        && cx.loader().older_than(log, lag_ms) > cleaned
-    {
-        min_percent = 0;
-        // Spare at most half of the lag, so that a busy log is not overdue again at once.
-        spared_ms = spared_ms.min(lag_ms / 2);
-        depends_on_time = false;
+    let mut can_become_overdue = false;
+    if let Some(lag_ms) = compaction.max_lag_ms {
+        let is_overdue = cx.loader().older_than(log, lag_ms) > cleaned;
+        if is_overdue {
+            // A dirty record is older than the maximum lag, so any dirty share is enough.
+            min_percent = 0;
+            // Spare at most half of the lag, so that a busy log is not overdue again at once.
+            spared_ms = spared_ms.min(lag_ms / 2);
+        } else {
+            can_become_overdue = cleaned < bounds.end;
+        }
     }
-
-    // Lower `upper` in two steps, to exclude first the recent records and then the newest batch.
-    // Each step costs a lookup, so skip it if the range is already too small to be cleaned.
     let is_dirty_enough = |upper: u64| {
         upper > cleaned && dirty_percent(bounds, cleaned..upper) >= u64::from(min_percent)
     };
-    let mut upper = bounds.end;
-    if is_dirty_enough(upper) {
-        upper = cleanable_end(cx, stream, log, bounds, spared_ms);
-        depends_on_time |= upper < bounds.end;
-    }
-    if is_dirty_enough(upper) {
-        let newest_batch = cx.loader().look_up(log, Lookup::NewestBatch);
-        upper = upper.min(newest_batch.value.unwrap_or(0));
-        depends_on_time |= !newest_batch.is_current;
+
+    // Check the whole dirty range first, because each of the exclusions below costs a lookup.
+    if !is_dirty_enough(bounds.end) {
+        return if can_become_overdue { DirtyRange::AwaitsTime } else { DirtyRange::AwaitsRecords };
     }
 
+    // Exclude the recent records, which become cleanable as they age.
+    let recent_from = cleanable_end(cx, stream, log, bounds, spared_ms);
+    if !is_dirty_enough(recent_from) {
+        return DirtyRange::AwaitsTime;
+    }
+
+    // Exclude the newest batch. The lookup does not wait for the disk, so its answer can be missing
+    // or outdated.
+    let newest_batch = cx.loader().look_up(log, Lookup::NewestBatch);
+    let upper = recent_from.min(newest_batch.value.unwrap_or(0));
     if is_dirty_enough(upper) {
         DirtyRange::Due { upper }
-    } else if depends_on_time {
+    } else if can_become_overdue || recent_from < bounds.end || !newest_batch.is_current {
         DirtyRange::AwaitsTime
     } else {
         DirtyRange::AwaitsRecords

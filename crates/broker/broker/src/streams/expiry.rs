@@ -272,19 +272,19 @@ impl RecordExpiry {
         })
     }
 
-    /// Takes the index back from a pass. `is_deleted` tells whether its due records were deleted.
-    /// If not, they return to the index as overdue, so that the next pass selects them again.
+    /// Takes the index back from a pass. If the deletion of its due records has failed, they return
+    /// to the index as overdue, so that the next pass selects them again.
     pub(crate) fn finish(
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<StreamTimer>>,
         mut pass: ExpiryPass,
-        is_deleted: bool,
+        has_deletion_succeeded: bool,
     ) {
         // The log can have been deleted, or have lost its deadlines, during the pass.
         let Some(state) = self.logs.get_mut(&pass.log) else { return };
         let index = &mut pass.index;
-        if !is_deleted {
+        if !has_deletion_succeeded {
             index.entries.extend(pass.to_delete.iter().map(|offset| (OVERDUE, *offset)));
         }
 
@@ -297,7 +297,7 @@ impl RecordExpiry {
 
         // Set the timer only after a success, because a failure would repeat in a busy loop. The
         // next sweep retries a failed pass.
-        if is_deleted && !pass.has_failed {
+        if has_deletion_succeeded && !pass.has_failed {
             if !pass.has_more {
                 state.busy_since_ms = None;
             }
@@ -513,46 +513,52 @@ impl ExpiryPass {
         let clock_ms = engine.clock_ms();
         let bounds = engine.bounds(log).ok_or(ReadError::NoLog)?;
         // Returns the first offset that is still below the age limit after a wait.
-        let first_young_after = |wait_ms: u64| {
+        let first_unexpired_after = |wait_ms: u64| {
             engine.appended_since(log, add_ms(clock_ms, wait_ms).saturating_sub_unsigned(age_ms))
         };
 
         // With TTLs, stop at the end of the index, because an unread record could be permanent,
         // which exempts it from the age limit.
         let known_end = if self.index.rules.has_ttl { self.index.end } else { u64::MAX };
-        let first_young = first_young_after(0)?.min(known_end).max(bounds.first);
+        let first_unexpired = first_unexpired_after(0)?.min(known_end).max(bounds.first);
 
-        self.select_or_trim(engine, bounds.first, first_young)?;
+        self.select_or_trim(engine, bounds.first, first_unexpired)?;
 
-        // Estimate when the next record expires, because the engine does not report append times:
-        // double the wait as long as no further record would expire within it.
-        let has_young = first_young < bounds.end;
+        let has_unexpired = first_unexpired < bounds.end;
         let mut wait_ms = INTERVAL_MS;
-        while has_young && wait_ms < WAIT_MAX_MS && first_young_after(2 * wait_ms)? <= first_young {
-            wait_ms *= 2;
+        if has_unexpired {
+            // The engine does not report append times, so the next expiry must be estimated: double
+            // the wait as long as no further record would expire within it.
+            while wait_ms < WAIT_MAX_MS && first_unexpired_after(2 * wait_ms)? <= first_unexpired {
+                wait_ms *= 2;
+            }
+        } else if !self.has_more && !self.index.permanent.is_empty() {
+            // Only permanent records remain after this pass, and they need no timer.
+            self.index.age_due_ms = None;
+            return Ok(());
         }
 
-        let keeps_only_permanent = !has_young && !self.has_more && !self.index.permanent.is_empty();
-        let needs_timer = bounds.records > 0 && !keeps_only_permanent;
-        self.index.age_due_ms = needs_timer.then(|| add_ms(clock_ms, wait_ms));
+        let is_log_empty = bounds.records == 0;
+        self.index.age_due_ms = if is_log_empty { None } else { Some(add_ms(clock_ms, wait_ms)) };
         Ok(())
     }
 
-    /// Plans the removal of the records below `first_young`, as a trim if possible. Selects single
-    /// records if the stream needs delete markers or an old record is permanent, because a trim
-    /// respects neither.
+    /// Plans the removal of the records below `first_unexpired`, as a trim if possible. Selects
+    /// single records if the stream needs delete markers or an old record is permanent, because a
+    /// trim respects neither.
     fn select_or_trim(
         &mut self,
         engine: &dyn Engine,
         log_start: u64,
-        first_young: u64,
+        first_unexpired: u64,
     ) -> Result<(), ReadError> {
         self.index.permanent.remove_range(..log_start);
-        let has_old_permanent = self.index.permanent.min().is_some_and(|first| first < first_young);
+        let has_old_permanent =
+            self.index.permanent.min().is_some_and(|first| first < first_unexpired);
         if self.has_markers || has_old_permanent {
-            self.select_each_below(engine, first_young)?;
-        } else if first_young > log_start {
-            self.trim = Some(first_young);
+            self.select_each_below(engine, first_unexpired)?;
+        } else if first_unexpired > log_start {
+            self.trim = Some(first_unexpired);
         }
         Ok(())
     }
@@ -666,8 +672,9 @@ fn marker(
     };
     record.properties_mut().expires_at_ms = Some(unix_ms.saturating_add_unsigned(markers.ttl_ms));
 
+    let partition = 0;
     let write = StreamWrite {
-        expected_stream: Some((stream.name.clone(), 0)),
+        expected_stream: Some((stream.name.clone(), partition)),
         expected_subject_end: Some((Filter::literal(&last.subject), last.offset + 1)),
         rollup: Some(Rollup::Subject),
         ..StreamWrite::default()

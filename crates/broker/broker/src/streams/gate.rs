@@ -191,13 +191,15 @@ pub(crate) fn can_access_stream(
     action: Action,
     name: &[u8],
 ) -> bool {
-    use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
     if name == AUDIT_STREAM.as_bytes() {
         return can_access_audit_stream(permissions, action);
     }
     // Reading a changelog needs the permission to describe all groups, because it shows their
     // committed offsets.
-    if action == Consume && !can_describe_all_groups(permissions) && is_changelog(catalog, name) {
+    if action == Action::Consume
+        && !can_describe_all_groups(permissions)
+        && is_changelog(catalog, name)
+    {
         return false;
     }
     if is_hidden(permissions, name) {
@@ -218,36 +220,60 @@ pub(crate) fn can_access_stream(
         return false;
     }
 
-    match (permissions.decide(action, ResourceKind::Stream, name), action) {
-        // If the stream captures one subject under another name, also require the permission to
-        // publish to it, because the records reach that subject's subscribers.
-        (Decision::Allowed, Publish) => {
-            stream.and_then(Stream::single_subject).is_none_or(|subject| {
-                let is_named_after_subject =
-                    subject_of_stream(name, None).as_ref() == Some(&subject);
-                is_named_after_subject || can_publish(permissions, &subject)
-            })
+    match permissions.decide(action, ResourceKind::Stream, name) {
+        Decision::Denied => false,
+        Decision::Allowed if action == Action::Publish => {
+            can_reach_subscribers(permissions, name, stream)
         }
-        (Decision::Allowed, _) => true,
-        (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
+        Decision::Allowed => true,
+        Decision::NoMatch => is_implied_by_other_grants(catalog, permissions, action, name, stream),
+    }
+}
 
-        // Without a grant for the stream, the grants for its subjects decide.
-        (Decision::NoMatch, Consume) => {
+/// Completes the check of a client that has a grant to publish to a stream. If the stream captures
+/// one subject under another name, the client must be allowed to publish to that subject too,
+/// because the records reach its subscribers.
+#[inline]
+fn can_reach_subscribers(permissions: &Permissions, name: &[u8], stream: Option<&Stream>) -> bool {
+    let Some(subject) = stream.and_then(Stream::single_subject) else { return true };
+    let is_named_after_subject = subject_of_stream(name, None).as_ref() == Some(&subject);
+    is_named_after_subject || can_publish(permissions, &subject)
+}
+
+/// Decides an action that no grant for the stream allows or denies. The grants for its subjects,
+/// or for other actions, can still allow it. `stream` is `None` if `name` is a view.
+#[inline]
+fn is_implied_by_other_grants(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+    stream: Option<&Stream>,
+) -> bool {
+    match action {
+        Action::Consume => {
+            // Grants for subjects cover only records that were published to their subjects, not
+            // those that a binding or a service has put into the stream.
             can_receive_all(permissions, name, stream, DeniedSubjects::Reject)
-                && Origin::of(catalog, name) == Origin::Subject
+                && !has_private_records(catalog, name)
         }
-        (Decision::NoMatch, Publish) => {
-            let is_allowed = |subject: Subject| {
-                permissions.allows(Publish, ResourceKind::Subject, subject.as_bytes())
-            };
-            matches!(Origin::declared(catalog, name), Origin::Subject | Origin::Source)
-                && stream.is_none_or(|stream| !stream.options.no_capture)
-                && subject_of_stream(name, stream).is_some_and(is_allowed)
+        Action::Publish => {
+            // Likewise, they do not let a client write to the stream of a queue or of a service,
+            // or to one that takes only copies (`no_capture`).
+            let stores_publishes =
+                matches!(Origin::declared(catalog, name), Origin::Subject | Origin::Source)
+                    && stream.is_none_or(|stream| !stream.options.no_capture);
+            if !stores_publishes {
+                return false;
+            }
+            let Some(subject) = subject_of_stream(name, stream) else { return false };
+            permissions.allows(action, ResourceKind::Subject, subject.as_bytes())
         }
         // The permission for another action implies the permission to describe.
-        (Decision::NoMatch, Describe) => STREAM_ACTIONS
+        Action::Describe => STREAM_ACTIONS
             .into_iter()
-            .any(|action| can_access_stream(catalog, permissions, action, name)),
+            .any(|other_action| can_access_stream(catalog, permissions, other_action, name)),
+        Action::Create | Action::Delete | Action::Alter | Action::Purge => false,
     }
 }
 
@@ -395,9 +421,11 @@ fn can_access_filter_view(
         (decision, Action::Consume) => {
             let is_granted = decision == Decision::Allowed
                 || permissions.can_subscribe(&Exchange::SHARED, filter, DeniedSubjects::Reject);
-            is_granted
-                && overlapping_deny(permissions, action, filter).is_none()
-                && !(has_read_deny(permissions) && is_source_denied())
+            if !is_granted || overlapping_deny(permissions, action, filter).is_some() {
+                return false;
+            }
+            let has_denied_source = has_read_deny(permissions) && is_source_denied();
+            !has_denied_source
         }
         (Decision::Allowed, _) => true,
         // A grant for any of the view's subjects is enough, because each record is authorized again
@@ -509,8 +537,8 @@ fn can_receive_all(
             || allowed(&Filter::literal(&written)))
 }
 
-/// Describes a grant that denies an action on the subjects of the named stream, or of the named view
-/// if `stream` is `None`.
+/// Looks for a deny rule on subjects that forbids an action on a stream, because the stream stores
+/// those subjects. Returns the description of that rule. `stream` is `None` if `name` is a view.
 pub(crate) fn contents_deny(
     permissions: &Permissions,
     action: Action,
@@ -523,12 +551,12 @@ pub(crate) fn contents_deny(
     }
     let deny = |filter: &Filter| overlapping_deny(permissions, action, filter);
     // This checks the one subject that producers write when they use the name.
-    let deny_for_written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
+    let deny_for_named_subject = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
     match (action, stream) {
         // A stream stays visible if only some of its views are hidden.
         (Create | Describe, Some(_)) => None,
         (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => {
-            deny_for_written()
+            deny_for_named_subject()
         }
         // Check all subjects for a stream without filters, because the default stream, which has
         // none, can contain any subject.
@@ -542,6 +570,6 @@ pub(crate) fn contents_deny(
             .iter()
             .chain(stream.uncaptured_filters())
             .find_map(deny)
-            .or_else(deny_for_written),
+            .or_else(deny_for_named_subject),
     }
 }

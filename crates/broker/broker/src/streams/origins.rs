@@ -165,9 +165,12 @@ fn upstream_of(catalog: &Catalog, queue: &[u8]) -> Vec<BindTarget> {
     upstream
 }
 
-/// The stream of a stream queue records, in its sources, the subjects, exchanges and queues that
-/// its messages can have passed. Returns those sources extended by the path of `message`, or `None`
-/// if that adds nothing.
+/// Finds the queues, exchanges and subjects that `message` can have passed on its way into the
+/// stream queue `name`. Returns the stream's [`StreamSources`] with them added, or `None` if that
+/// changes nothing.
+///
+/// Queues and exchanges are remembered by name in `former_origins`. Subjects are remembered by
+/// filters that match them, in `renamed_filters`.
 pub(crate) fn with_inputs_of(
     catalog: &Catalog,
     name: &[u8],
@@ -175,40 +178,42 @@ pub(crate) fn with_inputs_of(
 ) -> Option<StreamSources> {
     let upstream = match message.address {
         Address::Subject(..) => upstream_of(catalog, name),
+        // A message that is addressed to the queue itself follows no binding.
         Address::Queue(_) => Vec::new(),
     };
 
-    // A dead-lettered message has also passed the queues and addresses of its deaths.
+    // Each death records a queue that has dead-lettered the message, and its address at that time.
     let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
     let queues = deaths.clone().map(|death| (&death.queue[..], OriginKind::Queue));
     let addresses = deaths.map(|death| &death.address).chain([&message.address]);
     let exchanges =
         passed_exchanges(addresses.clone(), &upstream).map(|name| (name, OriginKind::Exchange));
 
-    // The old sources are cloned only if there is something to add.
-    let old = sources_of(catalog, name);
-    let clone_old = || old.cloned().unwrap_or_default();
-    let mut new: Option<StreamSources> = None;
-    let known_origins = old.map_or(&[][..], |old| &old.former_origins);
+    // `extended` stays `None` until there is something to add, which saves a clone per message.
+    let stored = sources_of(catalog, name);
+    let clone_stored = || stored.cloned().unwrap_or_default();
+    let mut extended: Option<StreamSources> = None;
+
+    let known_origins = stored.map_or(&[][..], |stored| &stored.former_origins);
     if known_origins.len() < FORMER_ORIGINS_MAX {
         for (origin, kind) in queues.chain(exchanges) {
             if !contains_origin(known_origins, origin, kind) {
-                add_origin(new.get_or_insert_with(clone_old), origin, kind);
+                add_origin(extended.get_or_insert_with(clone_stored), origin, kind);
             }
         }
     }
 
-    // Queues and exchanges are remembered by their names, but subjects by filters that match them.
-    let known_filters = old.map_or(&[][..], |old| &old.renamed_filters);
+    let known_filters = stored.map_or(&[][..], |stored| &stored.renamed_filters);
     for address in addresses {
-        if let Address::Subject(exchange, subject) = address
-            && !known_filters.iter().any(|filter| filter.matches(subject))
-            && let Some(filter) = input_filter(catalog, &upstream, exchange, subject)
-        {
-            add_filter(new.get_or_insert_with(clone_old), &filter);
+        let Address::Subject(exchange, subject) = address else { continue };
+        let is_known = known_filters.iter().any(|filter| filter.matches(subject));
+        if !is_known && let Some(filter) = input_filter(catalog, &upstream, exchange, subject) {
+            add_filter(extended.get_or_insert_with(clone_stored), &filter);
         }
     }
-    new.filter(|new| Some(new) != old)
+
+    // `add_filter` skips a duplicate, so even a clone can be unchanged.
+    if extended.as_ref() == stored { None } else { extended }
 }
 
 /// Returns the names of the declared exchanges that a message can have passed: those in its

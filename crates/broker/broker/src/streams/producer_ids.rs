@@ -7,7 +7,7 @@ use storage::{Op, WriteMode};
 use super::StreamEvent;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::{table, write_error};
+use crate::context::tables::table;
 
 /// Number of producer ids reserved per write.
 const PRODUCER_BLOCK: i64 = 1000;
@@ -47,10 +47,7 @@ impl ProducerIds {
             value: Bytes::copy_from_slice(&upto.to_be_bytes()),
         };
         cx.submit(vec![op], WriteMode::Durable, cx.worker(), move |result| {
-            StreamEvent::ProducerIdsReserved {
-                upto,
-                failed: result.as_ref().is_err_and(|e| write_error(e) != RequestError::NotFound),
-            }
+            StreamEvent::ProducerIdsReserved { upto, failed: result.is_err() }
         });
     }
 

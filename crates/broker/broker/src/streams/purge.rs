@@ -3,6 +3,9 @@
 //! A prefix of a log is trimmed in one operation. Other records are deleted one page per write, so
 //! that a large purge does not delay other clients. The reply is sent when the last page is
 //! durable. If a write fails, the earlier pages stay deleted.
+//!
+//! A view presents the records of one subject in another stream's log as a stream. If it is
+//! promoted to a stream with its own logs, its earlier records stay in that log, the predecessor.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -38,42 +41,48 @@ pub(crate) struct PendingPurge {
 }
 
 impl PendingPurge {
-    /// Creates a purge of the records that a stream or view has in another stream's log, followed
-    /// by its deletion. Otherwise a new stream with the same name would start with those records.
+    /// Creates the purge that precedes the deletion of a stream or view. It removes the records
+    /// that are in another stream's log, because a new stream with the same name would start with
+    /// them.
     pub(crate) fn before_removal(
         engine: &dyn Engine,
         router: &SharedRouter,
         reply_to: ReplyTo,
         found: &StreamOrView,
     ) -> Self {
-        // `subjects` lists the pairs of a log and a subject to purge below the offset `end`.
-        let (id, end, subjects): (_, _, Vec<_>) = match found {
-            // Purge both the subject's current log and the one that it had when the view was
-            // created, because they can differ.
+        // The subjects to purge, each with its log, and the offset at which the purge stops.
+        let mut subjects = Vec::new();
+        let mut end_offset = u64::MAX;
+        let id = match found {
             StreamOrView::View(view) => {
-                let logs = [PartitionSource::of_view(router, view.clone()).log(), LogId(view.log)];
-                (view.id, u64::MAX, logs.map(|log| (log, view.subject.clone())).into())
+                // The subject can be in another log by now than when the view was created.
+                let current_log = PartitionSource::of_view(router, view.clone()).log();
+                subjects.push((current_log, view.subject.clone()));
+                subjects.push((LogId(view.log), view.subject.clone()));
+                view.id
             }
-            // Only a stream that was promoted from a view has records in another log.
-            StreamOrView::Stream(stream) => match stream.predecessor.zip(stream.single_subject()) {
-                Some((old, subject)) => {
-                    (stream.id, old.end_offset, vec![(LogId(old.log), subject)])
+            StreamOrView::Stream(stream) => {
+                if let Some(predecessor) = stream.predecessor
+                    && let Some(subject) = stream.single_subject()
+                {
+                    subjects.push((LogId(predecessor.log), subject));
+                    end_offset = predecessor.end_offset;
                 }
-                None => (stream.id, 0, Vec::new()),
-            },
+                stream.id
+            }
         };
 
         let mut steps = VecDeque::new();
         for (log, subject) in &subjects {
             if let Some(bounds) = engine.bounds(*log) {
                 let filter = Filter::literal(subject);
-                let range = 0..bounds.end.min(end);
+                let range = 0..end_offset.min(bounds.end);
                 steps.push_back(PurgeStep::Matching { log: *log, filter, range, limit: u64::MAX });
             }
         }
 
         // If no other log has records, the purge is done at once, without a search on a reader
-        // thread.
+        // thread. `first` serves only the reply to a purge, which a deletion does not send.
         let planned = subjects.is_empty().then_some(Ok(PurgePage::Done { first: 0 }));
         Self {
             reply_to,
@@ -110,7 +119,8 @@ impl PendingPurge {
         Self::of_rollup(log, Filter::literal(subject), below, nobody, Reply::Done)
     }
 
-    /// Returns the next operation and the number of records that it deletes.
+    /// Returns the next operation and the number of records that it deletes, or `None` if no step
+    /// is left. A [`PurgeStep::Lost`] needs no operation, and is executed here.
     fn plan_next_op(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
         // Tell the engine that the previous page is deleted, which saves later queries a search.
         if let Some(PurgedRange { log, subject, range }) = self.last_page.take() {
@@ -204,8 +214,9 @@ impl PendingPurge {
             // No page is planned yet, so search for the next one.
             None => self.plan_page_on_reader_thread(cx),
 
-            // Answer the publisher of a rollup now, and retry the purge. Its message is already
-            // stored, so an unavailable object tier must not fail the publish.
+            // A rollup is a publish that purges earlier records. Its message is already stored, so
+            // an unavailable object tier must not fail it. Answer the publisher, and retry the
+            // purge.
             Some(Err(RequestError::StorageUnavailable)) if self.is_publisher_waiting() => {
                 self.answer_publisher_early(cx);
                 return self.advance(cx);

@@ -185,8 +185,8 @@ impl PartitionReader {
                 }
                 window = window.saturating_mul(2);
             } else if newest.is_empty() && window - complete_window > 1 {
-                // This window exceeds the size limit, but the smaller one had only an offset gap,
-                // as views and logs with deleted records have. Try a size between the two.
+                // This window has too many bytes, but the last complete one had no record, because
+                // views and logs with deleted records have gaps. Try a size between the two.
                 window = complete_window + (window - complete_window) / 2;
             } else {
                 // The size limit allows no larger window, so return fewer records.

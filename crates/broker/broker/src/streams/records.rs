@@ -106,42 +106,43 @@ impl RecordQuery {
 
     /// Returns the selected offsets in ascending order, and the end of the search.
     /// The outer error is a failed read, and the inner one a refusal of the request.
-    fn select(&self, engine: &dyn Engine, end: u64, limit: usize) -> Outcome<(Vec<u64>, u64)> {
+    fn select(&self, engine: &dyn Engine, log_end: u64, limit: usize) -> Outcome<(Vec<u64>, u64)> {
         let log = self.log;
         let resolve = |bound: &RecordBound| match bound {
-            RecordBound::Offset(offset) => Ok(end.min(*offset)),
+            RecordBound::Offset(offset) => Ok(log_end.min(*offset)),
             RecordBound::Time(time_ms) => {
-                engine.seek(log, *time_ms).map(|first| first.map_or(end, |(offset, _)| offset))
+                engine.seek(log, *time_ms).map(|first| first.map_or(log_end, |(offset, _)| offset))
             }
         };
 
         let offsets = match &self.selector {
-            RecordSelector::Offset(offset) if *offset < end => vec![*offset],
+            RecordSelector::Offset(offset) if *offset < log_end => vec![*offset],
             RecordSelector::Offset(_) => Vec::new(),
             RecordSelector::Last(filter) => Vec::from_iter(engine.last(log, filter)?),
             RecordSelector::From(filter, from) if limit == 1 => {
                 Vec::from_iter(engine.next(log, filter, resolve(from)?)?)
             }
             RecordSelector::From(filter, from) => match resolve(from)? {
-                from if from < end => engine.offsets(log, filter, from..end, limit)?,
+                from if from < log_end => engine.offsets(log, filter, from..log_end, limit)?,
                 _ => Vec::new(),
             },
             RecordSelector::LastPerSubject { filters, before, from } => {
-                let end = match before {
+                let search_end = match before {
                     Some(before) => resolve(before)?,
-                    None => end,
+                    None => log_end,
                 };
-                let selected =
-                    last_per_subject(engine, log, filters, *from..end, before.is_some())?;
-                return Ok(selected.map(|offsets| {
-                    // Raise `end` past the last result, because a search without `before` can find
-                    // records that were appended meanwhile.
-                    let end = offsets.last().map_or(end, |last| end.max(last + 1));
-                    (offsets, end)
-                }));
+                let is_bounded = before.is_some();
+                let offsets =
+                    match last_per_subject(engine, log, filters, *from..search_end, is_bounded)? {
+                        Ok(offsets) => offsets,
+                        Err(error) => return Ok(Err(error)),
+                    };
+                // An unbounded search can find records that were appended meanwhile.
+                let results_end = offsets.last().map_or(0, |last| last + 1);
+                return Ok(Ok((offsets, search_end.max(results_end))));
             }
         };
-        Ok(Ok((offsets, end)))
+        Ok(Ok((offsets, log_end)))
     }
 }
 

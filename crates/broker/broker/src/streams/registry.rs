@@ -30,18 +30,16 @@ impl StreamOrView {
     /// Describes the stream or view for a client that has named it as `requested`. A view has one
     /// partition, is never internal, and reports the default retention.
     pub(crate) fn status(&self, shards: &Shards, requested: StreamRef) -> StreamStatus {
-        let (name, id, logs, internal, retention) = match self {
-            Self::Stream(stream) => (
-                &stream.name,
-                stream.id,
-                &stream.logs[..],
-                stream.internal,
-                stream.retention.clone(),
-            ),
-            Self::View(view) => {
-                (&view.name, view.id, std::slice::from_ref(&view.log), false, Retention::default())
-            }
+        let (name, id, logs) = match self {
+            Self::Stream(stream) => (&stream.name, stream.id, &stream.logs[..]),
+            Self::View(view) => (&view.name, view.id, std::slice::from_ref(&view.log)),
         };
+        let internal = matches!(self, Self::Stream(stream) if stream.internal);
+        let retention = match self {
+            Self::Stream(stream) => stream.retention.clone(),
+            Self::View(_) => Retention::default(),
+        };
+
         StreamStatus {
             requested,
             name: name.clone(),

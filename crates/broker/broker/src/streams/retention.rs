@@ -38,9 +38,12 @@ pub(crate) struct AgeRetention {
 }
 
 impl AgeRetention {
-    /// Applies the age limit to about `LOGS_PER_TICK` logs, continuing after the stream at which
-    /// the last call stopped. Returns the names of the visited streams that have record deadlines,
-    /// such as TTLs or schedules, which this sweep does not handle.
+    /// Sweeps about `LOGS_PER_TICK` logs, continuing after the stream at which the last call
+    /// stopped. It applies the age limit, expires idle producers, and starts a [`Measurement`] of
+    /// the logs that need one.
+    ///
+    /// Returns the names of the visited streams that have record deadlines, such as TTLs or
+    /// schedules, which this sweep does not handle.
     pub(crate) fn expire(
         &mut self,
         cx: &impl EventContext<StreamEvent>,
@@ -115,17 +118,18 @@ fn sweep_stream(
 ) -> usize {
     let retention = &stream.retention;
     let max_age_ms = swept_max_age(stream);
-    let idle_ms = retention.rules.as_ref().and_then(|rules| rules.producer_expiration_ms);
+    let producer_idle_ms = retention.rules.as_ref().and_then(|rules| rules.producer_expiration_ms);
+    // The engine enforces these limits itself, but can first need a measurement of the log.
     let has_measured_limit = retention.max_bytes.is_some() || retention.max_per_subject.is_some();
-    if max_age_ms.is_none() && idle_ms.is_none() && !has_measured_limit {
+    if max_age_ms.is_none() && producer_idle_ms.is_none() && !has_measured_limit {
         return 0;
     }
 
     let mut cost = 0;
     for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
         cost += 1;
-        if let Some(idle_ms) = idle_ms {
-            cost += expire_producers(cx, log, idle_ms) / PRODUCERS_PER_LOG;
+        if let Some(producer_idle_ms) = producer_idle_ms {
+            cost += expire_producers(cx, log, producer_idle_ms) / PRODUCERS_PER_LOG;
         }
 
         // Skip a log that does not exist yet: a stream enters the catalog before its logs commit.

@@ -133,13 +133,13 @@ impl PartitionReader {
     fn search_here(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
         let filter = &request.filter;
         let mut scan = Scan::new(request, self.empty_search_page(request)?);
-        for read in 0..READS_MAX {
+        for earlier_reads in 0..READS_MAX {
             if scan.is_over() {
                 break;
             }
             let batches = match self.candidates(filter.subject.as_ref(), scan.page.next) {
                 // Return the progress so far. If the error persists, the next step reports it.
-                Err(_) if read > 0 => break,
+                Err(_) if earlier_reads > 0 => break,
                 batches => batches?,
             };
             if batches.is_empty() {

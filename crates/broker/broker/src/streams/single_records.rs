@@ -90,12 +90,14 @@ impl LoadedRecords {
     ) -> Option<usize> {
         // The read extends to the last wanted record that closely follows the first in its log.
         let (log, from) = *wanted.first()?;
-        let nearby =
-            wanted.iter().take(DECODE_LIMITS.records).filter(|(wanted_log, _)| *wanted_log == log);
-        let nearby = nearby.map(|(_, offset)| *offset).filter(|offset| {
-            offset.checked_sub(from).is_some_and(|ahead| ahead < DECODE_LIMITS.records as u64)
-        });
-        let records = usize::try_from(nearby.clone().max()? - from + 1).ok()?;
+        let reach = from..from.saturating_add(DECODE_LIMITS.records as u64);
+        let nearby = wanted
+            .iter()
+            .take(DECODE_LIMITS.records)
+            .filter(|(wanted_log, offset)| *wanted_log == log && reach.contains(offset))
+            .map(|(_, offset)| *offset);
+        let last = nearby.clone().max()?;
+        let records = usize::try_from(last - from + 1).ok()?;
 
         let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned: true };
         let stored = match engine.read_part(log, from..from + records as u64, limits) {

@@ -38,15 +38,15 @@ pub(crate) fn resolve(
     new: &mut StreamOptions,
     creator: impl FnOnce() -> Bytes,
 ) -> Result<(), RequestError> {
-    let before = old.and_then(|old| old.sources.as_deref());
-    if new.sources.is_none() && before.is_none() {
+    let old_sources = old.and_then(|old| old.sources.as_deref());
+    if new.sources.is_none() && old_sources.is_none() {
         return Ok(());
     }
 
     let mut resolved = *new.sources.take().unwrap_or_default();
     check_limits(&resolved, new)?;
     check_repeated_origin(catalog, &resolved.sources)?;
-    carry_over_origins(catalog, name, before, &mut resolved);
+    carry_over_origins(catalog, name, old_sources, &mut resolved);
 
     let creator = creator();
     // All cycle checks share this count, which limits their total work.
@@ -57,14 +57,15 @@ pub(crate) fn resolve(
             Some(existing) => existing.creator.clone(),
             None => creator.clone(),
         };
-        let is_renamed = !source.transforms.is_empty() || new.transform.is_some();
-        check_cycle(catalog, name, source, is_renamed, &mut steps)?;
+        let changes_subjects = !source.transforms.is_empty() || new.transform.is_some();
+        check_cycle(catalog, name, source, changes_subjects, &mut steps)?;
 
+        // Record the subjects that the copies can have, before and after their transforms.
         let destinations =
             source.transforms.iter().map(|transform| transform.destination().clone());
         new.copied_filters.extend(selected_filters(source).chain(destinations));
 
-        add_renamed_filters(catalog, source, is_renamed, &mut resolved.renamed_filters)?;
+        add_renamed_filters(catalog, source, changes_subjects, &mut resolved.renamed_filters)?;
     }
 
     deduplicate(&mut resolved.renamed_filters);
@@ -193,26 +194,30 @@ fn check_repeated_origin(catalog: &Catalog, sources: &[StreamSource]) -> Result<
     Ok(())
 }
 
-/// Fails if a record that `first` copies into the stream `name` can have come from that stream.
+/// Fails if a record that `new_source` copies into the stream `name` can have come from that
+/// stream.
 ///
 /// Streams can copy from each other if their filters keep the records apart. Once a path has a
 /// transform, its filters are ignored, because a record can then have any subject.
+/// `changes_subjects` says whether `new_source` or the stream `name` has a transform. The work of
+/// the search is added to `steps`.
 fn check_cycle(
     catalog: &Catalog,
     name: &[u8],
-    first: &StreamSource,
-    is_renamed: bool,
+    new_source: &StreamSource,
+    changes_subjects: bool,
     steps: &mut usize,
 ) -> Result<(), RequestError> {
-    if !first.is_local() {
+    if !new_source.is_local() {
         return Ok(());
     }
 
-    // Follow the sources backward. The flag of a stream is `true` if its records can reach `name`
+    // Follow the sources backward. Each stream is listed with whether its records can reach `name`
     // whatever their subjects are.
-    let mut unexamined = vec![(&first.stream, is_renamed || first.filters.is_empty())];
+    let takes_any_subject = changes_subjects || new_source.filters.is_empty();
+    let mut unexamined = vec![(&new_source.stream, takes_any_subject)];
     let mut visited = HashSet::new();
-    while let Some((origin, is_unfiltered)) = unexamined.pop() {
+    while let Some((origin, is_origin_unfiltered)) = unexamined.pop() {
         if origin == name {
             return Err(RequestError::Stream(StreamViolation::SourceCycle));
         }
@@ -220,21 +225,30 @@ fn check_cycle(
         // A source can name a stream that does not exist.
         let Some(options) = catalog.stream(origin).map(|origin| &origin.options) else { continue };
         for source in options.sources.iter().flat_map(|sources| &sources.sources) {
-            *steps += 1 + source.filters.len() * first.filters.len();
+            *steps += 1 + source.filters.len() * new_source.filters.len();
             if *steps > SEARCH_STEPS_MAX {
                 return Err(RequestError::Limit(Limit::SourcesOfSources));
             }
 
-            let is_unfiltered =
-                is_unfiltered || !source.transforms.is_empty() || options.transform.is_some();
-            let overlaps =
-                |filter: &Filter| source.filters.iter().any(|other| filter.overlaps(other));
-            let passes =
-                is_unfiltered || source.filters.is_empty() || first.filters.iter().any(overlaps);
-            if passes && source.is_local() && visited.insert((&source.stream, is_unfiltered)) {
-                unexamined.push((&source.stream, is_unfiltered));
+            let has_transform = !source.transforms.is_empty() || options.transform.is_some();
+            let is_source_unfiltered = is_origin_unfiltered || has_transform;
+            let can_supply_records =
+                is_source_unfiltered || can_copy_any_of(source, &new_source.filters);
+            if !can_supply_records || !source.is_local() {
+                continue;
+            }
+
+            let next = (&source.stream, is_source_unfiltered);
+            if visited.insert(next) {
+                unexamined.push(next);
             }
         }
     }
     Ok(())
+}
+
+/// Returns `true` if a source copies all subjects, or some that match one of `filters`.
+fn can_copy_any_of(source: &StreamSource, filters: &[Filter]) -> bool {
+    source.filters.is_empty()
+        || filters.iter().any(|filter| source.filters.iter().any(|copied| filter.overlaps(copied)))
 }

@@ -239,31 +239,40 @@ impl SubjectReader {
         }
 
         let before = before.clamp(self.span.first, self.end());
-        let mut from = before;
-        let mut window = limit as u64;
+        let (mut offsets, searched_from) = self.search_backward(before, limit)?;
+
+        // The offsets descend, so the limits on count and size leave out the oldest records.
+        let oldest_found = offsets.last().copied();
+        offsets.truncate(limit);
+        let (mut messages, oldest_loaded) = self.load(&offsets)?;
+        messages.reverse();
+
+        let covered_from = match oldest_loaded {
+            // Older records were left out, so the next page must continue below this one.
+            Some(offset) if oldest_loaded != oldest_found => offset,
+            Some(_) | None => searched_from,
+        };
+        Ok(self.page(messages, covered_from..before))
+    }
+
+    /// Searches below `before` until it has at least `wanted` records, for at most `STEPS_MAX`
+    /// steps. Returns their offsets in descending order, and the start of the searched range.
+    fn search_backward(&self, before: u64, wanted: usize) -> Result<(Vec<u64>, u64), RequestError> {
+        let mut searched_from = before;
+        let mut window = wanted as u64;
         let mut offsets = Vec::new();
         // The index can be read only forward. To go backward, read ever larger windows, each
         // ending where the previous one began, and reverse their offsets.
         for _ in 0..STEPS_MAX {
-            if offsets.len() >= limit || from == self.span.first {
+            if offsets.len() >= wanted || searched_from == self.span.first {
                 break;
             }
-            let start = from.saturating_sub(window).max(self.span.first);
-            offsets.extend(self.offsets(start..from, usize::MAX)?.into_iter().rev());
-            from = start;
+            let start = searched_from.saturating_sub(window).max(self.span.first);
+            offsets.extend(self.offsets(start..searched_from, usize::MAX)?.into_iter().rev());
+            searched_from = start;
             window = (window * 2).min(WINDOW_MAX);
         }
-
-        // The offsets descend, so the limits on count and size leave out the oldest records.
-        let oldest = offsets.last().copied();
-        offsets.truncate(limit);
-        let (mut messages, last_handled) = self.load(&offsets)?;
-        messages.reverse();
-
-        // The page covers the whole searched range only if no record was left out.
-        let is_all_loaded = last_handled == oldest;
-        let covered_from = if is_all_loaded { from } else { last_handled.unwrap_or(from) };
-        Ok(self.page(messages, covered_from..before))
+        Ok((offsets, searched_from))
     }
 
     fn end(&self) -> u64 {
@@ -290,7 +299,7 @@ impl SubjectReader {
         let mut messages = Vec::new();
         let mut last_handled = None;
         let mut message_bytes = 0;
-        let mut batch_bytes = 0;
+        let mut read_bytes = 0;
         // The cache keeps a large batch decompressed while its wanted records are decoded.
         let cache = BatchCache::new(Arc::default());
         let mut batch: Vec<StoredBatch> = Vec::new();
@@ -299,7 +308,7 @@ impl SubjectReader {
             let needs_read =
                 !batch.first().is_some_and(|stored| (stored.base..=stored.last).contains(&offset));
             let is_full =
-                message_bytes >= self.max_bytes || (needs_read && batch_bytes >= READ_BYTES_MAX);
+                message_bytes >= self.max_bytes || (needs_read && read_bytes >= READ_BYTES_MAX);
             // The first offset is handled whatever the limits are.
             if is_full && last_handled.is_some() {
                 break;
@@ -311,13 +320,14 @@ impl SubjectReader {
                 let read = read_available(&*self.engine, self.log, offset, limits);
                 batch = read.map_err(|error| read_error(&error))?;
             }
-            let step = cache.decode(&batch, offset, StepLimits { records: 1, bytes: usize::MAX });
+            let decoded_step =
+                cache.decode(&batch, offset, StepLimits { records: 1, bytes: usize::MAX });
             if needs_read {
-                batch_bytes += step.bytes;
+                read_bytes += decoded_step.bytes;
             }
 
             if let Some((_, message)) =
-                step.messages.into_iter().find(|(decoded, _)| *decoded == offset)
+                decoded_step.messages.into_iter().find(|(decoded, _)| *decoded == offset)
             {
                 message_bytes += message.record.size();
                 // Copy the message, so that it does not keep the whole decompressed batch in

@@ -79,10 +79,11 @@ impl TailReader {
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
         // This budget limits the work of the permission checks in one read.
-        let mut steps = TurnSteps::default();
+        let mut permission_work = TurnSteps::default();
 
         for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
-            if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES || steps.is_spent() {
+            if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES || permission_work.is_spent()
+            {
                 break;
             }
             partitions_read += 1;
@@ -91,18 +92,18 @@ impl TailReader {
                 resets += 1;
             }
             let limit = MESSAGES_MAX - messages.len();
-            let (found, next) =
+            let (matching, next_offset) =
                 log_reader.matching(&self.filter, position.offset, limit, REPLY_BYTES)?;
 
             let partition = position.partition;
-            position.offset = next;
-            for (offset, message) in found {
-                if steps.is_spent() {
+            position.offset = next_offset;
+            for (offset, message) in matching {
+                if permission_work.is_spent() {
                     // The permission checks have used up their budget. The next read starts here.
                     position.offset = offset;
                     break;
                 }
-                steps.add(address_steps(permissions, &message.address));
+                permission_work.add(address_steps(permissions, &message.address));
                 if !is_denied(permissions, &message) {
                     bytes += message.record.size();
                     messages.push((PartitionOffset { partition, offset }, message));
@@ -113,13 +114,15 @@ impl TailReader {
         if resets > 0 {
             add(&counters.tail_reader_resets, resets);
         }
-        let moved = positions.iter().zip(&self.partitions).any(|(now, (_, before))| now != before);
+        let has_advanced =
+            positions.iter().zip(&self.partitions).any(|(now, (_, before))| now != before);
         if !messages.is_empty() {
             // Rotate the partitions, so that the ones not read for this reply are read first next
             // time.
             positions.rotate_left(partitions_read % self.partitions.len());
         }
-        Ok(moved.then_some(TailBatch { number: 0, messages, next_offsets: positions }))
+        // The handler that sends the batch fills in the reader's `number`.
+        Ok(has_advanced.then_some(TailBatch { number: 0, messages, next_offsets: positions }))
     }
 }
 

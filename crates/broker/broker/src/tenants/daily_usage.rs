@@ -81,13 +81,13 @@ impl Tenants {
     #[expect(clippy::cast_precision_loss, reason = "hours do not need full precision")]
     pub fn sample_usage(&self, now: Now) {
         let ledger = &mut *self.ledger();
-        let before = ledger.sampled_at.unwrap_or(now);
+        let previous_time = ledger.sampled_at.unwrap_or(now);
         // Never go back in time: another thread can have taken a later sample since `now` was read.
-        let now = if now.instant < before.instant { before } else { now };
+        let now = if now.instant < previous_time.instant { previous_time } else { now };
         ledger.sampled_at = Some(now);
-        let hours = now.instant.duration_since(before.instant).as_secs_f64() / 3_600.0;
+        let hours = now.instant.duration_since(previous_time.instant).as_secs_f64() / 3_600.0;
 
-        let last_traffic = std::mem::take(&mut ledger.traffic);
+        let previous_by_tenant = std::mem::take(&mut ledger.traffic);
         for broker in self.brokers() {
             let id = broker.shared.shards.tenant();
             let stats = broker.shared.counters.read();
@@ -97,13 +97,13 @@ impl Tenants {
             // traffic, and only shard 0 counts its connections.
             let traffic = if broker.is_home() { traffic } else { [0; 4] };
             ledger.traffic.insert(id, traffic);
-            let last = last_traffic.get(&id).copied().unwrap_or_default();
+            let previous_traffic = previous_by_tenant.get(&id).copied().unwrap_or_default();
 
             let connections =
                 if self.shard() == ShardId::META { broker.shared.peers.count(id) } else { 0 };
             let stored = ledger.stored.get(&id).copied().unwrap_or_default();
-            let levels = [connections, stored.local, stored.object];
-            let is_idle = traffic == last && levels == [0; 3];
+            let gauges = [connections, stored.local, stored.object];
+            let is_idle = traffic == previous_traffic && gauges == [0; 3];
             if is_idle {
                 continue;
             }
@@ -118,9 +118,9 @@ impl Tenants {
             // Traffic adds its growth since the last sample. Connections and stored bytes add their
             // current level multiplied by the elapsed hours.
             for (index, sum) in row.traffic.iter_mut().enumerate() {
-                *sum += traffic[index].saturating_sub(last[index]);
+                *sum += traffic[index].saturating_sub(previous_traffic[index]);
             }
-            for (sum, level) in row.hours.iter_mut().zip(levels) {
+            for (sum, level) in row.hours.iter_mut().zip(gauges) {
                 *sum += level as f64 * hours;
             }
         }
@@ -184,7 +184,7 @@ impl Tenants {
     ) -> Vec<((u32, String), DailyUsage)> {
         let from = row_key(day, tenant, 0);
         // Decodes a key (day, name, zero byte, id), and drops the row unless it is included.
-        let select = |(mut key, row): (Bytes, DailyUsage)| {
+        let decode_if_included = |(mut key, row): (Bytes, DailyUsage)| {
             let day = key.try_get_u32().ok()?;
             let (name, id) = key.split_last_chunk()?;
             let tenant = std::str::from_utf8(name.strip_suffix(b"\0")?).ok()?;
@@ -192,22 +192,22 @@ impl Tenants {
             includes(day, tenant, id).then(|| ((day, tenant.to_owned()), id, row))
         };
 
-        let recent = self.ledger().rows.clone().split_off(&from);
+        let in_memory = self.ledger().rows.clone().split_off(&from);
         let stored = TableScanner::starting_at(&*self.engine, table::USAGE, &from).flatten();
         let stored = stored.map(|(key, row)| (key, DailyUsage::decode(&row)));
-        let mut found = BTreeMap::<(u32, String), BTreeMap<TenantId, DailyUsage>>::new();
-        for (position, id, row) in stored.filter_map(select) {
-            found.entry(position).or_default().insert(id, row);
-            if found.len() > limit {
+        let mut by_day_and_name = BTreeMap::<(u32, String), BTreeMap<TenantId, DailyUsage>>::new();
+        for (position, id, row) in stored.filter_map(decode_if_included) {
+            by_day_and_name.entry(position).or_default().insert(id, row);
+            if by_day_and_name.len() > limit {
                 break;
             }
         }
         // The rows in memory replace their stored versions.
-        for (position, id, row) in recent.into_iter().filter_map(select) {
-            found.entry(position).or_default().insert(id, row);
+        for (position, id, row) in in_memory.into_iter().filter_map(decode_if_included) {
+            by_day_and_name.entry(position).or_default().insert(id, row);
         }
 
-        let page = found.into_iter().take(limit);
+        let page = by_day_and_name.into_iter().take(limit);
         page.flat_map(|(position, rows)| rows.into_values().map(move |row| (position.clone(), row)))
             .collect()
     }

@@ -17,7 +17,7 @@ use model::budget::MemoryAccount;
 use security::{Action, DEFAULT_TENANT, Identity, RateLimit, ResourceKind};
 
 use self::routers::RouterConnections;
-use super::{TenantId, Tenants};
+use super::{DEFAULT_TENANT_ID, TenantId, Tenants};
 use crate::auth::authorizer::login::{can_select_tenant, takes_tenant_of_port};
 use crate::auth::principal::Principal;
 use crate::broker::TenantBroker;
@@ -96,33 +96,33 @@ impl TenantDispatcher {
             let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
             self.others.insert(tenant, HandleEntry { handle, connections: 0, deadline: None });
         }
-        let other = self.others.get_mut(&tenant)?;
+        let entry = self.others.get_mut(&tenant)?;
 
         // The closure can change the tenant's waiting bytes, so take them out of the total and add
         // them again afterwards.
         debug_assert!(
-            self.waiting_bytes >= other.handle.order.bytes(),
+            self.waiting_bytes >= entry.handle.order.bytes(),
             "the total includes every tenant"
         );
-        self.waiting_bytes -= other.handle.order.bytes();
+        self.waiting_bytes -= entry.handle.order.bytes();
         // A tenant joins the worker's open batch of writes at its first use.
-        if let Some(joined) = &mut self.batch
-            && !other.handle.batch.is_open
+        if let Some(tenants_in_batch) = &mut self.batch
+            && !entry.handle.batch.is_open
         {
-            joined.push(tenant);
-            other.handle.begin_batch();
+            tenants_in_batch.push(tenant);
+            entry.handle.begin_batch();
         }
-        let result = act(&mut other.handle);
-        self.waiting_bytes += other.handle.order.bytes();
+        let result = act(&mut entry.handle);
+        self.waiting_bytes += entry.handle.order.bytes();
 
         // The closure can also have changed the tenant's next timer.
-        let deadline = other.handle.deadline();
-        if deadline != other.deadline {
+        let deadline = entry.handle.deadline();
+        if deadline != entry.deadline {
             if let Some(deadline) = deadline {
                 self.deadlines.insert((deadline, tenant));
             }
-            if let Some(before) = std::mem::replace(&mut other.deadline, deadline) {
-                self.deadlines.remove(&(before, tenant));
+            if let Some(old_deadline) = std::mem::replace(&mut entry.deadline, deadline) {
+                self.deadlines.remove(&(old_deadline, tenant));
             }
         }
         Some(result)
@@ -158,6 +158,8 @@ impl TenantDispatcher {
                 self.shard_request(now, conn, request_id, *request, sink);
                 return;
             }
+            // This shard cannot authorize the request if it has no copy of the users yet, or has
+            // refused the login that the connection made on another shard.
             if let Some(error) = self.refusal(conn) {
                 reply_if_requested(sink, conn, request_id, Reply::Error(error));
                 return;
@@ -185,11 +187,11 @@ impl TenantDispatcher {
             return;
         }
 
-        let administers = matches!(
+        let administers_users = matches!(
             request,
             Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
         );
-        if administers && !self.is_in_own_tenant(conn) {
+        if administers_users && !self.is_in_own_tenant(conn) {
             let error = self.deny(now, conn, "administer the users of the server".to_owned());
             reply_if_requested(sink, conn, request_id, Reply::Error(error));
             return;
@@ -293,6 +295,7 @@ impl TenantDispatcher {
         sink: &mut dyn ConnectionSink,
     ) {
         if let EventKind::Lifecycle(event) = event.0 {
+            // The other lifecycle events concern only the holder of this dispatcher (`slot.rs`).
             if let LifecycleEvent::Closed { from_slot } = event {
                 self.end_closed_connections(tenant, from_slot, sink);
             }
@@ -393,7 +396,7 @@ impl TenantDispatcher {
         enter: impl FnOnce(&mut TenantHandle) -> R,
     ) -> Option<R> {
         let enter = |handle: &mut TenantHandle| (!handle.is_closed()).then(|| enter(handle));
-        if tenant == 0 {
+        if tenant == DEFAULT_TENANT_ID {
             return enter(&mut self.first);
         }
 
@@ -567,15 +570,18 @@ impl TenantDispatcher {
         needs_login: bool,
     ) -> bool {
         let tenant = match self.tenants.ports.iter().find(|(tenant_port, _)| *tenant_port == port) {
-            // A port that is assigned to no tenant serves the default tenant, whose id is 0.
-            None => Some(0),
+            // A port that is assigned to no tenant serves the default tenant.
+            None => Some(DEFAULT_TENANT_ID),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
         let Some(tenant) = tenant else { return false };
 
         // Check a named tenant's connection limit now if no login is required, because the client
         // might never log in.
-        if !needs_login && tenant != 0 && self.tenants.admit_connection(conn, tenant).is_err() {
+        if !needs_login
+            && tenant != DEFAULT_TENANT_ID
+            && self.tenants.admit_connection(conn, tenant).is_err()
+        {
             return false;
         }
 

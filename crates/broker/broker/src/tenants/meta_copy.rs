@@ -158,12 +158,8 @@ impl Tenants {
             rows(table::REMOVED_TENANTS).filter_map(number_in_key).collect();
 
         // The deletions come first, because a new tenant can have the name of a deleted one.
-        let open = self.read_others().names.clone();
-        for (name, number) in open.into_iter().filter(|(_, number)| removed.contains(number)) {
-            let _change_lock = self.lock_for_change()?;
-            write_blocking(engine, vec![self.removal_row(&name, number)])?;
-            self.close_tenant(name, number);
-        }
+        self.close_removed_tenants(&removed)?;
+        // This deletes their data. If it cannot finish now, a retry continues.
         let mut is_done = self.clear_removed()?;
 
         for (key, value) in rows(table::META_TENANTS).filter(|(key, _)| *key != NEXT) {
@@ -187,6 +183,18 @@ impl Tenants {
         }
 
         self.meta.needs_retry.store(!is_done, Ordering::Release);
+        Ok(())
+    }
+
+    /// Marks the open tenants with these ids as being deleted, and closes their brokers.
+    fn close_removed_tenants(&self, removed: &HashSet<u32>) -> Result<(), OpenError> {
+        let engine = &*self.engine;
+        let open = self.read_others().names.clone();
+        for (name, number) in open.into_iter().filter(|(_, number)| removed.contains(number)) {
+            let _change_lock = self.lock_for_change()?;
+            write_blocking(engine, vec![self.removal_row(&name, number)])?;
+            self.close_tenant(name, number);
+        }
         Ok(())
     }
 }

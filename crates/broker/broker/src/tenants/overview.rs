@@ -89,33 +89,35 @@ impl Tenants {
     /// Returns the statistics of all tenants. Each ranked list has at most `limit` entries.
     pub fn overview(&self, limit: usize) -> TenantStats {
         let publishing_blocked = self.first().blocked_reason().is_some();
-        let mut all = TenantStats { publishing_blocked, ..TenantStats::default() };
+        let mut totals = TenantStats { publishing_blocked, ..TenantStats::default() };
         for broker in self.all() {
             let name = || broker.tenant().clone();
             let stats = broker.stats();
-            all.stats = all.stats.plus(stats);
-            // `exclusive` leaves out what a tenant's home on another shard counts as well.
-            all.exclusive =
-                all.exclusive.plus(if broker.is_home() { stats } else { stats.of_host() });
+            totals.stats = totals.stats.plus(stats);
+            // If the tenant's home is another shard, both shards count some of its activity.
+            // `exclusive` leaves that part out here, so that a sum over the shards has it once.
+            totals.exclusive =
+                totals.exclusive.plus(if broker.is_home() { stats } else { stats.of_host() });
 
             let depths = broker.queue_depths(limit);
-            all.ready += depths.ready;
-            all.pending += depths.pending;
-            all.consumers += depths.consumers;
-            all.deepest_queues.extend(depths.deepest.into_iter().map(|queue| (name(), queue)));
+            totals.ready += depths.ready;
+            totals.pending += depths.pending;
+            totals.consumers += depths.consumers;
+            totals.deepest_queues.extend(depths.deepest.into_iter().map(|queue| (name(), queue)));
 
             let lags = broker.consumer_lags(limit);
-            all.lag_records += lags.records;
-            all.lag_is_upper_bound |= lags.is_upper_bound;
-            all.largest_lags.extend(lags.largest.into_iter().map(|lag| (name(), lag)));
-            all.dropped_records
+            totals.lag_records += lags.records;
+            totals.lag_is_upper_bound |= lags.is_upper_bound;
+            totals.largest_lags.extend(lags.largest.into_iter().map(|lag| (name(), lag)));
+            totals
+                .dropped_records
                 .extend(broker.dropped_records(limit).into_iter().map(|loss| (name(), loss)));
         }
 
-        keep_largest(&mut all.deepest_queues, limit, |queue| queue.status.ready + queue.unacked);
-        keep_largest(&mut all.largest_lags, limit, ConsumerLag::records);
-        keep_largest(&mut all.dropped_records, limit, |loss| loss.records);
-        all
+        keep_largest(&mut totals.deepest_queues, limit, |queue| queue.status.ready + queue.unacked);
+        keep_largest(&mut totals.largest_lags, limit, ConsumerLag::records);
+        keep_largest(&mut totals.dropped_records, limit, |loss| loss.records);
+        totals
     }
 
     /// Returns the bytes that are stored only because sessions and queues have not consumed them.
@@ -233,7 +235,7 @@ impl Tenants {
             (broker.tenant().clone(), usage)
         };
 
-        let mut all = vec![usage_of(&0, self.first())];
+        let mut all = vec![usage_of(&super::DEFAULT_TENANT_ID, self.first())];
         let others = self.read_others().brokers.clone();
         all.extend(others.iter().map(|(id, broker)| usage_of(id, broker)));
         all.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));

@@ -2,6 +2,9 @@
 //!
 //! After a quorum is lost, the surviving replica of each shard ends at a different time. A shard that
 //! is behind would use offsets and ids again that another shard already knows.
+//!
+//! A directory is detached if it has been taken out of its cluster to found a new one. A kernel is
+//! the set of brokers that runs on one shard. A tenant's home is the shard that owns its catalog.
 
 mod moves;
 pub(crate) mod promotion;
@@ -14,7 +17,7 @@ use bytes::Bytes;
 use catalog::Catalog;
 use storage::{Engine, LogId, Op, RenamingEngine, TenantEngine};
 
-use super::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row, tenant_row};
+use super::{DELETING, NEXT, TenantId, epoch_key, next_number_row, read_tenant_row, tenant_row};
 use crate::context::tables::{
     OpenError, SCAN_PAGE_ROWS, TableScanner, catalog_ops, each_row, table, write_blocking,
 };
@@ -71,29 +74,45 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
     engines.values().try_for_each(|engine| write_pages(&**engine, &epochs))?;
 
     let mut tenants = reconcile_tenants(&**meta, engines, &mut losses)?;
-    tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::DEFAULT_HOME));
+    tenants
+        .insert(security::DEFAULT_TENANT.into(), (super::DEFAULT_TENANT_ID, ShardId::DEFAULT_HOME));
     for (name, (number, home)) in tenants {
         // A tenant from a single node has shard 0 as its stored home, and gets the default home.
         let home = home.max(ShardId::DEFAULT_HOME);
-        let namespace = |engine: &Arc<dyn Engine>| match number {
-            0 => engine.clone(),
-            _ => Arc::new(TenantEngine::new(engine.clone(), number)) as Arc<dyn Engine>,
-        };
-        let engines: ShardEngines =
-            engines.iter().map(|(shard, engine)| (*shard, namespace(engine))).collect();
-        // Without its home, a tenant has no catalog with which the shards could agree.
-        let Some(at_home) = engines.get(&home) else { continue };
-
-        let mut catalog = load_catalog(&**at_home)?;
-        skip_used_ids(&**at_home, &mut catalog, &engines)?;
-        let mut report = |loss| losses.push(format!("tenant {name:?}: {loss}"));
-        let aliases = moves::settle(&mut catalog, home, &engines, &mut report)?;
-        for (&shard, engine) in engines.iter().filter(|(shard, _)| **shard != home) {
-            let engine = RenamingEngine { inner: engine.clone(), aliases: aliases.clone() };
-            reconcile_partitions(&catalog, home, &**at_home, shard, &engine, &mut report)?;
-        }
+        let mut report = |loss: String| losses.push(format!("tenant {name:?}: {loss}"));
+        reconcile_with_home(home, &namespaces_of(number, engines), &mut report)?;
     }
     Ok(losses)
+}
+
+/// Returns a tenant's part of the storage of each shard.
+fn namespaces_of(tenant: TenantId, engines: &ShardEngines) -> ShardEngines {
+    let namespace = |engine: &Arc<dyn Engine>| match tenant {
+        super::DEFAULT_TENANT_ID => engine.clone(),
+        _ => Arc::new(TenantEngine::new(engine.clone(), tenant)) as Arc<dyn Engine>,
+    };
+    engines.iter().map(|(shard, engine)| (*shard, namespace(engine))).collect()
+}
+
+/// Makes the home of one tenant and its other shards agree, and passes each loss to `report`.
+fn reconcile_with_home(
+    home: ShardId,
+    namespaces: &ShardEngines,
+    report: &mut impl FnMut(String),
+) -> Result<(), OpenError> {
+    // Without its home, a tenant has no catalog with which the shards could agree.
+    let Some(home_engine) = namespaces.get(&home) else { return Ok(()) };
+    let mut catalog = load_catalog(&**home_engine)?;
+    skip_used_ids(&**home_engine, &mut catalog, namespaces)?;
+
+    // Give each moving partition one owner. A moved partition is stored under another log id,
+    // which `RenamingEngine` substitutes for the id in the catalog.
+    let aliases = moves::settle(&mut catalog, home, namespaces, report)?;
+    for (&shard, engine) in namespaces.iter().filter(|(shard, _)| **shard != home) {
+        let engine = RenamingEngine { inner: engine.clone(), aliases: aliases.clone() };
+        reconcile_partitions(&catalog, home, &**home_engine, shard, &engine, report)?;
+    }
+    Ok(())
 }
 
 /// The tenants that any shard remembers.
@@ -149,8 +168,9 @@ fn reconcile_tenants(
 ) -> Result<BTreeMap<Arc<str>, (TenantId, ShardId)>, OpenError> {
     let KnownTenants { known, removed, next } = read_known_tenants(engines)?;
 
-    let mut ops = vec![tenant_row(NEXT, Some((next, ShardId::META)))];
+    let mut ops = vec![next_number_row(next)];
     let mut tenants = BTreeMap::new();
+    // The ids ascend, so the newest tenant of a name comes last and replaces the earlier ones.
     for (number, name, home) in known {
         let stored = meta.get(table::TENANTS, name.as_bytes());
         let stored = stored.and_then(|value| read_tenant_row(name.as_bytes(), &value));
@@ -200,13 +220,15 @@ fn skip_used_ids(
 /// The name of the stream and the number of each partition, by its log.
 type PartitionNames = BTreeMap<LogId, (Bytes, usize)>;
 
-/// Reconciles the relays between a home and the partitions on one other shard.
+/// Makes a tenant's home agree with one other shard about the partitions on that shard: how far
+/// each has received the other's records, and which transactions are open. It also reports the
+/// streams on that shard that the home does not know.
 fn reconcile_partitions(
     catalog: &Catalog,
     home: ShardId,
-    at_home: &dyn Engine,
+    home_engine: &dyn Engine,
     shard: ShardId,
-    engine: &dyn Engine,
+    shard_engine: &dyn Engine,
     report: &mut impl FnMut(String),
 ) -> Result<(), OpenError> {
     let mut partitions = PartitionNames::new();
@@ -217,23 +239,24 @@ fn reconcile_partitions(
         }
     }
 
-    // Records are relayed in both directions, so correct the positions for each.
-    rewind_positions(at_home, engine, shard, &partitions, report)?;
-    rewind_positions(engine, at_home, home, &partitions, report)?;
+    // Each shard forwards records to the other, which remembers how far it has received them. If
+    // the sender has lost records, move that position back, or new ones would count as duplicates.
+    rewind_positions(home_engine, shard_engine, shard, &partitions, report)?;
+    rewind_positions(shard_engine, home_engine, home, &partitions, report)?;
 
     // Record each open transaction at the home, because one that the home has forgotten would block
     // its partition forever.
     let mut ops = Vec::new();
     for &log in partitions.keys() {
-        for producer in engine.producers(log) {
+        for producer in shard_engine.producers(log) {
             if producer.transaction_start.is_some() {
                 ops.push(rows::transaction_op(log, producer.id, Some(producer.epoch)));
             }
         }
     }
-    write_pages(at_home, &ops)?;
+    write_pages(home_engine, &ops)?;
 
-    report_unknown_streams(catalog, home, shard, engine, report)
+    report_unknown_streams(catalog, home, shard, shard_engine, report)
 }
 
 /// Reports the streams that `shard` stores, but that are missing from the `catalog` of the home.

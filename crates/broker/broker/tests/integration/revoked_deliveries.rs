@@ -174,12 +174,12 @@ fn shared_subscription_continues_when_its_permission_returns() {
 
 /// Returns a broker where the client is the only member of a share, with one unsettled message and
 /// one that waits.
-fn with_backlog_of_share() -> TestBroker {
+fn with_backlog_of_share(is_durable: bool) -> TestBroker {
     let mut broker = setup();
     assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
     broker.attach(conn(CLIENT), "device", false, 1);
     let group = Some(SubscriptionGroup::Share("g".into()));
-    let subscribe = Subscribe { group, ..subscription(1, "a/+", true) };
+    let subscribe = Subscribe { group, manual_ack: true, ..subscription(1, "a/+", is_durable) };
     broker.request(conn(CLIENT), SessionRequest::Subscribe(subscribe));
 
     for payload in ["delivered", "waits"] {
@@ -191,7 +191,7 @@ fn with_backlog_of_share() -> TestBroker {
 
 #[test]
 fn backlog_of_a_share_outlasts_a_deny_for_its_last_member() {
-    let mut broker = with_backlog_of_share();
+    let mut broker = with_backlog_of_share(true);
 
     assert!(log_in(&mut broker, conn(CLIENT), DENIED_SUBJECT));
     assert!(broker.take(conn(CLIENT)).is_empty());
@@ -203,7 +203,7 @@ fn backlog_of_a_share_outlasts_a_deny_for_its_last_member() {
 
 #[test]
 fn backlog_of_a_share_outlasts_a_denied_resumption() {
-    let mut broker = with_backlog_of_share();
+    let mut broker = with_backlog_of_share(true);
     broker.request(conn(CLIENT), SessionRequest::Detach(DetachSession::default()));
 
     assert!(log_in(&mut broker, conn(OTHER), DENIED_SUBJECT));
@@ -215,7 +215,33 @@ fn backlog_of_a_share_outlasts_a_denied_resumption() {
 }
 
 #[test]
-fn auto_delete_queue_counts_the_deliveries_of_its_revoked_consumer() {
+fn backlog_of_a_share_waits_for_a_member_with_a_clean_session() {
+    for reduced in [DENIED_SUBJECT, NO_RIGHTS] {
+        let mut broker = with_backlog_of_share(false);
+
+        assert!(log_in(&mut broker, conn(CLIENT), reduced));
+        assert!(broker.take(conn(CLIENT)).is_empty());
+
+        assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
+        assert_eq!(broker.take(conn(CLIENT)), ["delivered"]);
+        assert_eq!(broker.stats().queue_discarded, 0);
+    }
+}
+
+#[test]
+fn suspended_member_can_unsubscribe() {
+    let mut broker = with_backlog_of_share(false);
+    assert!(log_in(&mut broker, conn(CLIENT), DENIED_SUBJECT));
+
+    broker.request(conn(CLIENT), SessionRequest::Unsubscribe(1));
+
+    assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
+    assert!(broker.take(conn(CLIENT)).is_empty());
+    assert_eq!(broker.stats().queue_discarded, 2);
+}
+
+#[test]
+fn auto_delete_queue_lasts_as_long_as_the_connection_of_its_revoked_consumer() {
     let mut broker = setup();
     let declaration = QueueDeclaration { auto_delete: true, ..with("q", QueueOptions::default()) };
     declare(&mut broker, 1, declaration);
@@ -224,6 +250,9 @@ fn auto_delete_queue_counts_the_deliveries_of_its_revoked_consumer() {
     consumed(&mut broker);
 
     assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+    assert_eq!(ready(&mut broker, "q"), Some(1));
 
+    broker.disconnect(conn(CLIENT));
+    assert_eq!(ready(&mut broker, "q"), None);
     assert_eq!(broker.stats().queue_discarded, 1);
 }

@@ -6,10 +6,13 @@
 //!  alone or together
 //!  the limit           new messages are dropped  the subscriber is disconnected
 //! ```
+//!
+//! The pending output of a connection is its write buffer plus its inbox, which has the deliveries
+//! that its session has yet to encode. To pace a publisher is to slow down the reads of its socket.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broker_api::{ConnId, Delivery, Message, Notice, ShardId, SlowReceiver};
 
@@ -80,6 +83,35 @@ fn connection_limit(settings: &Settings, policy: SlowReceiver, connection: &Conn
     configured_limit(settings, policy).saturating_add(extra)
 }
 
+/// Records whether a large message raises a connection's limit. It does so from its arrival until
+/// all pending output has been written.
+#[inline]
+fn track_large_message(connection: &mut Connection, is_large: bool, pending_bytes: usize) {
+    if is_large {
+        connection.has_large_message = true;
+    } else if pending_bytes == 0 {
+        connection.has_large_message = false;
+    }
+}
+
+/// Returns the pending output up to which deliveries need no check against `limit`, because none
+/// is large, is dropped or paces its publisher.
+#[inline]
+fn unchecked_bytes(settings: &Settings, policy: SlowReceiver, limit: usize) -> usize {
+    let lowest_limit = limit.min(configured_limit(settings, policy));
+    match policy {
+        SlowReceiver::Close => lowest_limit / BEHIND_DIVISOR,
+        SlowReceiver::Drop => lowest_limit / 2,
+    }
+}
+
+/// Returns `true` if a connection's socket has taken none of its output for [`PROGRESS_TIMEOUT`].
+#[inline]
+fn has_stopped_reading(connection: &Connection, now: Instant) -> bool {
+    let stalled_since = connection.write_buffer.as_ref().and_then(|output| output.stalled_since);
+    stalled_since.is_some_and(|since| now >= since + PROGRESS_TIMEOUT)
+}
+
 impl<C> ConnectionTable<C> {
     /// Returns a connection's limit of pending output in bytes.
     pub(crate) fn pending_limit(&mut self, slot: u32) -> usize {
@@ -101,63 +133,70 @@ impl<C> ConnectionTable<C> {
         let settings = &self.shared.settings;
         let policy =
             self.policies.get(usize::from(connection.protocol)).copied().unwrap_or_default();
-        let disconnects_at_limit = policy == SlowReceiver::Close;
         let write_buffer_bytes = connection.pending_bytes();
-        let waiting = write_buffer_bytes + connection.inbox.as_ref().map_or(0, |inbox| inbox.bytes);
+        let pending_bytes =
+            write_buffer_bytes + connection.inbox.as_ref().map_or(0, |inbox| inbox.bytes);
 
-        // A large message raises the limit until all waiting output has been written.
         let is_large = bytes > configured_limit(settings, policy) / 2;
-        connection.has_large_message = is_large || (connection.has_large_message && waiting > 0);
-        let mut limit = connection_limit(settings, policy, connection);
+        track_large_message(connection, is_large, pending_bytes);
+        let mut usual_limit = connection_limit(settings, policy, connection);
         if self.is_overloaded {
-            limit /= OVERLOAD_DIVISOR;
+            usual_limit /= OVERLOAD_DIVISOR;
         }
+        let limit = if delivery.retained {
+            usual_limit.saturating_mul(RETAINED_FACTOR)
+        } else {
+            usual_limit
+        };
 
-        // Up to `unchecked_bytes` of waiting output, nothing is dropped or paced. What the write
-        // buffer leaves of this amount becomes `inbox.admitted_bytes` below. The caller skips this
-        // function while the inbox stays within that size.
-        let divisor = if disconnects_at_limit { BEHIND_DIVISOR } else { 2 };
-        let unchecked_bytes = limit.min(configured_limit(settings, policy)) / divisor;
-
-        if delivery.retained {
-            limit = limit.saturating_mul(RETAINED_FACTOR);
-        }
         // `slow` is set once the subscriber is about to be disconnected for reading too slowly.
-        let is_dropped = connection.slow || waiting + bytes > limit;
+        let is_dropped = connection.slow || pending_bytes + bytes > limit;
+        if let Some(inbox) = &mut connection.inbox {
+            // The caller skips this function while the inbox stays within this size.
+            inbox.admitted_bytes = if is_dropped {
+                0
+            } else {
+                unchecked_bytes(settings, policy, usual_limit).saturating_sub(write_buffer_bytes)
+            };
+        }
         if is_dropped {
-            if let Some(inbox) = &mut connection.inbox {
-                // Check the next delivery too, whatever its size.
-                inbox.admitted_bytes = 0;
-            }
-            if disconnects_at_limit && !connection.slow {
+            if policy == SlowReceiver::Close && !connection.slow {
                 connection.slow = true;
                 self.push_event(conn, InboxEvent::Notice(Notice::SlowReceiver));
             }
             self.on_dropped(conn.slot, &delivery.message, "its pending output is at the limit");
             return false;
         }
-        if let Some(inbox) = &mut connection.inbox {
-            inbox.admitted_bytes = unchecked_bytes.saturating_sub(write_buffer_bytes);
-        }
 
-        // The publisher is paced once this subscriber has half of the limit, either alone or
-        // together with the publisher's other subscribers that are behind.
-        let is_far_behind = waiting + bytes > limit / 2;
-        if disconnects_at_limit && (is_far_behind || waiting > limit / BEHIND_DIVISOR) {
-            let last_progress_at =
-                connection.write_buffer.as_ref().and_then(|output| output.stalled_since);
-            let is_reading =
-                last_progress_at.is_none_or(|time| self.now.instant < time + PROGRESS_TIMEOUT);
-            // Do not pace for a subscriber that has stopped reading. `backlog.add` records this
-            // subscriber, and returns the waiting bytes of all those that are behind.
-            if is_reading
-                && let Some(publisher) = delivery.message.publisher
-                && (is_far_behind || self.backlog.add(publisher, conn.slot, waiting) > limit / 2)
-            {
+        // Pacing only serves to save a subscriber that still reads from being disconnected.
+        if policy == SlowReceiver::Close
+            && !has_stopped_reading(connection, self.now.instant)
+            && let Some(publisher) = delivery.message.publisher
+        {
+            self.pace_if_behind(publisher, conn.slot, pending_bytes, bytes, limit);
+        }
+        true
+    }
+
+    /// Paces a publisher once a subscriber has half of its limit pending, either alone or together
+    /// with the publisher's other subscribers that are behind.
+    #[inline]
+    fn pace_if_behind(
+        &mut self,
+        publisher: ConnId,
+        subscriber_slot: u32,
+        pending_bytes: usize,
+        delivery_bytes: usize,
+        limit: usize,
+    ) {
+        if pending_bytes + delivery_bytes > limit / 2 {
+            self.pace(publisher);
+        } else if pending_bytes > limit / BEHIND_DIVISOR {
+            let bytes_of_all_behind = self.backlog.add(publisher, subscriber_slot, pending_bytes);
+            if bytes_of_all_behind > limit / 2 {
                 self.pace(publisher);
             }
         }
-        true
     }
 
     /// Returns the queue of a receiver that is a local client and has its own.
@@ -188,31 +227,43 @@ impl<C> ConnectionTable<C> {
 
         let worker = usize::from(publisher.worker);
         #[cfg(feature = "cluster")]
-        if let Some(shard_conns) = &mut self.shard_conns
-            && (worker >= self.worker_queues.len()
-                || (publisher.worker == self.worker && self.slab.find(publisher).is_none()))
-        {
-            // The publisher has no socket here: its id is one on the leader, or that of a remote
-            // connection. The router passes the request on at the end of the iteration.
-            shard_conns.paced.push((shard_conns.reading, publisher));
+        if let Some(shard_conns) = &mut self.shard_conns {
+            // In a message from a leader on another node, the publisher's worker is marked so that
+            // it matches none here. A client of another node that this worker serves has no socket.
+            let is_from_remote_leader = worker >= self.worker_queues.len();
+            let is_remote_client =
+                publisher.worker == self.worker && self.slab.find(publisher).is_none();
+            if is_from_remote_leader || is_remote_client {
+                // The router tells the other node at the end of the iteration. `reading` is the
+                // shard whose output is being read.
+                shard_conns.paced.push((shard_conns.reading, publisher));
+                return;
+            }
+        }
+
+        // An in-process client has no socket to pause.
+        let is_in_process = worker == self.worker_queues.local_index();
+        if publisher.worker == self.worker {
+            self.pace_on_this_worker(publisher);
+        } else if !is_in_process {
+            self.post(worker, WorkerMessage::Pace(publisher), MESSAGE_OVERHEAD);
+        }
+    }
+
+    /// Slows down a publisher whose socket this worker reads, unless its session has ended.
+    #[inline]
+    fn pace_on_this_worker(&mut self, publisher: ConnId) {
+        let Some(connection) = self.slab.find(publisher) else { return };
+        if connection.session.is_none() {
             return;
         }
 
-        if publisher.worker != self.worker {
-            // Tell the publisher's worker. Skip an in-process client, which has no socket to pause.
-            if worker != self.worker_queues.local_index() {
-                self.post(worker, WorkerMessage::Pace(publisher), MESSAGE_OVERHEAD);
-            }
-        } else if let Some(connection) = self.slab.find(publisher)
-            && connection.session.is_some()
+        let is_new_stall = self.rate_limiters.pace(publisher.slot, self.now.instant);
+        if is_new_stall
+            && let Some(totals) =
+                self.shared.counters.protocols.get(usize::from(connection.protocol))
         {
-            let is_new_stall = self.rate_limiters.pace(publisher.slot, self.now.instant);
-            if is_new_stall
-                && let Some(totals) =
-                    self.shared.counters.protocols.get(usize::from(connection.protocol))
-            {
-                add(&totals.publisher_stalls, 1);
-            }
+            add(&totals.publisher_stalls, 1);
         }
     }
 

@@ -1,4 +1,7 @@
 //! Charges the memory of a worker's connections to their tenants.
+//!
+//! A connection is large if it buffers at least [`LARGE_BYTES`]. All workers share a ranking of the
+//! large connections by size, which decides the one to close first when memory is short.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -85,10 +88,8 @@ impl<C> ConnectionTable<C> {
     /// Updates a connection's charge and its rank among the large connections.
     /// The rank decides which connection is closed first when memory is short.
     pub(crate) fn update_memory_charge(&mut self, slot: u32) {
-        let conn = self.id(slot);
         let Some(connection) = self.slab.get(slot) else { return };
-        let MemoryLedger { default_account, accounts, large, frames, incomplete, grown, .. } =
-            &mut self.memory;
+        let MemoryLedger { default_account, accounts, frames, .. } = &mut self.memory;
         let account = accounts.get(&slot).unwrap_or(default_account);
 
         // Leave large frames out of this connection's charge, because `charge_frames` charges each
@@ -109,23 +110,35 @@ impl<C> ConnectionTable<C> {
 
         // The size is rounded down, so that small changes take no lock. A connection that is too
         // small to be ranked by size is ranked by the age of its incomplete frame.
-        let size = buffered_bytes / LARGE_BYTES * LARGE_BYTES;
-        let is_small = size == 0;
-        let small_input = if is_small { connection.incomplete_bytes() } else { 0 };
-        incomplete.set(slot, small_input, self.now.instant);
+        let ranked_bytes = buffered_bytes / LARGE_BYTES * LARGE_BYTES;
+        let is_small = ranked_bytes == 0;
+        let incomplete_bytes = if is_small { connection.incomplete_bytes() } else { 0 };
+        self.memory.incomplete.set(slot, incomplete_bytes, self.now.instant);
+        self.set_ranked_size(slot, ranked_bytes);
+    }
 
-        let old_size = large.get(&slot).copied().unwrap_or(0);
-        if size == old_size {
+    /// Sets the size of a connection in the ranking of the large ones. A size of 0 removes it.
+    #[inline]
+    fn set_ranked_size(&mut self, slot: u32, ranked_bytes: usize) {
+        let old_ranked_bytes = self.memory.large.get(&slot).copied().unwrap_or(0);
+        if ranked_bytes == old_ranked_bytes {
             return;
         }
-        self.shared.large.set(conn, account, size);
-        if is_small {
+
+        let conn = self.id(slot);
+        let MemoryLedger { default_account, accounts, large, grown, .. } = &mut self.memory;
+        let account = accounts.get(&slot).unwrap_or(default_account);
+        // Update both the shared ranking and this worker's copy of its own entries.
+        self.shared.large.set(conn, account, ranked_bytes);
+        if ranked_bytes == 0 {
             large.remove(&slot);
         } else {
-            large.insert(slot, size);
+            large.insert(slot, ranked_bytes);
         }
+
         // Remember the account, so that `next_eviction` checks it against its quota.
-        if size > old_size && !grown.iter().any(|other| Arc::ptr_eq(other, account)) {
+        if ranked_bytes > old_ranked_bytes && !grown.iter().any(|other| Arc::ptr_eq(other, account))
+        {
             grown.push(account.clone());
         }
     }

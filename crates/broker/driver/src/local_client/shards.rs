@@ -75,26 +75,30 @@ impl LocalState {
             return None;
         }
 
-        // The request stays here. Copy changes of subscriptions to the proxy, so that the output of
-        // shared consumers can reach them there too. A proxy that is not open yet gets
-        // `proxy.subscriptions` when it opens.
-        let Some(client) = self.sink.find(conn) else {
-            return Some(request);
-        };
+        self.copy_subscription_change(conn, &request);
+        Some(request)
+    }
+
+    /// Repeats a subscribe or unsubscribe request on the client's proxy, so that consumers on other
+    /// shards can deliver to the client too. A proxy that is not open yet gets the recorded
+    /// subscriptions when it opens.
+    #[inline]
+    fn copy_subscription_change(&mut self, conn: ConnId, request: &Request) {
+        let Some(client) = self.sink.find(conn) else { return };
         let proxy = &mut client.proxy;
-        let copy = if let Request::Session(SessionRequest::Subscribe(subscribe)) = &request {
+        let copy = if let Request::Session(SessionRequest::Subscribe(subscribe)) = request {
             proxy.subscriptions.insert(subscribe.number, copy_subscription(subscribe));
             Request::Session(SessionRequest::Subscribe(copy_subscription(subscribe)))
-        } else if let Request::Session(SessionRequest::Unsubscribe(number)) = &request {
+        } else if let Request::Session(SessionRequest::Unsubscribe(number)) = request {
             proxy.subscriptions.remove(number);
             Request::Session(SessionRequest::Unsubscribe(*number))
         } else {
-            return Some(request);
+            return;
         };
+
         if proxy.is_open {
             self.sink.send_to_proxy(conn, ProxyCommand::Request(None, copy));
         }
-        Some(request)
     }
 
     /// Passes the requests that the brokers have returned to the proxies.

@@ -337,19 +337,20 @@ impl Tls {
         incoming: &mut [u8],
         plaintext: &mut [u8],
     ) -> Result<(usize, usize), Error> {
-        let mut filled = 0;
-        let mut used = 0;
+        let mut plaintext_len = 0;
+        let mut consumed = 0;
         loop {
+            // `discard` is the number of input bytes that rustls has finished with in this step.
             let UnbufferedStatus { mut discard, state } =
-                self.rustls.process_tls_records(&mut incoming[used..]);
-            let mut more = true;
+                self.rustls.process_tls_records(&mut incoming[consumed..]);
+            let mut can_continue = true;
             match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     while let Some(record) = traffic.next_record() {
                         let record = record?;
-                        let end = filled + record.payload.len();
-                        plaintext[filled..end].copy_from_slice(record.payload);
-                        filled = end;
+                        let end = plaintext_len + record.payload.len();
+                        plaintext[plaintext_len..end].copy_from_slice(record.payload);
+                        plaintext_len = end;
                         discard += record.discard;
                     }
                 }
@@ -360,16 +361,16 @@ impl Tls {
                 Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
                 Ok(ConnectionState::PeerClosed) => self.peer_closed = true,
                 Err(error) => {
-                    self.fail(&mut incoming[used + discard..]);
+                    self.fail(&mut incoming[consumed + discard..]);
                     return Err(error);
                 }
                 // The other states wait for more input, or mean that the connection is closed.
-                Ok(_) => more = false,
+                Ok(_) => can_continue = false,
             }
 
-            used += discard;
-            if !more {
-                return Ok((filled, used));
+            consumed += discard;
+            if !can_continue {
+                return Ok((plaintext_len, consumed));
             }
         }
     }

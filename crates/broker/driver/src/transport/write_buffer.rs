@@ -68,15 +68,16 @@ impl WriteBuffer {
         self.shared_bytes
     }
 
-    /// Prepares the new frames for waiting: copies the small ones, and attaches to each large one
-    /// the charge that `charge_at` returns for the address of its end.
+    /// Accounts for the memory of the frames that were queued since the last call. A small frame is
+    /// copied. A large one can be shared with other connections, so it gets a shared charge, which
+    /// `charge_at` looks up by the memory address at which the frame ends.
     pub(crate) fn charge_frames(&mut self, mut charge_at: impl FnMut(usize) -> Arc<FrameCharge>) {
         // Give slices that are adjacent in memory one charge, because they are parts of one message
-        // and any of them keeps all of it alive. The loop runs backward: `following` is the range
+        // and any of them keeps all of it alive. The loop runs backward: `later_range` is the range
         // of the later slices, which a piece extends if it ends where that starts.
-        let mut following: Option<ChargedRange> = None;
-        let new_pieces = std::mem::take(&mut self.new_pieces);
-        for piece in self.pieces.iter_mut().rev().take(new_pieces) {
+        let mut later_range: Option<ChargedRange> = None;
+        let new_count = std::mem::take(&mut self.new_pieces);
+        for piece in self.pieces.iter_mut().rev().take(new_count) {
             if !matches!(piece.storage, Storage::Borrowed) {
                 continue;
             }
@@ -88,14 +89,14 @@ impl WriteBuffer {
 
             let start = piece.bytes.as_ptr().addr();
             let end = start + piece.bytes.len();
-            let range = match following.take() {
+            let range = match later_range.take() {
                 Some(range) if range.start == end => ChargedRange { start, ..range },
                 Some(_) | None => ChargedRange { start, end, charge: charge_at(end) },
             };
             range.charge.cover(range.end - range.start);
             self.shared_bytes += piece.bytes.len();
             piece.storage = Storage::Shared { _charge: range.charge.clone() };
-            following = Some(range);
+            later_range = Some(range);
         }
     }
 

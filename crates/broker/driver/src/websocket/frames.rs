@@ -87,27 +87,27 @@ impl FrameDecoder {
             if !self.in_frame {
                 consumed += self.read_head(&bytes[consumed..])?;
             }
+            let is_header_incomplete = !self.in_frame;
+            if is_header_incomplete {
+                break;
+            }
 
-            // This is no `else`: a header that was just completed starts its frame, and an empty
-            // frame must end without further input.
-            if self.in_frame {
-                let available = bytes.len() - consumed;
-                let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(available);
-                let end = consumed + count;
-                self.unmask(&mut bytes[consumed..end]);
-                self.remaining -= count as u64;
+            let available = bytes.len() - consumed;
+            let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(available);
+            let end = consumed + count;
+            self.unmask(&mut bytes[consumed..end]);
+            self.remaining -= count as u64;
 
-                let is_data = self.opcode() < CLOSE;
-                if is_data {
-                    bytes.copy_within(consumed..end, payload);
-                    payload += count;
-                } else {
-                    self.control.extend_from_slice(&bytes[consumed..end]);
-                }
-                consumed = end;
-                if self.remaining == 0 {
-                    self.end_frame(pongs)?;
-                }
+            let is_data = self.opcode() < CLOSE;
+            if is_data {
+                bytes.copy_within(consumed..end, payload);
+                payload += count;
+            } else {
+                self.control.extend_from_slice(&bytes[consumed..end]);
+            }
+            consumed = end;
+            if self.remaining == 0 {
+                self.end_frame(pongs)?;
             }
         }
         Ok(Decoded { payload, closed: self.closed })
@@ -121,27 +121,30 @@ impl FrameDecoder {
     /// complete.
     fn read_head(&mut self, bytes: &[u8]) -> Result<usize, ProtocolError> {
         let mut taken = 0;
-        // The first pass reads the two bytes that give the header's length, and the second the
-        // rest.
-        loop {
-            let stored = usize::from(self.head_len);
-            let total = if stored < 2 { 2 } else { head_bytes(self.head[1]) };
-            let count = (total - stored).min(bytes.len() - taken);
-            self.head[stored..stored + count].copy_from_slice(&bytes[taken..taken + count]);
-            self.head_len += u8::try_from(count).unwrap_or(0);
-            taken += count;
-
-            if stored + count < total {
-                return Ok(taken);
-            }
-            // A client's header includes a mask, so it is always longer than two bytes.
-            let is_whole_header = total > 2;
-            if is_whole_header {
-                self.begin_frame(total)?;
+        // The first two bytes determine the length of the whole header.
+        if self.head_len < 2 {
+            taken += self.fill_head(bytes, 2);
+            if self.head_len < 2 {
                 return Ok(taken);
             }
             self.check_head()?;
         }
+
+        let whole_len = head_bytes(self.head[1]);
+        taken += self.fill_head(&bytes[taken..], whole_len);
+        if usize::from(self.head_len) == whole_len {
+            self.begin_frame(whole_len)?;
+        }
+        Ok(taken)
+    }
+
+    /// Extends the stored header to at most `len` bytes, and returns the number of bytes taken.
+    fn fill_head(&mut self, bytes: &[u8], len: usize) -> usize {
+        let stored_len = usize::from(self.head_len);
+        let count = (len - stored_len).min(bytes.len());
+        self.head[stored_len..stored_len + count].copy_from_slice(&bytes[..count]);
+        self.head_len += u8::try_from(count).unwrap_or(0);
+        count
     }
 
     /// Validates the first two header bytes without waiting for the rest.

@@ -312,7 +312,7 @@ impl<R: BrokerApi> Worker<R> {
         self.table.release_memory(slot);
         if let Some(connection) = self.table.slab.remove(slot) {
             self.table.notify_disconnected(conn);
-            self.release_slot(connection.admission);
+            self.release_admission(connection.admission);
         }
     }
 }

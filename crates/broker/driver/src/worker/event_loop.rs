@@ -33,7 +33,7 @@ use crate::worker_queue::{MESSAGE_OVERHEAD, WAKE, WorkerMessage};
 pub(super) const EVENTS: usize = 256;
 
 /// Maximum number of connection timers that fire per iteration.
-const TIMERS: usize = 512;
+const TIMERS_PER_ITERATION: usize = 512;
 
 /// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
 const ROUNDS: usize = 8;
@@ -84,11 +84,7 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Runs one iteration of the event loop. Returns `false` once the worker has shut down.
     pub(super) fn iterate(&mut self, events: &mut Events, mode: PollMode) -> bool {
-        // Refresh the account to which new connections are charged: that of the default tenant. The
-        // broker returns it for an id that no connection has.
-        let unknown =
-            broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
-        self.table.set_default_account(self.broker.memory_account(unknown));
+        self.refresh_default_account();
 
         let timeout = match mode {
             PollMode::Blocking => self.timeout(),
@@ -118,6 +114,8 @@ impl<R: BrokerApi> Worker<R> {
         #[cfg(feature = "memory-transport")]
         self.poll_memory();
 
+        // Close the connections that must go: for the memory of their incomplete frames, because of
+        // lame duck mode, or because their certificates are no longer valid.
         self.shed_incomplete();
         self.check_lame_duck();
         if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
@@ -147,6 +145,15 @@ impl<R: BrokerApi> Worker<R> {
         true
     }
 
+    /// Looks up the memory account of the default tenant, to which new connections are charged.
+    #[inline]
+    fn refresh_default_account(&mut self) {
+        // The broker returns that account for an id that no connection has.
+        let unused_id =
+            broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
+        self.table.set_default_account(self.broker.memory_account(unused_id));
+    }
+
     /// Updates the time and the overload state after the poll that began at `poll_start`.
     #[inline]
     fn begin_iteration(&mut self, poll_start: Instant) {
@@ -167,7 +174,8 @@ impl<R: BrokerApi> Worker<R> {
         self.shed();
     }
 
-    /// Updates the overload level from the loop latency and the memory pressure.
+    /// Updates the overload level from the loop latency. High memory pressure does not change the
+    /// level, but also lowers the limits for transient messages.
     fn update_load(&mut self, memory_pressure: PressureLevel) {
         let before = self.load;
         let after = self.latency.load();
@@ -298,14 +306,14 @@ impl<R: BrokerApi> Worker<R> {
     ) {
         // Refuse the connection in lame duck mode, and return its place in the connection limit.
         if self.lame_duck.is_some() && !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
-            self.release_slot(info.admission);
+            self.release_admission(info.admission);
             return;
         }
 
         let accepted = Accepted { stream, info, bridged };
-        // Without a leader, the connection is set aside and adopted later. This does not block.
+        // Without a leader, the connection is set aside and adopted later.
         #[cfg(feature = "cluster")]
-        let Some(accepted) = self.wait_for_leader(accepted) else { return };
+        let Some(accepted) = self.defer_if_leaderless(accepted) else { return };
         let (slot, generation) = self.table.slab.vacant();
         let conn = broker_api::ConnId { worker: self.table.worker, slot, generation };
         let Some(connection) = self.new_connection(conn, accepted) else { return };
@@ -347,14 +355,15 @@ impl<R: BrokerApi> Worker<R> {
             return self.refuse(info);
         }
 
-        let trusted = settings.is_trusted_proxy(addrs.remote.ip());
+        let is_trusted_proxy = settings.is_trusted_proxy(addrs.remote.ip());
         let detects_tls = handler.detects_tls() && !info.encrypted && settings.tls.is_some();
-        let transport = TransportState::new(info, addrs, bridged, trusted, detects_tls, now);
+        let transport =
+            TransportState::new(info, addrs, bridged, is_trusted_proxy, detects_tls, now);
         let has_handshake = transport.as_ref().is_some_and(|transport| transport.stage.is_some());
 
         // A trusted proxy reports the client address later, so the ban check waits until then.
-        let is_proxy = has_handshake && trusted;
-        if !is_proxy && !self.is_address_allowed(addrs) {
+        let awaits_client_address = has_handshake && is_trusted_proxy;
+        if !awaits_client_address && !self.is_address_allowed(addrs) {
             return self.refuse(info);
         }
 
@@ -382,12 +391,12 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Releases the limiter slot of a new connection before its socket closes, and returns `None`.
     fn refuse(&self, info: ListenerInfo) -> Option<Connection> {
-        self.release_slot(info.admission);
+        self.release_admission(info.admission);
         None
     }
 
     /// Releases the limiter slot of a connection that was closed or never started.
-    pub(super) fn release_slot(&self, admission: Admission) {
+    pub(super) fn release_admission(&self, admission: Admission) {
         self.table.shared.limiter.release(admission);
     }
 
@@ -436,7 +445,24 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Handles the timers of connections, rate limiters and the broker that are due.
     fn run_timers(&mut self) {
-        for _ in 0..TIMERS {
+        self.run_connection_timers();
+
+        while let Some((slot, allowed)) = self.table.rate_limiters.pop_due(self.now.instant) {
+            self.table.resume(slot, allowed);
+        }
+
+        while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
+            self.broker.timeout(self.now, &mut self.table);
+            if self.table.should_drain() {
+                self.drain_inboxes(None);
+            }
+        }
+    }
+
+    /// Queues the connections whose deadlines have passed, a limited number per call.
+    #[inline]
+    fn run_connection_timers(&mut self) {
+        for _ in 0..TIMERS_PER_ITERATION {
             let Some(slot) = self.table.timers.pop_due(self.now.instant) else { break };
             let Some(connection) = self.table.slab.get(slot) else { continue };
             connection.armed = None;
@@ -452,17 +478,6 @@ impl<R: BrokerApi> Worker<R> {
                     self.table.queue(slot);
                 }
                 later => self.table.arm(slot, later),
-            }
-        }
-
-        while let Some((slot, allowed)) = self.table.rate_limiters.pop_due(self.now.instant) {
-            self.table.resume(slot, allowed);
-        }
-
-        while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
-            self.broker.timeout(self.now, &mut self.table);
-            if self.table.should_drain() {
-                self.drain_inboxes(None);
             }
         }
     }
@@ -544,20 +559,31 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         };
 
-        let has_unfinished = self.table.slab.iter().any(|connection| {
-            let busy = connection.write_buffer.is_some()
-                || connection.inbox.is_some()
-                || connection.has_deferred;
-            let has_session = connection.session.is_some();
+        let is_timed_out = now >= drain_started_at + DRAIN_TIMEOUT;
+        is_timed_out
+            || !self
+                .table
+                .slab
+                .iter()
+                .any(|connection| Self::delays_drain(connection, drain_started_at, now))
+    }
+
+    /// Returns `true` if the shutdown should still wait for a connection.
+    fn delays_drain(connection: &Connection, drain_started_at: Instant, now: Instant) -> bool {
+        let has_output = connection.write_buffer.is_some() || connection.inbox.is_some();
+        if has_output || connection.has_deferred {
+            return true;
+        }
+
+        let is_in_grace_period = now < drain_started_at + CLOSE_TIMEOUT;
+        let Some(session) = &connection.session else {
             // Give the peer of an ended session a short time to close its side.
-            let lingers = !has_session && now < drain_started_at + CLOSE_TIMEOUT;
-            // A session can delay its own close with a short timer.
-            let deadline = connection.session.as_ref().and_then(|session| session.deadline());
-            let is_closing = deadline.is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT);
-            let awaits_replies = connection.in_flight > 0 && now < drain_started_at + CLOSE_TIMEOUT;
-            busy || lingers || is_closing || awaits_replies
-        });
-        !has_unfinished || now >= drain_started_at + DRAIN_TIMEOUT
+            return is_in_grace_period;
+        };
+        // A session can delay its own close with a short timer.
+        let closes_soon = session.deadline().is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT);
+        let awaits_replies = connection.in_flight > 0;
+        closes_soon || (awaits_replies && is_in_grace_period)
     }
 
     /// Closes the remaining connections.
@@ -692,7 +718,7 @@ mod tests {
     fn timers_that_are_due_together_fire_over_several_iterations() {
         let mut worker = worker(Duration::ZERO);
         let tick = worker.table.timers.tick(worker.now.instant);
-        (0..2 * TIMERS)
+        (0..2 * TIMERS_PER_ITERATION)
             .zip(0..)
             .for_each(|(_, slot)| worker.table.timers.set(slot, None, Some(tick)));
         worker.now.instant += Duration::from_secs(1);

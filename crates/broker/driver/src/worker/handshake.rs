@@ -133,6 +133,7 @@ impl<R: BrokerApi> Worker<R> {
         Ok(match &mut connection.tls {
             None => HandshakeProgress::Done { greeted: false },
             Some(tls) => {
+                // Clear the timer's flag, because `progress` checks the deadlines on every call.
                 connection.timer_due = false;
                 tls.progress(now)
             }
@@ -171,7 +172,8 @@ impl<R: BrokerApi> Worker<R> {
         Ok(true)
     }
 
-    /// Reads the PROXY protocol header. Returns `false` while it is incomplete.
+    /// Reads the PROXY protocol header, takes the client's address from it, and starts the session
+    /// if that is ready to start. Returns `false` while the header is incomplete.
     fn read_proxy_header(&mut self, slot: u32) -> Result<bool, CloseReason> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         if !connection.readable {
@@ -180,15 +182,14 @@ impl<R: BrokerApi> Worker<R> {
 
         let buffer = self.read_buffer.prepare(&[]);
         // Peek, because the bytes after the header belong to the next layer.
-        let count = match connection.socket.peek(buffer) {
+        let header = match connection.socket.peek(buffer) {
             Ok(0) => return Err(CloseReason::PeerClosed),
-            Ok(count) => count,
-            // Parse an empty input, which counts as a partial header.
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            Ok(count) => proxy_protocol::read(&buffer[..count]),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => ProxyHeader::Partial,
             Err(error) => return Err(CloseReason::Reset(error)),
         };
 
-        match proxy_protocol::read(&buffer[..count]) {
+        match header {
             ProxyHeader::Partial if connection.hangup => Err(CloseReason::PeerClosed),
             ProxyHeader::Partial => {
                 connection.readable = false;

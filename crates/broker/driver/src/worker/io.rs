@@ -1,5 +1,9 @@
 //! Per-connection I/O: feeds input to the session, passes its requests to the broker, writes its
 //! output to the socket, and closes the connection.
+//!
+//! A connection's inbox holds the broker's output until its session takes it. The ready queue gives
+//! each connection with input a turn, which lasts for at most one time slice. Requests that do not
+//! fit in it are deferred to the next turn.
 
 use std::io::{self, IoSlice, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -50,26 +54,76 @@ const OUTBOX_BYTES: usize = 256 * 1024;
 /// Maximum request capacity that a reused outbox keeps.
 const OUTBOX_REQUESTS: usize = 2048;
 
+/// The work that a connection may do now, besides handling its timer and its inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClientWork {
+    /// Execute the deferred requests.
+    Deferred,
+    /// Parse the bytes that have already been read.
+    Parse,
+    /// Read the socket.
+    Read,
+    /// Close a broken socket that is not being read, because no read will report its end.
+    Close,
+    /// Nothing can be done now.
+    Wait,
+}
+
+impl ClientWork {
+    /// Chooses the oldest work that the client has caused. `is_own_turn` is `false` if the
+    /// connection is processed only to drain its inbox.
+    #[inline]
+    fn choose(
+        connection: &Connection,
+        slice: &TimeSlice,
+        is_own_turn: bool,
+        accepts_input: bool,
+    ) -> Self {
+        if connection.has_deferred {
+            return if is_own_turn && !slice.is_over() { Self::Deferred } else { Self::Wait };
+        }
+        if !accepts_input {
+            return if connection.broken { Self::Close } else { Self::Wait };
+        }
+        // A connection in the ready queue must not get a second time slice before its turn.
+        let awaits_turn = !is_own_turn && connection.queued;
+        if slice.is_over() || awaits_turn {
+            return Self::Wait;
+        }
+
+        if connection.has_unparsed {
+            Self::Parse
+        } else if connection.readable && is_own_turn {
+            Self::Read
+        } else {
+            Self::Wait
+        }
+    }
+}
+
 impl<R: BrokerApi> Worker<R> {
-    /// Processes the pending work of a connection. The socket is read only if `reads_from` gives the
-    /// start of its time slice.
-    pub(super) fn process(&mut self, slot: u32, reads_from: Option<Instant>) {
-        let may_read = reads_from.is_some();
+    /// Processes the pending work of a connection. On its turn in the ready queue, the caller
+    /// passes the current time as `read_slice_start`. With `None`, the socket is not read: the call
+    /// serves to drain the inbox.
+    pub(super) fn process(&mut self, slot: u32, read_slice_start: Option<Instant>) {
+        let may_read = read_slice_start.is_some();
         let Some(connection) = self.table.slab.get(slot) else { return };
-        let has_ended = connection.session.is_none() && connection.handshake_stage().is_none();
-        if has_ended && !connection.has_deferred {
+        let has_session_ended =
+            connection.session.is_none() && connection.handshake_stage().is_none();
+        if has_session_ended && !connection.has_deferred {
+            // Only the socket remains. Flush its output, and wait for the peer to close it.
             self.linger(slot);
             return;
         }
 
         // Start this connection's time slice, and save the current one to restore it below. Calls
         // can nest, because a request can drain the inboxes of other connections.
-        let slice = TimeSlice::new(self.slice_length, reads_from);
+        let slice = TimeSlice::new(self.slice_length, read_slice_start);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.slice.end_if(self.table.is_suspended(slot));
         self.processing.push(slot);
 
-        if has_ended {
+        if has_session_ended {
             // The session is gone, but its deferred requests must run before the disconnect.
             self.resume_close(slot, may_read);
         } else {
@@ -95,26 +149,20 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Feeds the session until it has no more input, or its read budget or time slice is used up.
-    /// If `may_read` is `false`, neither the socket is read nor deferred requests are executed.
+    /// Outside its own turn, the connection neither reads nor executes deferred requests.
     fn feed_inputs(
         &mut self,
         slot: u32,
-        may_read: bool,
+        is_own_turn: bool,
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
         let max_in_flight =
             self.table.shared.settings.limits.max_inflight_requests.load(Ordering::Relaxed);
-        let full_budget =
+        let mut read_budget =
             if self.load == OverloadLevel::Reading { READ_BUDGET_OVERLOADED } else { READ_BUDGET };
-        let mut read_budget = if may_read { full_budget } else { 0 };
 
         loop {
             let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-            let accepts_input = connection.accepts_input(max_in_flight);
-            // If this call only drains the inbox, leave the parsing of a queued connection to its
-            // turn in the ready queue, so that it does not get two time slices.
-            let has_time = !self.slice.is_over() && (may_read || !connection.queued);
-            let may_parse = accepts_input && has_time && !connection.has_deferred;
 
             // Each pass handles the first kind of input that is available.
             if connection.phase == Phase::Opening {
@@ -129,21 +177,24 @@ impl<R: BrokerApi> Worker<R> {
                     self.table.recycle_inbox(inbox);
                     outcome?;
                 }
-            } else if connection.has_deferred && has_time && may_read {
-                self.dispatch_deferred(slot);
-            } else if connection.has_unparsed && may_parse {
-                let buffered = connection.buffered.take().unwrap_or_default();
-                self.feed_buffered(slot, *buffered, out)?;
-                self.slice.spend(CHECK_UNITS);
-            } else if connection.readable && may_parse && read_budget > 0 {
-                read_budget = read_budget.saturating_sub(self.read(slot, out)?);
-                self.slice.spend(CHECK_UNITS);
-            } else if connection.broken && !accepts_input && !connection.has_deferred {
-                // Close a broken socket here if it is not being read, because no read will report
-                // its end.
-                return Err(CloseReason::PeerClosed);
             } else {
-                return Ok(());
+                let accepts_input = connection.accepts_input(max_in_flight);
+                match ClientWork::choose(connection, &self.slice, is_own_turn, accepts_input) {
+                    ClientWork::Deferred => {
+                        self.dispatch_deferred(slot);
+                    }
+                    ClientWork::Parse => {
+                        let buffered = connection.buffered.take().unwrap_or_default();
+                        self.feed_buffered(slot, *buffered, out)?;
+                        self.slice.spend(CHECK_UNITS);
+                    }
+                    ClientWork::Read if read_budget > 0 => {
+                        read_budget = read_budget.saturating_sub(self.read(slot, out)?);
+                        self.slice.spend(CHECK_UNITS);
+                    }
+                    ClientWork::Read | ClientWork::Wait => return Ok(()),
+                    ClientWork::Close => return Err(CloseReason::PeerClosed),
+                }
             }
 
             if out.outbound_bytes() >= FLUSH_BYTES {
@@ -283,8 +334,10 @@ impl<R: BrokerApi> Worker<R> {
         let session = connection.session.as_mut().ok_or(CloseReason::Gone)?;
         // Unwinding is safe: a session that panics is never used again and shares no state.
         let outcome = catch_unwind(AssertUnwindSafe(|| call(session.as_mut(), out)));
-        connection.paused = out.take_pause();
         let needs_report = matches!(connection.phase, Phase::Open | Phase::ReportRequested);
+
+        // The session can ask for a pause of its input, and for a pause of its deliveries.
+        connection.paused = out.take_pause();
         connection.near_capacity = out.take_deliveries_paused();
         connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
 
@@ -426,17 +479,18 @@ impl<R: BrokerApi> Worker<R> {
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
         let forced_close = match notice {
-            Notice::SlowReceiver => Err(CloseReason::Slow),
+            Notice::SlowReceiver => Some(CloseReason::Slow),
             Notice::Kicked => {
-                Err(CloseReason::Closed(Close::Rejected("kicked by the server".to_owned())))
+                Some(CloseReason::Closed(Close::Rejected("kicked by the server".to_owned())))
             }
-            Notice::BrokerClosed => Err(CloseReason::Closed(Close::Draining)),
+            Notice::BrokerClosed => Some(CloseReason::Closed(Close::Draining)),
             Notice::ReportClient => {
                 self.repeat_report(slot);
-                Ok(())
+                None
             }
             Notice::SessionTakenOver
             | Notice::ConsumerCancelled(_)
+            | Notice::ShareSuspended
             | Notice::Draining
             | Notice::Interest(_)
             | Notice::Interrupted
@@ -446,15 +500,15 @@ impl<R: BrokerApi> Worker<R> {
             | Notice::PermissionsReduced(_)
             | Notice::PublishDenied(_)
             | Notice::PublishingBlocked(_)
-            | Notice::Throttled(_) => Ok(()),
+            | Notice::Throttled(_) => None,
         };
 
-        let is_slow = matches!(forced_close, Err(CloseReason::Slow));
-        match self.feed(slot, Input::Notice(notice), out) {
-            Ok(()) => forced_close,
+        let session_result = self.feed(slot, Input::Notice(notice), out);
+        match (session_result, forced_close) {
             // Replace the session's reason with `Slow`, which a session cannot express itself.
-            Err(CloseReason::Closed(_)) if is_slow => forced_close,
-            Err(reason) => Err(reason),
+            (Err(CloseReason::Closed(_)), Some(CloseReason::Slow)) => Err(CloseReason::Slow),
+            (Err(reason), _) | (Ok(()), Some(reason)) => Err(reason),
+            (Ok(()), None) => Ok(()),
         }
     }
 
@@ -487,13 +541,13 @@ impl<R: BrokerApi> Worker<R> {
     ) -> Result<(), CloseReason> {
         let mut rest = deliveries;
         while !rest.is_empty() {
-            // Extend an input past `batch` until the next message begins, because a shard
-            // connection sends the deliveries of one message as one. An input may end before any
-            // queue delivery.
-            let is_boundary = |end: &usize| {
+            // Consecutive deliveries can share one message, which a shard connection sends only
+            // once. So do not split them, even if the input grows past `batch`. Deliveries from a
+            // queue can be split anywhere.
+            let can_split_at = |end: &usize| {
                 rest[*end].queued || !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message)
             };
-            let end = (batch..rest.len()).find(is_boundary).unwrap_or(rest.len());
+            let end = (batch..rest.len()).find(can_split_at).unwrap_or(rest.len());
             let (slice, later) = rest.split_at(end);
             rest = later;
 
@@ -516,8 +570,8 @@ impl<R: BrokerApi> Worker<R> {
         let buffered = connection.buffered.as_ref().map_or::<&[u8], _>(&[], |buffered| buffered);
         // A short rest of the previous input is copied in front of the new bytes. A long one stays
         // in the connection's buffer, and the new bytes are appended to it.
-        let is_short = buffered.len() <= MAX_PREFIX_BYTES;
-        let prefix_len = if is_short { buffered.len() } else { 0 };
+        let uses_prefix = buffered.len() <= MAX_PREFIX_BYTES;
+        let prefix_len = if uses_prefix { buffered.len() } else { 0 };
         let buffer = self.read_buffer.prepare(&buffered[..prefix_len]);
         let limit = self.table.rate_limiters.read_limit(slot);
         let Some(read) =
@@ -526,31 +580,40 @@ impl<R: BrokerApi> Worker<R> {
             return Ok(0);
         };
 
-        let plaintext_len = read.bytes;
-        // An incomplete TLS record yields no data; the buffered input stays as it is.
-        let buffered = if plaintext_len == 0 { None } else { connection.buffered.take() };
         connection.received += read.wire as u64;
-        if let Some(totals) = self.totals(slot) {
-            add(&totals.received_bytes, read.wire);
-        }
+        let plaintext_len = read.bytes;
         if plaintext_len == 0 {
+            // An incomplete TLS record yields no data; the buffered input stays as it is.
+            self.record_received_bytes(slot, read.wire, 0);
             return Ok(read.wire);
         }
-        if !self.table.rate_limiters.is_empty() {
+        let earlier_input = connection.buffered.take();
+        self.record_received_bytes(slot, read.wire, plaintext_len);
+
+        if uses_prefix {
+            let input = self.read_buffer.take(prefix_len + plaintext_len);
+            // `input` begins with a copy of these bytes.
+            drop(earlier_input);
+            self.feed_read_buffer(slot, input, out)?;
+        } else {
+            let mut input = earlier_input.unwrap_or_default();
+            input.extend_from_slice(self.read_buffer.peek(plaintext_len));
+            self.feed_buffered(slot, *input, out)?;
+        }
+        Ok(plaintext_len)
+    }
+
+    /// Adds the bytes from the socket to the metrics, and charges their plaintext to the
+    /// connection's rate limit.
+    #[inline]
+    fn record_received_bytes(&mut self, slot: u32, wire_len: usize, plaintext_len: usize) {
+        if let Some(totals) = self.totals(slot) {
+            add(&totals.received_bytes, wire_len);
+        }
+        if plaintext_len > 0 && !self.table.rate_limiters.is_empty() {
             let now = self.now.instant;
             self.table.charge(slot, |limiter| limiter.received(now, 0, plaintext_len));
         }
-
-        if is_short {
-            let input = self.read_buffer.take(prefix_len + plaintext_len);
-            drop(buffered);
-            self.feed_read_buffer(slot, input, out)?;
-        } else {
-            let mut buffered = buffered.unwrap_or_default();
-            buffered.extend_from_slice(self.read_buffer.peek(plaintext_len));
-            self.feed_buffered(slot, *buffered, out)?;
-        }
-        Ok(plaintext_len)
     }
 
     /// Feeds a part of the worker's read buffer to the session, and keeps what it leaves unparsed.
@@ -716,24 +779,24 @@ fn write_output(
     tls_buffers: &mut TlsBuffers,
     out: &mut Outbox,
 ) -> Result<(), CloseReason> {
-    // The bytes go out in this order: `output` from earlier calls, the session's `ready`
-    // frames, and its `buffer`. `write` leaves all that it cannot send in `output`.
+    // The bytes go out in this order: `backlog` from earlier calls, the session's `ready`
+    // frames, and its `buffer`. `write` leaves all that it cannot send in `backlog`.
     let mut ready = std::mem::take(out.ready());
     let buffer = out.buffer();
-    let mut output = connection.write_buffer.take();
+    let mut backlog = connection.write_buffer.take();
     if connection.blocked {
         // Create a write buffer, so that `write` appends to it and leaves the socket alone. A
         // connection that is blocked by its outbound rate limit may have none yet.
-        output.get_or_insert_default();
+        backlog.get_or_insert_default();
     }
 
     let socket = &mut connection.socket;
     let blocked = connection.blocked;
     let outcome = match &mut connection.tls {
-        None => write(socket, blocked, &mut ready, buffer, &mut output),
+        None => write(socket, blocked, &mut ready, buffer, &mut backlog),
         Some(tls) => {
             let socket = &mut tls.over(socket, tls_buffers);
-            match write(socket, blocked, &mut ready, buffer, &mut output) {
+            match write(socket, blocked, &mut ready, buffer, &mut backlog) {
                 // All plaintext was accepted. Also flush the TLS writer's encrypted bytes.
                 Ok(true) => is_flushed(socket),
                 other => other,
@@ -746,7 +809,7 @@ fn write_output(
 
     let is_complete = outcome.map_err(CloseReason::Reset)?;
     connection.blocked = !is_complete;
-    connection.write_buffer = if is_complete { None } else { Some(output.unwrap_or_default()) };
+    connection.write_buffer = if is_complete { None } else { Some(backlog.unwrap_or_default()) };
     Ok(())
 }
 

@@ -97,15 +97,15 @@ impl<R: BrokerApi> Worker<R> {
         });
 
         let LameDuck { connections, notified, disconnected } = &mut **state;
-        // Sends a notice to the connections from index `done` toward `target`, a limited number per
-        // call, and advances `done`.
-        let mut send_up_to = |done: &mut usize, target: usize, notice: Notice| {
-            let end = target.clamp(*done, *done + CONNECTIONS_PER_ITERATION);
+        // Sends a notice to the connections from index `sent_count` toward `target`, a limited
+        // number per call, and advances `sent_count`.
+        let mut send_up_to = |sent_count: &mut usize, target: usize, notice: Notice| {
+            let end = target.clamp(*sent_count, *sent_count + CONNECTIONS_PER_ITERATION);
             // The table ignores the ids of connections that have closed.
-            for conn in &connections[*done..end] {
+            for conn in &connections[*sent_count..end] {
                 table.notice(*conn, notice.clone());
             }
-            *done = end;
+            *sent_count = end;
         };
         send_up_to(notified, connections.len(), Notice::LameDuck);
 

@@ -30,21 +30,8 @@ impl<R: BrokerApi> Worker<R> {
             connection.in_flight += u32::try_from(awaiting_reply).unwrap_or(u32::MAX / 2);
             connection.authenticating |= authenticating;
         }
-        if !self.table.rate_limiters.is_empty() {
-            let messages = requests.iter().map(|(_, request)| published_count(request)).sum();
-            let now = self.now.instant;
-            self.table.charge(slot, |limiter| limiter.received(now, messages, 0));
-        }
-
-        if self.tracing.is_some() {
-            self.otel_requests(slot, &mut requests);
-        }
-        if self.table.is_traced() {
-            self.trace_client_requests(slot, &requests);
-        }
-        self.table.shared.counters.count_published(&requests);
-        #[cfg(feature = "round-trip")]
-        self.table.round_trip.publishes(&mut requests);
+        self.charge_publish_rate(slot, &requests);
+        self.observe_requests(slot, &mut requests);
 
         let mut requests = RequestQueue::from(requests);
         // Execute as many as fit in the time slice, and defer the rest. If earlier requests are
@@ -59,6 +46,31 @@ impl<R: BrokerApi> Worker<R> {
         // The outbox gets the allocation back.
         requests.clear();
         out.requests = requests.into();
+    }
+
+    /// Charges the messages that the requests publish to the connection's rate limit.
+    #[inline]
+    fn charge_publish_rate(&mut self, slot: u32, requests: &[(Option<RequestId>, Request)]) {
+        if !self.table.rate_limiters.is_empty() {
+            let messages = requests.iter().map(|(_, request)| published_count(request)).sum();
+            let now = self.now.instant;
+            self.table.charge(slot, |limiter| limiter.received(now, messages, 0));
+        }
+    }
+
+    /// Shows requests to the diagnostics that are enabled: OpenTelemetry, which rewrites their
+    /// trace contexts, the client traces, and the metrics per topic.
+    #[inline]
+    fn observe_requests(&mut self, slot: u32, requests: &mut [(Option<RequestId>, Request)]) {
+        if self.tracing.is_some() {
+            self.otel_requests(slot, requests);
+        }
+        if self.table.is_traced() {
+            self.trace_client_requests(slot, requests);
+        }
+        self.table.shared.counters.count_published(requests);
+        #[cfg(feature = "round-trip")]
+        self.table.round_trip.publishes(requests);
     }
 
     /// Moves requests to the end of those that wait for the connection's next time slice.
@@ -99,10 +111,12 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Executes a run of publishes or one request, and charges it to the time slice.
+    /// Executes the next request, or several consecutive publishes at once, and charges it to the
+    /// time slice.
     pub(super) fn execute_next(&mut self, conn: ConnId, requests: &mut RequestQueue) {
         let initial_len = requests.len();
         let is_publish = matches!(requests.front(), Some((_, Request::Publish(_))));
+        // The table counts the deliveries that the broker makes from here on.
         self.table.delivered = 0;
         if is_publish {
             self.broker.publish_run(self.now, conn, requests, &mut self.table);
@@ -120,7 +134,8 @@ impl<R: BrokerApi> Worker<R> {
         } else {
             CHECK_UNITS
         };
-        // Only the outermost connection drains the inboxes, which limits the recursion.
+        // Draining the inboxes processes other connections, whose requests can lead here again. To
+        // limit that recursion, only the outermost connection drains.
         let is_outermost = self.processing.len() == 1;
         if is_outermost && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));

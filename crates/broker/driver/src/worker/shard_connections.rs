@@ -3,6 +3,9 @@
 //!
 //! An iteration reads all shard connections first, whatever the load, and writes each of
 //! them once at its end.
+//!
+//! A shard connection carries the requests of one worker's clients to a shard's leader on another
+//! node. The router decides what is sent on it, and does no I/O itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -36,7 +39,7 @@ const FIRST_TOKEN: usize = usize::MAX / 4;
 
 /// The bytes that one read requests, and the number of reads per shard connection and iteration.
 const READ_BYTES: usize = 128 * 1024;
-const READS: usize = 16;
+const READS_PER_ITERATION: usize = 16;
 
 /// The bytes after which a shard connection stops writing for this iteration.
 const WRITE_BYTES: usize = 4 << 20;
@@ -188,6 +191,8 @@ impl WorkerShardConnections {
             self.stats.shard_conns_lost += 1;
         }
 
+        // A version mismatch needs an operator, so warn of it even if no client is affected.
+        let is_version_mismatch = matches!(error, ShardConnectionError::Version(_));
         if shard_conn.is_direct() && connections > 0 {
             tracing::warn!(
                 node = %peer,
@@ -196,10 +201,7 @@ impl WorkerShardConnections {
                 "a peer connection of direct routes has ended, and the live messages in flight on \
                  it are lost: {error}"
             );
-        } else if connections > 0
-            || dropped_messages > 0
-            || matches!(error, ShardConnectionError::Version(_))
-        {
+        } else if connections > 0 || dropped_messages > 0 || is_version_mismatch {
             tracing::warn!(
                 node = %peer,
                 connections,
@@ -215,9 +217,9 @@ impl WorkerShardConnections {
 
     /// Logs newly dropped messages, and updates this worker's report for each shard.
     fn report(&mut self, unix_ms: i64, worker: u16, router: &ShardRouter) {
-        let of_router = router.stats();
+        let router_stats = router.stats();
         let routing = router.routing_stats();
-        let dropped = of_router.failover.dropped_messages - self.logged_drops;
+        let dropped = router_stats.failover.dropped_messages - self.logged_drops;
         if dropped > 0 && self.log.admit(unix_ms).is_some() {
             self.logged_drops += dropped;
             tracing::warn!(
@@ -233,12 +235,12 @@ impl WorkerShardConnections {
             direct_routes_opened: routing.direct_routes_opened,
             direct_messages: routing.direct_messages,
             shard_conns: self.sockets.len() as u64,
-            remote_connections: of_router.remote_connections as u64,
+            remote_connections: router_stats.remote_connections as u64,
             waiting_connections: self.waiting.len() as u64,
-            messages_sent: of_router.messages_sent,
-            deliveries_sent: of_router.deliveries_sent,
-            confirms: of_router.confirms,
-            failover: of_router.failover,
+            messages_sent: router_stats.messages_sent,
+            deliveries_sent: router_stats.deliveries_sent,
+            confirms: router_stats.confirms,
+            failover: router_stats.failover,
             ..self.stats
         };
 
@@ -406,7 +408,7 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Keeps a new connection until the brokers can be reached, or returns it if they can be now.
-    pub(super) fn wait_for_leader(&mut self, accepted: Accepted) -> Option<Accepted> {
+    pub(super) fn defer_if_leaderless(&mut self, accepted: Accepted) -> Option<Accepted> {
         let (Some(shard_conns), Some(router)) = (&mut self.shard_conns, self.broker.router())
         else {
             return Some(accepted);
@@ -432,7 +434,7 @@ impl<R: BrokerApi> Worker<R> {
             shard_conns.stats.expired_connections += 1;
         }
         self.table.shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
-        self.release_slot(info.admission);
+        self.release_admission(info.admission);
         if let Some(suppressed) = self.log.admit(self.now.unix_ms) {
             tracing::warn!(
                 suppressed,
@@ -480,14 +482,14 @@ impl<R: BrokerApi> Worker<R> {
             return;
         };
 
-        // When a deadline is due, read every socket, so that none is mistaken for silent. A poll
-        // reports only a limited number of the readable ones.
-        let is_due =
+        // A shard connection that stays silent past its deadline is closed. A poll reports only a
+        // limited number of readable sockets, so read all of them when a deadline is due.
+        let is_deadline_due =
             router.shard_conn_deadline().is_some_and(|deadline| deadline <= self.now.instant);
         let readable =
-            shard_conns.sockets.iter().filter(|(_, socket)| socket.is_readable || is_due);
+            shard_conns.sockets.iter().filter(|(_, socket)| socket.is_readable || is_deadline_due);
         for id in readable.map(|(id, _)| *id).collect::<Vec<_>>() {
-            for _ in 0..READS {
+            for _ in 0..READS_PER_ITERATION {
                 let has_more = self.read_shard_conn(id);
                 if self.table.should_drain() {
                     self.drain_inboxes(None);
@@ -612,18 +614,21 @@ impl<R: BrokerApi> Worker<R> {
         let is_busy = |(id, socket): (&ShardConnectionId, &ShardConnectionSocket)| {
             socket.is_readable || (!socket.is_blocked && !router.output(*id).is_empty())
         };
-        let can_progress = shard_conns.sockets.iter().any(is_busy)
-            || (router.is_available() && !shard_conns.waiting.is_empty())
-            || (router.has_work() && !self.table.is_congested());
+        let can_admit_waiting = router.is_available() && !shard_conns.waiting.is_empty();
+        let can_run_router = router.has_work() && !self.table.is_congested();
+        if can_admit_waiting || can_run_router || shard_conns.sockets.iter().any(is_busy) {
+            return Some(Duration::ZERO);
+        }
 
-        let until_work = if can_progress {
-            Some(Duration::ZERO)
-        } else if router.has_ready() || router.has_work() {
-            // A congestion prevents the work, so check again after a short pause.
+        // Any work that remains is held up by congestion. `has_work` leaves out the clients of
+        // other nodes that wait for congested brokers, which `has_ready` reports.
+        let is_held_up = router.has_work() || router.has_ready();
+        let until_work = if is_held_up {
             Some(BACKOFF)
         } else {
-            let waiting = shard_conns.waiting.front().map(|(until, _)| *until);
-            let deadlines = [router.shard_conn_deadline(), waiting, self.table.query_deadline()];
+            let leader_wait_ends_at = shard_conns.waiting.front().map(|(until, _)| *until);
+            let deadlines =
+                [router.shard_conn_deadline(), leader_wait_ends_at, self.table.query_deadline()];
             let next = deadlines.into_iter().flatten().min();
             next.map(|next| next.saturating_duration_since(Instant::now()))
         };
@@ -646,9 +651,10 @@ impl<R: BrokerApi> Worker<R> {
             }
             shard_conns.write(router);
 
-            // Drop a socket of direct routes only when the other worker has closed it too, or at
-            // the timeout. Closing it earlier could discard the bytes in flight.
             let elapsed = started_at.elapsed();
+            // A direct route carries live messages straight to a worker of another node. Closing
+            // its socket could discard bytes in flight, so keep it until the other end has closed
+            // too, or until the timeout.
             shard_conns.sockets.retain(|id, socket| {
                 if !id.is_direct() {
                     return true;

@@ -4,8 +4,8 @@ use broker_api::{ConnId, Now};
 
 use super::Gateway;
 use crate::client::Client;
-use crate::host::WorkerSink;
 use crate::resume::ResumeStep;
+use crate::worker::WorkerSink;
 
 /// The number of connections that one poll tells that their brokers are gone.
 const LOST_PER_POLL: usize = 256;
@@ -42,49 +42,50 @@ impl Gateway {
         &mut self,
         now: Now,
         conn: ConnId,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> bool {
         let Some(is_lost) = self.resumption.is_lost(conn) else { return false };
         if is_lost {
             // The closed brokers of this process are freed only after their last connection.
-            self.unregister(now, conn, host);
-            self.resumption.interrupt(now, conn, host);
+            self.unregister(now, conn, worker);
+            self.resumption.interrupt(now, conn, worker);
         }
         true
     }
 
     /// Interrupts or closes some of the connections that have lost their brokers, and restores some
     /// of those that wait.
-    pub(super) fn continue_failover(&mut self, now: Now, host: &mut dyn WorkerSink) {
+    pub(super) fn continue_failover(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         for _ in 0..LOST_PER_POLL {
             let Some(conn) = self.lost.pop_front() else { break };
             if self.departed.remove(&conn) {
                 // The client has closed during a handover, so there is no session to tell.
-                self.unregister(now, conn, host);
+                self.unregister(now, conn, worker);
                 continue;
             }
-            let is_resumable = self.interrupt_if_lost(now, conn, host);
+            let is_resumable = self.interrupt_if_lost(now, conn, worker);
             if !is_resumable {
-                host.notice(conn, broker_api::Notice::BrokerClosed);
+                worker.notice(conn, broker_api::Notice::BrokerClosed);
             }
         }
 
-        self.resumption.on_timeout(now, self.is_available(), host);
+        self.resumption.on_timeout(now, self.is_available(), worker);
         if !self.can_restore() {
             return;
         }
 
+        // Restore the waiting connections on the new brokers, one request at a time.
         self.begin_batch();
         for _ in 0..STEPS_PER_POLL {
             // `None` does not end the loop, because some work produces no step.
-            if let Some((conn, step)) = self.resumption.next_step(now, host) {
-                self.take_step(now, conn, step, host);
+            if let Some((conn, step)) = self.resumption.next_step(now, worker) {
+                self.take_step(now, conn, step, worker);
             }
             if !self.can_restore() {
                 break;
             }
         }
-        self.end_batch(host);
+        self.end_batch(worker);
     }
 
     /// Returns `true` if there are steps, and brokers that can take them now.
@@ -92,20 +93,20 @@ impl Gateway {
         self.resumption.has_steps() && self.is_available() && !self.is_congested()
     }
 
-    fn take_step(&mut self, now: Now, conn: ConnId, step: ResumeStep, host: &mut dyn WorkerSink) {
+    fn take_step(&mut self, now: Now, conn: ConnId, step: ResumeStep, worker: &mut dyn WorkerSink) {
         match step {
-            ResumeStep::Connect(client) => self.reconnect(now, conn, client, host),
-            ResumeStep::Request((id, request)) => self.send(now, conn, id, request, host),
-            ResumeStep::Pause => self.set_paused(now, conn, true, host),
+            ResumeStep::Connect(client) => self.reconnect(now, conn, client, worker),
+            ResumeStep::Request((id, request)) => self.send(now, conn, id, request, worker),
+            ResumeStep::Pause => self.set_paused(now, conn, true, worker),
             ResumeStep::Disconnect => {
-                self.unregister(now, conn, host);
-                host.release(conn);
+                self.unregister(now, conn, worker);
+                worker.release(conn);
             }
         }
     }
 
     /// Registers a waiting connection, with the checks that its worker has made for a new one.
-    fn reconnect(&mut self, now: Now, conn: ConnId, client: Client, host: &mut dyn WorkerSink) {
+    fn reconnect(&mut self, now: Now, conn: ConnId, client: Client, worker: &mut dyn WorkerSink) {
         let address = client.address.ip();
         let is_allowed =
             self.tenants().is_none_or(|tenants| tenants.is_address_allowed(address, now.unix_ms));
@@ -113,14 +114,14 @@ impl Gateway {
 
         if is_accepted {
             if let Some(tenants) = self.tenants() {
-                host.set_rate_limit(conn, &tenants.rate_limits(conn));
+                worker.set_rate_limit(conn, &tenants.rate_limits(conn));
             }
         } else if self.leader.is_closed() {
             // These brokers have closed too, so the connection waits for the next ones.
             self.set_epoch(None);
             self.lost.push_back(conn);
         } else {
-            self.resumption.intercept(host).on_refused(conn);
+            self.resumption.intercept(worker).on_refused(conn);
         }
     }
 }

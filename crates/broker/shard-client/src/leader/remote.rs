@@ -4,6 +4,9 @@
 //! Reading a shard connection only queues requests. The connections then take turns, so that one
 //! client cannot delay the others, and so that a shard connection can be read while the brokers are
 //! congested.
+//!
+//! A remote connection is a client of another node. Frames name it by its [`Target`], and the
+//! brokers by a [`ConnId`] of this worker. A turn is limited by a number of units of work.
 
 use std::borrow::Cow;
 
@@ -19,9 +22,9 @@ use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::{CREDIT_STEP, FromLeader, ToLeader, VERSION, request_cost};
 use crate::framing::{FRAME_BYTES_MAX, Target, decode};
-use crate::host::{Activity, Output, WorkerSink};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, ShardConnectionId};
+use crate::worker::{Activity, Output, WorkerSink};
 
 /// The units of a request whose cost is not known.
 const REQUEST_UNITS: usize = 8;
@@ -37,15 +40,15 @@ impl Leader {
         now: Now,
         id: ShardConnectionId,
         mut input: &[u8],
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         while let Some(shard_conn) = self.connections.shard_conns.get_mut(&id)
             && let Some((target, body)) = shard_conn.transport.read(now.instant, &mut input)?
         {
             if target == Target::SHARD_CONNECTION {
-                self.on_shard_conn_frame(id, decode(body)?, host)?;
+                self.on_shard_conn_frame(id, decode(body)?, worker)?;
             } else if shard_conn.transport.is_open {
-                self.on_connection_frame(now, id, target, body, host)?;
+                self.on_connection_frame(now, id, target, body, worker)?;
             } else {
                 return Err(ShardConnectionError::Violation(
                     "the shard connection has not been opened",
@@ -60,7 +63,7 @@ impl Leader {
         &mut self,
         id: ShardConnectionId,
         frame: ToLeader,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else {
             debug_assert!(false, "the frame has just been read from this shard connection");
@@ -76,14 +79,14 @@ impl Leader {
             ToLeader::Hello { version } => return Err(ShardConnectionError::Version(version)),
             ToLeader::KeepAlive => {}
             ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
-            ToLeader::Pace(publisher) => host.pace(publisher),
+            ToLeader::Pace(publisher) => worker.pace(publisher),
             ToLeader::Described(query, described) => {
                 // Translate each target into its connection id, and skip the unknown ones.
                 let by_id = |(target, details)| {
                     Some((*shard_conn.connections.get::<Target>(&target)?, details))
                 };
                 let described = described.into_iter().filter_map(by_id).collect();
-                host.on_described(query, &shard_conn.transport.peer, described);
+                worker.on_described(query, &shard_conn.transport.peer, described);
             }
             ToLeader::Connect(_)
             | ToLeader::Request(..)
@@ -102,7 +105,7 @@ impl Leader {
         id: ShardConnectionId,
         target: Target,
         body: Cow<'_, [u8]>,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         let connections = &mut self.connections;
         let Some(shard_conn) = connections.shard_conns.get_mut(&id) else {
@@ -148,8 +151,8 @@ impl Leader {
                 shard_conn.credit_to_return += cost;
                 shard_conn.transport.send(target, &FromLeader::Refused);
             }
-            (Ok(ToLeader::Connect(client)), None) => self.accept(now, id, target, &client, host),
-            (Ok(ToLeader::Pause(paused)), Some(conn)) => self.set_paused(now, conn, paused, host),
+            (Ok(ToLeader::Connect(client)), None) => self.accept(now, id, target, &client, worker),
+            (Ok(ToLeader::Pause(paused)), Some(conn)) => self.set_paused(now, conn, paused, worker),
             (Ok(ToLeader::Disconnect), Some(conn)) => {
                 shard_conn.connections.remove(&target);
                 self.begin_close(conn);
@@ -164,19 +167,30 @@ impl Leader {
     }
 
     /// Reserves an id whose slot the brokers do not use.
-    fn reserve(&self, host: &mut dyn WorkerSink) -> ConnId {
-        let mut conn = host.reserve();
+    fn reserve(&self, worker: &mut dyn WorkerSink) -> ConnId {
+        let mut conn = worker.reserve();
         let mut taken = Vec::new();
         while self.connections.slots.is_taken(conn) {
             taken.push(conn);
-            conn = host.reserve();
+            conn = worker.reserve();
         }
 
         // An earlier release would let the worker return the same slot again.
         for unused in taken {
-            host.release(unused);
+            worker.release(unused);
         }
         conn
+    }
+
+    /// Returns `true` if there are brokers, and neither a ban nor a lack of memory keeps a client
+    /// out. The server's own clients are exempt from both.
+    fn may_connect(&self, now: Now, conn: ConnId, client: &Client) -> bool {
+        let Some(tenants) = self.dispatcher.get() else { return false };
+        if client.is_internal() {
+            return true;
+        }
+        tenants.is_address_allowed(client.address.ip(), now.unix_ms)
+            && tenants.memory_account(conn).level() < PressureLevel::ShedConnections
     }
 
     /// Registers a remote connection with the brokers, or refuses it.
@@ -186,20 +200,15 @@ impl Leader {
         id: ShardConnectionId,
         target: Target,
         client: &Client,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
-        let conn = self.reserve(host);
-        let is_allowed = self.dispatcher.get().is_some_and(|tenants| {
-            client.is_internal()
-                || (tenants.is_address_allowed(client.address.ip(), now.unix_ms)
-                    && tenants.memory_account(conn).level() < PressureLevel::ShedConnections)
-        });
-        let is_accepted = is_allowed
+        let conn = self.reserve(worker);
+        let is_registered = self.may_connect(now, conn, client)
             && self.register(now, conn, client, Some(Box::new(RemoteConnection::new(id, target))));
-        if !is_accepted && self.is_closed() {
+        if !is_registered && self.is_closed() {
             // The brokers have closed. Send no refusal, so that the client can continue with the
             // next leader once the next poll has ended the shard connection.
-            host.release(conn);
+            worker.release(conn);
             return;
         }
 
@@ -208,9 +217,9 @@ impl Leader {
             return;
         };
         let tenants = match self.dispatcher.get() {
-            Some(tenants) if is_accepted => tenants,
+            Some(tenants) if is_registered => tenants,
             Some(_) | None => {
-                host.release(conn);
+                worker.release(conn);
                 shard_conn.transport.send(target, &FromLeader::Refused);
                 return;
             }
@@ -220,7 +229,7 @@ impl Leader {
         shard_conn.connections.insert(target, conn);
         let node = &shard_conn.transport.peer;
         let tenant = tenants.tenant_of(conn);
-        host.observe(conn, Activity::Connected { node, client, tenant });
+        worker.observe(conn, Activity::Connected { node, client, tenant });
 
         // Send the initial state to the client's node: its rate limits, its tenant (which the next
         // poll sends for the connections in `changed`), and whether publishing is blocked.
@@ -230,7 +239,7 @@ impl Leader {
         }
         self.connections.changed.push(conn);
         if tenants.is_publishing_blocked(conn) {
-            self.connections.send(conn, Output::Notice(Notice::PublishingBlocked(true)), host);
+            self.connections.send(conn, Output::Notice(Notice::PublishingBlocked(true)), worker);
         }
     }
 
@@ -278,12 +287,13 @@ impl Leader {
     }
 
     /// Executes some requests of the next remote connection, and ends it after its last one.
-    pub(crate) fn run_turn(&mut self, now: Now, host: &mut dyn WorkerSink) {
+    pub(crate) fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         let Some(conn) = self.connections.ready.pop_front() else { return };
         let mut work_units = 0;
         while work_units < TURN_UNITS {
-            let work_done =
-                self.execute_run(now, conn, host).or_else(|| self.execute_next(now, conn, host));
+            let work_done = self
+                .execute_publishes(now, conn, worker)
+                .or_else(|| self.execute_next(now, conn, worker));
             // The connection has no more requests, or is blocked.
             let Some(spent) = work_done else { break };
             work_units += spent;
@@ -302,10 +312,10 @@ impl Leader {
                 "executed requests have freed their credit"
             );
             if remote.is_closing {
-                self.disconnect(now, conn, host);
+                self.disconnect(now, conn, worker);
                 self.remote_count -= 1;
-                host.observe(conn, Activity::Disconnected);
-                host.release(conn);
+                worker.observe(conn, Activity::Disconnected);
+                worker.release(conn);
                 return;
             }
             remote.requests.shrink_to_fit();
@@ -320,9 +330,15 @@ impl Leader {
         self.connections.schedule_remote(conn);
     }
 
-    /// Executes a run of a remote connection's publishes, and returns its units of work. Returns
-    /// `None` if the next request must be executed singly.
-    fn execute_run(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Option<usize> {
+    /// Executes consecutive publishes from the front of a remote connection's queue in one call.
+    /// Returns the units of work, one per publish and delivery, or `None` if it has executed
+    /// nothing.
+    fn execute_publishes(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        worker: &mut dyn WorkerSink,
+    ) -> Option<usize> {
         let connections = &mut self.connections;
         let is_leading = connections.epoch.is_some();
         let tenants = self.dispatcher.get_mut()?;
@@ -332,15 +348,17 @@ impl Leader {
 
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let waiting = &mut served.remote.as_deref_mut()?.requests;
-        if !matches!(waiting.front(), Some((_, Request::Publish(_)))) || host.is_traced() {
+        // During a client trace, leave publishes to `execute_next`, which shows each to the trace.
+        if !matches!(waiting.front(), Some((_, Request::Publish(_)))) || worker.is_traced() {
             return None;
         }
 
         // The sink borrows all connections, so the queue is taken out for the call. That is safe,
         // because the sink neither adds requests nor removes connections.
         let mut requests = std::mem::take(waiting);
+        // `LeaderSink` counts the deliveries of this call in `delivered`.
         connections.delivered = 0;
-        tenants.publish_run(now, conn, &mut requests, &mut LeaderSink(connections, host));
+        tenants.publish_run(now, conn, &mut requests, &mut LeaderSink(connections, worker));
         connections.slots.remote(conn)?.requests = requests;
 
         // Free the credit of the publishes that the brokers have taken, which can be none.
@@ -350,7 +368,12 @@ impl Leader {
 
     /// Executes the next request of a remote connection, and returns its units of work.
     /// Returns `None` if the connection has no request or is blocked.
-    fn execute_next(&mut self, now: Now, conn: ConnId, host: &mut dyn WorkerSink) -> Option<usize> {
+    fn execute_next(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        worker: &mut dyn WorkerSink,
+    ) -> Option<usize> {
         let connections = &mut self.connections;
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let remote = served.remote.as_deref_mut()?;
@@ -358,32 +381,37 @@ impl Leader {
         connections.release_credit(conn);
 
         let is_leading = connections.epoch.is_some();
-        let brokers = self.dispatcher.get_mut();
-        let tenants = if is_leading { brokers } else { None };
-        let is_closed = tenants.as_ref().is_none_or(|tenants| tenants.is_closed());
-        if is_closed && is_unacknowledged(&request) {
-            // Count the message as lost, because its sender will not repeat it.
+        let tenants = match self.dispatcher.get_mut() {
+            Some(tenants) if is_leading => tenants,
+            // This node no longer leads, so drop the request, which costs one unit of work. A
+            // message without an acknowledgement is lost, because its sender will not repeat it.
+            Some(_) | None => {
+                if is_unacknowledged(&request) {
+                    connections.dropped_messages += 1;
+                }
+                return Some(1);
+            }
+        };
+        // Closed brokers still get the request but do not execute it, so the same loss occurs.
+        if tenants.is_closed() && is_unacknowledged(&request) {
             connections.dropped_messages += 1;
         }
-        let Some(tenants) = tenants else {
-            // This node no longer leads, so drop the request. That costs one unit of work.
-            return Some(1);
-        };
 
         // While a client trace runs, revoke each direct route that is opened or reported. Its
         // messages bypass the leader, so the trace would miss them.
         if let Some(number) = opened_or_reported_route(&request)
-            && host.is_traced()
+            && worker.is_traced()
         {
-            connections.send(conn, Output::Notice(DirectNotice::Revoked(number).into()), host);
+            connections.send(conn, Output::Notice(DirectNotice::Revoked(number).into()), worker);
         }
 
         let is_light =
             matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_)));
         let request_units = if is_light { 1 } else { REQUEST_UNITS };
+        // Each delivery that the request causes is a further unit. `LeaderSink` counts them.
         connections.delivered = 0;
-        host.observe(conn, Activity::Request(&request));
-        tenants.request(now, conn, id, request, &mut LeaderSink(connections, host));
+        worker.observe(conn, Activity::Request(&request));
+        tenants.request(now, conn, id, request, &mut LeaderSink(connections, worker));
         Some(connections.delivered + request_units)
     }
 
@@ -393,7 +421,8 @@ impl Leader {
         let connections = &mut self.connections;
         let mut asked = 0;
         for (id, shard_conn) in &mut connections.shard_conns {
-            let page = connections.slots.iter_from(connections.worker, from).take(count).flatten();
+            let page =
+                connections.slots.iter_from(connections.worker_index, from).take(count).flatten();
             let remotes = page.filter_map(|(_, served)| served.remote.as_deref());
             let targets: Vec<_> = remotes
                 .filter(|remote| remote.shard_conn == *id)

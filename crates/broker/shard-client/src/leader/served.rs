@@ -10,8 +10,8 @@ use crate::downlink::{Downlink, UnsentOutput};
 use crate::frame::FromLeader;
 use crate::framing::Target;
 use crate::gate::QuorumGate;
-use crate::host::{Activity, Output, WorkerSink};
 use crate::transport::ShardConnectionId;
+use crate::worker::{Activity, Output, WorkerSink};
 
 /// The output of one connection in the gate above which the connection is throttled.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -148,13 +148,13 @@ impl ConnectionSlots {
     /// Iterates over the slots from `from` on. An unused slot yields `None`.
     pub(super) fn iter_from(
         &self,
-        worker: u16,
+        worker_index: u16,
         from: u32,
     ) -> impl Iterator<Item = Option<(ConnId, &ServedConnection)>> {
         self.0.iter().skip(from as usize).zip(from..).map(move |(served, slot)| {
-            served
-                .as_ref()
-                .map(|served| (ConnId { worker, slot, generation: served.generation }, served))
+            served.as_ref().map(|served| {
+                (ConnId { worker: worker_index, slot, generation: served.generation }, served)
+            })
         })
     }
 
@@ -166,7 +166,7 @@ impl ConnectionSlots {
 /// The state that the output of the brokers passes through.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
-    pub(super) worker: u16,
+    pub(super) worker_index: u16,
     /// `None` while this node does not lead.
     pub(super) epoch: Option<u64>,
     /// The last epoch has ended, although its brokers may not have closed yet.
@@ -198,14 +198,14 @@ impl Connections {
     /// Sends output to a connection of any worker, through the gate.
     /// The gate holds output that could be stale until a quorum confirms that this node leads.
     #[inline]
-    pub(super) fn send(&mut self, conn: ConnId, output: Output, host: &mut dyn WorkerSink) {
-        if conn.worker != self.worker {
+    pub(super) fn send(&mut self, conn: ConnId, output: Output, worker: &mut dyn WorkerSink) {
+        if conn.worker != self.worker_index {
             // Drop the transient messages of a deposed leader, because they include the wills of
             // clients that in fact continue with the next leader.
             if self.is_deposed && output.transient().is_some() {
                 self.dropped_messages += 1;
             } else {
-                output.send(conn, host);
+                output.send(conn, worker);
             }
             return;
         }
@@ -231,13 +231,13 @@ impl Connections {
             && output.transient().is_some()
             && self.gate.bytes_of(conn) > 0
         {
-            self.drop_transient(conn, &output, host);
+            self.drop_transient(conn, &output, worker);
             return;
         }
         match self.gate.admit(conn, output) {
-            Some(output) => self.send_admitted(conn, output, host),
+            Some(output) => self.send_admitted(conn, output, worker),
             // The gate holds the output. Throttle the connection if too much of it waits there.
-            None if self.gate.bytes_of(conn) > HELD_BYTES_MAX => self.throttle(conn, host),
+            None if self.gate.bytes_of(conn) > HELD_BYTES_MAX => self.throttle(conn, worker),
             None => {}
         }
     }
@@ -248,13 +248,13 @@ impl Connections {
         &mut self,
         conn: ConnId,
         output: Output,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         // Output can outlive its connection, in the gate or on its way from another worker.
         let Some(served) = self.slots.get_mut(conn) else { return };
         let Some(remote) = served.remote.as_deref_mut() else {
             // The client is connected to this node.
-            output.send(conn, host);
+            output.send(conn, worker);
             return;
         };
         let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) else {
@@ -274,10 +274,10 @@ impl Connections {
             && let Some(message) = output.transient()
         {
             if let Some(publisher) = message.publisher {
-                host.pace(publisher);
+                worker.pace(publisher);
             }
             if shard_conn.is_overflowing() {
-                self.drop_transient(conn, &output, host);
+                self.drop_transient(conn, &output, worker);
                 return;
             }
         }
@@ -287,26 +287,26 @@ impl Connections {
             // notice whenever a connection changes its tenant.
             self.changed.push(conn);
         }
-        host.observe(conn, Activity::Output(&output));
+        worker.observe(conn, Activity::Output(&output));
         if shard_conn.send(remote.target, &mut remote.unsent, output).is_err() {
             self.fail(conn, &"its output exceeds the size limit of a frame");
         } else if shard_conn.is_behind(&remote.unsent) {
-            self.throttle(conn, host);
+            self.throttle(conn, worker);
         }
     }
 
     /// Reports a dropped transient message to the counters and to the worker of its receiver.
-    fn drop_transient(&mut self, conn: ConnId, output: &Output, host: &mut dyn WorkerSink) {
+    fn drop_transient(&mut self, conn: ConnId, output: &Output, worker: &mut dyn WorkerSink) {
         let Some(message) = output.transient() else {
             debug_assert!(false, "only transient messages are dropped");
             return;
         };
         // The gate can still hold output of a connection that has ended.
         let Some(served) = self.slots.get_mut(conn) else { return };
-        host.observe(conn, Activity::Dropped { protocol: served.protocol, message });
+        worker.observe(conn, Activity::Dropped { protocol: served.protocol, message });
 
         let Some(remote) = &mut served.remote else {
-            host.on_overflow(conn);
+            worker.on_overflow(conn);
             return;
         };
         // Queue a report only if the previous one, which ends at `overflow_end`, has been sent. An
@@ -334,7 +334,7 @@ impl Connections {
     /// Sends a frame that needs no order with the output to a remote connection. Returns `false` for
     /// any other connection.
     pub(super) fn send_control(&mut self, conn: ConnId, frame: &FromLeader) -> bool {
-        if conn.worker != self.worker {
+        if conn.worker != self.worker_index {
             return false;
         }
         let Some(remote) = self.slots.remote(conn) else { return false };
@@ -344,14 +344,14 @@ impl Connections {
         true
     }
 
-    fn throttle(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
+    fn throttle(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
         if let Some(served) = self.slots.get_mut(conn)
             && !served.is_throttled
         {
             served.is_throttled = true;
             self.throttled.push(conn);
             self.changed.push(conn);
-            self.schedule(conn, host);
+            self.schedule(conn, worker);
         }
     }
 
@@ -390,7 +390,7 @@ impl Connections {
     }
 
     /// Makes the requests of a connection run or wait, according to its state.
-    pub(super) fn schedule(&mut self, conn: ConnId, host: &mut dyn WorkerSink) {
+    pub(super) fn schedule(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
         let Some(served) = self.slots.get(conn) else {
             debug_assert!(false, "only a served connection is scheduled");
             return;
@@ -398,14 +398,15 @@ impl Connections {
         if served.remote.is_some() {
             self.schedule_remote(conn);
         } else {
-            host.suspend_requests(conn, served.is_blocked());
+            worker.suspend_requests(conn, served.is_blocked());
         }
     }
 
     /// Adds a remote connection that has work to the `ready` list, unless it is blocked.
     ///
     /// Each request uses credit twice: that of its own connection, and that which all connections
-    /// of the shard connection share. For a blocked connection, this frees the shared credit.
+    /// of the shard connection share. For a blocked connection, this frees the shared credit,
+    /// unless the waiting requests already take too much memory.
     pub(super) fn schedule_remote(&mut self, conn: ConnId) {
         let Some(served) = self.slots.get_mut(conn) else {
             debug_assert!(false, "only a served connection is scheduled");
@@ -413,7 +414,7 @@ impl Connections {
         };
         let is_blocked = served.is_blocked();
         let Some(remote) = served.remote.as_deref_mut() else {
-            debug_assert!(false, "the host schedules the connections of this node");
+            debug_assert!(false, "the worker schedules the connections of this node");
             return;
         };
 
@@ -478,7 +479,7 @@ impl ConnectionSink for LeaderSink<'_> {
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         match self.0.slots.get(conn) {
             Some(&ServedConnection { protocol, remote: Some(_), .. })
-                if conn.worker == self.0.worker =>
+                if conn.worker == self.0.worker_index =>
             {
                 self.1.observe(conn, Activity::Routed { protocol, to_streams, to_queues });
             }

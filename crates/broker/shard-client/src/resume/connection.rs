@@ -25,7 +25,7 @@ use super::requests::{
 };
 use super::tags::Tags;
 use crate::client::Client;
-use crate::host::Output;
+use crate::worker::Output;
 
 /// The memory of a subscription apart from its request, and of the first node of their map.
 const SUBSCRIPTION_BYTES: usize = 64;
@@ -211,22 +211,12 @@ impl ResumableConnection {
     /// Prepares a request of the session for sending, and records what a failover needs to know
     /// about it. Returns the request to send, with this connection's own number in place of `id`.
     pub(super) fn send(&mut self, id: Option<RequestId>, mut request: Request) -> NumberedRequest {
-        if let Request::Shard(shard_request) = &mut request {
-            self.publishes_directly |= matches!(**shard_request, ShardRequest::PublishDirectly);
-            if let ShardRequest::EndRead(read) = &mut **shard_request {
-                // Translate the session's id of the read into the number that the brokers know.
-                // If the read is not in flight, use 0, which matches no request.
-                let sent = self.sent.iter().find(|sent| sent.id == Some(*read));
-                *read = RequestId(sent.map_or(0, |sent| sent.number));
-            }
+        if let Request::Shard(shard_request) = &mut request
+            && let ShardRequest::EndRead(read) = &mut **shard_request
+        {
+            *read = self.id_at_brokers(*read);
         }
-
-        if let Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size }) = request {
-            self.prefetch_limits.insert(prefetch_id, size);
-        } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &request {
-            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
-        }
-        self.forget_cancelled(&request);
+        self.record_immediate_effect(&request);
 
         // A request whose reply neither the session nor this node needs is not tracked.
         if id.is_none() && !needs_reply(&request) {
@@ -240,6 +230,27 @@ impl ResumableConnection {
         let has_session = !matches!(self.attachment, Attachment::None);
         let recovery = Recovery::of(&request, has_session);
         self.track_until_reply(id, recovery, request)
+    }
+
+    /// Translates the session's id of a request in flight into the id that the brokers know. If the
+    /// request is not in flight, the result is 0, which matches none.
+    fn id_at_brokers(&self, session_id: RequestId) -> RequestId {
+        let sent = self.sent.iter().find(|sent| sent.id == Some(session_id));
+        RequestId(sent.map_or(0, |sent| sent.number))
+    }
+
+    /// Records those changes of the state to restore that count as soon as a request is sent.
+    /// [`Self::record_effect`] records those that need its reply.
+    #[inline]
+    fn record_immediate_effect(&mut self, request: &Request) {
+        if let Request::Shard(shard_request) = request {
+            self.publishes_directly |= matches!(**shard_request, ShardRequest::PublishDirectly);
+        } else if let Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size }) = request {
+            self.prefetch_limits.insert(*prefetch_id, *size);
+        } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
+            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
+        }
+        self.forget_cancelled(request);
     }
 
     /// Gives a request the next number, and keeps its recovery until the reply arrives.
@@ -547,19 +558,8 @@ impl ResumableConnection {
         self.phase = Phase::Waiting;
         output(Output::Notice(Notice::Interrupted));
 
-        // Put the repeatable requests in front of the held ones, in their order. Fail the others.
-        let mut repeated = Vec::new();
-        for SentRequest { id, recovery, bytes, .. } in std::mem::take(&mut self.sent) {
-            self.saved_bytes -= bytes;
-            if let Recovery::Repeat(request) = recovery {
-                repeated.push((id, request));
-            } else if let Some(id) = id {
-                output(Output::Reply(id, Reply::Error(RequestError::UnknownOutcome)));
-            }
-        }
-        for (id, request) in repeated.into_iter().rev() {
-            self.hold_first(id, *request);
-        }
+        self.hold_or_fail_sent(output);
+        // Transient messages are lost with the leader, and the next one reuses their tags.
         for held in &mut self.held {
             remove_transient_tags(&mut held.request);
         }
@@ -578,6 +578,23 @@ impl ResumableConnection {
             self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
         }
         Ok(())
+    }
+
+    /// Puts the repeatable requests in flight in front of the held ones, in their order. Answers
+    /// the others with `UnknownOutcome`.
+    fn hold_or_fail_sent(&mut self, output: &mut impl FnMut(Output)) {
+        let mut repeated = Vec::new();
+        for SentRequest { id, recovery, bytes, .. } in std::mem::take(&mut self.sent) {
+            self.saved_bytes -= bytes;
+            if let Recovery::Repeat(request) = recovery {
+                repeated.push((id, request));
+            } else if let Some(id) = id {
+                output(Output::Reply(id, Reply::Error(RequestError::UnknownOutcome)));
+            }
+        }
+        for (id, request) in repeated.into_iter().rev() {
+            self.hold_first(id, *request);
+        }
     }
 
     /// Returns the tags that the held requests acknowledge. Removes the held settlements, except

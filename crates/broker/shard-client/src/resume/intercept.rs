@@ -14,12 +14,12 @@ use super::Resumption;
 use super::connection::Phase;
 use super::tags::DeliveryAction;
 use crate::client::ConnectionDetails;
-use crate::host::{Activity, WorkerSink};
+use crate::worker::{Activity, WorkerSink};
 
 /// A worker together with its connections that can survive a failover.
 pub(crate) struct InterceptingSink<'a> {
     resumption: &'a mut Resumption,
-    host: &'a mut dyn WorkerSink,
+    worker: &'a mut dyn WorkerSink,
 }
 
 impl Resumption {
@@ -27,9 +27,9 @@ impl Resumption {
     #[inline]
     pub(crate) fn intercept<'a>(
         &'a mut self,
-        host: &'a mut dyn WorkerSink,
+        worker: &'a mut dyn WorkerSink,
     ) -> InterceptingSink<'a> {
-        InterceptingSink { resumption: self, host }
+        InterceptingSink { resumption: self, worker }
     }
 }
 
@@ -71,7 +71,7 @@ impl ConnectionSink for InterceptingSink<'_> {
     /// that case, it queues corrections: requests that this node sends in the session's place.
     fn deliver(&mut self, conn: ConnId, mut delivery: Delivery) {
         let Some(tag) = delivery.tag else {
-            self.host.deliver(conn, delivery);
+            self.worker.deliver(conn, delivery);
             return;
         };
 
@@ -80,7 +80,7 @@ impl ConnectionSink for InterceptingSink<'_> {
             .resumption
             .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery));
         match action {
-            Some(DeliveryAction::Deliver) | None => return self.host.deliver(conn, delivery),
+            Some(DeliveryAction::Deliver) | None => return self.worker.deliver(conn, delivery),
             Some(DeliveryAction::Drop) => {}
             Some(DeliveryAction::Acknowledge) => {
                 let settle = Settle { tags: vec![tag], outcome: Settlement::Ack };
@@ -91,9 +91,10 @@ impl ConnectionSink for InterceptingSink<'_> {
         }
 
         // The session does not see this delivery, so give the consumer back the credit that it
-        // used.
-        let has_delivery_count = delivery.deliveries.is_some();
-        if has_delivery_count && let &[number] = delivery.matched.as_slice() {
+        // used. A consumer with credit always gets a delivery count, and the broker ignores the
+        // refund for one without credit.
+        let may_have_used_credit = delivery.deliveries.is_some();
+        if may_have_used_credit && let &[number] = delivery.matched.as_slice() {
             let refund = QueueRequest::Credit { number, change: CreditChange::Add(1) };
             self.resumption.corrections.push_back((conn, refund.into()));
         }
@@ -101,9 +102,9 @@ impl ConnectionSink for InterceptingSink<'_> {
 
     fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply) {
         if request_id != RequestId::NONE && self.resumption.connections.contains_key(&conn) {
-            self.resumption.on_reply(conn, request_id, reply, self.host);
+            self.resumption.on_reply(conn, request_id, reply, self.worker);
         } else {
-            self.host.reply(conn, request_id, reply);
+            self.worker.reply(conn, request_id, reply);
         }
     }
 
@@ -127,17 +128,17 @@ impl ConnectionSink for InterceptingSink<'_> {
         }
 
         match self.failure_reason(conn, &notice) {
-            Some(reason) => self.resumption.fail(conn, (reason, notice), self.host),
-            None => self.host.notice(conn, notice),
+            Some(reason) => self.resumption.fail(conn, (reason, notice), self.worker),
+            None => self.worker.notice(conn, notice),
         }
     }
 
     fn flush(&mut self) {
-        self.host.flush();
+        self.worker.flush();
     }
 
     fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
-        self.host.set_rate_limit(conn, limits);
+        self.worker.set_rate_limit(conn, limits);
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
@@ -146,46 +147,46 @@ impl ConnectionSink for InterceptingSink<'_> {
             connection.is_suspended = is_suspended;
             is_full = connection.is_full;
         }
-        self.host.suspend_requests(conn, is_suspended || is_full);
+        self.worker.suspend_requests(conn, is_suspended || is_full);
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
-        self.host.count_routed(conn, to_streams, to_queues);
+        self.worker.count_routed(conn, to_streams, to_queues);
     }
 }
 
 impl WorkerSink for InterceptingSink<'_> {
     fn reserve(&mut self) -> ConnId {
-        self.host.reserve()
+        self.worker.reserve()
     }
 
     fn release(&mut self, conn: ConnId) {
-        self.host.release(conn);
+        self.worker.release(conn);
     }
 
     fn pace(&mut self, publisher: ConnId) {
-        self.host.pace(publisher);
+        self.worker.pace(publisher);
     }
 
     fn on_refused(&mut self, conn: ConnId) {
         if self.is_restoring(conn) {
             let reason = "its address is banned, its tenant is gone or the leader lacks memory";
-            self.resumption.fail(conn, (reason, Notice::BrokerClosed), self.host);
+            self.resumption.fail(conn, (reason, Notice::BrokerClosed), self.worker);
         } else {
-            self.host.on_refused(conn);
+            self.worker.on_refused(conn);
         }
     }
 
     fn on_overflow(&mut self, conn: ConnId) {
-        self.host.on_overflow(conn);
+        self.worker.on_overflow(conn);
     }
 
     fn is_traced(&self) -> bool {
-        self.host.is_traced()
+        self.worker.is_traced()
     }
 
     fn describe(&mut self, conn: ConnId) -> Option<ConnectionDetails> {
-        self.host.describe(conn)
+        self.worker.describe(conn)
     }
 
     fn on_described(
@@ -194,10 +195,10 @@ impl WorkerSink for InterceptingSink<'_> {
         node: &Arc<str>,
         found: Vec<(ConnId, ConnectionDetails)>,
     ) {
-        self.host.on_described(query, node, found);
+        self.worker.on_described(query, node, found);
     }
 
     fn observe(&mut self, conn: ConnId, activity: Activity<'_>) {
-        self.host.observe(conn, activity);
+        self.worker.observe(conn, activity);
     }
 }

@@ -20,6 +20,10 @@ const CONNECTION_HEAP_BYTES: usize = 512;
 /// The number of requests in flight for which an idle connection keeps room.
 const IDLE_CAPACITY: usize = 16;
 
+/// The id of the barrier that follows the last writes of a closed connection. Nobody waits for its
+/// reply: the connection is removed when it ends.
+pub(super) const CLOSING_BARRIER_ID: RequestId = RequestId::NONE;
+
 /// The receiver of a reply.
 #[derive(Debug)]
 pub(super) enum Waiter {
@@ -363,6 +367,33 @@ impl Connection {
         let (taken, kept): (Vec<_>, Vec<_>) = self.pending.drain(..).partition(is_taken);
         self.pending = kept.into();
         taken
+    }
+
+    /// Returns `true` if a shard must have the connection's subscriptions: its home, or one of the
+    /// `mirrors`, whose consumers deliver to them.
+    pub(super) fn subscribes_on(&self, shard: ShardId) -> bool {
+        // The local client of a proxy subscribes at the home itself.
+        let subscribes_at_home = self.kind != ConnectionKind::Proxy;
+        (subscribes_at_home && shard == self.home()) || self.mirrors.contains(&shard)
+    }
+
+    /// Returns `true` if a shard can send the connection output that answers no request.
+    pub(super) fn gets_unrequested_output_from(&self, shard: ShardId) -> bool {
+        self.subscribes_on(shard) || (shard == ShardId::META && self.kind != ConnectionKind::Proxy)
+    }
+
+    /// Returns `true` if the session must get `Notice::Interrupted` when a shard fails.
+    pub(super) fn is_interrupted_by_loss_of(&self, shard: ShardId) -> bool {
+        // The metadata shard stores partitions only if it is also the home.
+        if shard == ShardId::META && shard != self.home() {
+            return false;
+        }
+        if self.kind == ConnectionKind::Proxy {
+            // A local client can have pull requests waiting on a mirror. They end without a reply.
+            return self.mirrors.contains(&shard);
+        }
+        // Only the sessions of these protocols must handle the notice.
+        self.routing.works_without_home || self.routing.receives_consumer_output
     }
 }
 

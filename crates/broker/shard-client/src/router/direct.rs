@@ -63,7 +63,8 @@ impl DirectState {
 impl ShardRouter {
     /// Lets this worker use direct routes. `node` is the name under which other nodes reach its node.
     pub fn enable_direct_routes(&mut self, node: &str) {
-        self.direct.address = Some(WorkerAddress { node: node.to_owned(), worker: self.worker });
+        self.direct.address =
+            Some(WorkerAddress { node: node.to_owned(), worker: self.worker_index });
     }
 
     /// Returns a new peer connection and the worker to which the caller must connect its byte
@@ -111,7 +112,7 @@ impl ShardRouter {
             PeerFrame::Stop(number) => self.stop_route(cx, number),
             PeerFrame::Pace(number) => {
                 if let Some(&publisher) = self.direct.by_number.get(&number) {
-                    cx.host.pace(publisher);
+                    cx.worker.pace(publisher);
                 }
             }
             PeerFrame::Message(number, subject, record, receivers) => {
@@ -119,7 +120,7 @@ impl ShardRouter {
                 let publisher = self.publisher_id(route);
                 self.direct
                     .receivers
-                    .deliver(route, subject, record, publisher, receivers, cx.host);
+                    .deliver(route, subject, record, publisher, receivers, cx.worker);
             }
             PeerFrame::End(number) => self.end_incoming((peer, number)),
         }

@@ -16,10 +16,10 @@ use broker_api::{
 };
 
 use super::ShardRouter;
-use super::connection::{OutgoingRequest, SplitRequest, Waiter};
+use super::connection::{CLOSING_BARRIER_ID, OutgoingRequest, SplitRequest, Waiter};
 use super::path::Context;
-use crate::host::Output;
 use crate::split::{self, Merge, Parts};
+use crate::worker::Output;
 
 /// The time for which the other parts of a tail request can still reply after the first one. A kernel
 /// does not read them at once, so without it a shard with a backlog would starve the others.
@@ -77,6 +77,7 @@ impl ShardRouter {
             timer: None,
             bytes: GATHER_BYTES + item_count * ITEM_BYTES,
         };
+        // The reply to each part finds the split request by this number.
         self.last_id += 1;
         let number = self.last_id;
         self.state_bytes += gather.bytes;
@@ -218,56 +219,70 @@ impl ShardRouter {
     ) {
         // Ignore the late replies to the parts of a cancelled tail request.
         let Some(gather) = self.gather(conn, number) else { return };
-        let is_moved_or_unavailable = split::is_moved_or_unavailable(&reply);
-        let has_result = !is_moved_or_unavailable;
-        let has_moved = matches!(reply, Reply::Moved(..));
+        let has_failed = split::is_moved_or_unavailable(&reply);
+        let is_unavailable = has_failed && !matches!(reply, Reply::Moved(..));
         let (_, part_reply) = &mut gather.parts[index];
         debug_assert!(part_reply.is_none(), "each part has one reply");
         *part_reply = Some(reply);
         gather.missing -= 1;
-        let is_complete = gather.missing == 0;
-        let now = cx.now.instant;
+        let have_all_replied = gather.missing == 0;
 
-        match &gather.merge {
-            // The first result or move ends the long poll on the other shards. A failure does not:
-            // the client asks again for those partitions after the poll.
-            Merge::Read(..) if !is_complete && (has_moved || has_result) => {
-                self.end_parts(cx, conn, number)
-            }
-            // A part of a tail request has failed. Repeat the request when the timer expires,
-            // unless all parts have replied and there are records to report.
-            Merge::Tail(..) if is_moved_or_unavailable && !gather.is_ending => {
-                self.set_timer(conn, number, now + TAIL_RETRY_DELAY);
-                if is_complete && self.has_records(conn, number) {
+        // A tail request has its own rules, until its parts are told to stop waiting.
+        if let Merge::Tail(tail, _) = &gather.merge
+            && !gather.is_ending
+        {
+            if has_failed {
+                self.on_tail_part_failed(cx, conn, number, have_all_replied);
+            } else if matches!(tail.from, StartPosition::Offsets(_)) {
+                self.on_tail_part_read(cx, conn, number, have_all_replied);
+            } else {
+                // A request that is just starting needs the offsets of all shards. If an earlier
+                // part has failed, it waits for that part's retry timer.
+                let awaits_retry = gather.timer.is_some();
+                if have_all_replied && !awaits_retry {
                     self.finish(cx, conn, number);
                 }
             }
-            // A tail request that continues from known offsets has a result. Give the remaining
-            // parts a short time to add theirs.
-            Merge::Tail(Tail { from: StartPosition::Offsets(_), .. }, _) if !gather.is_ending => {
-                if is_complete {
-                    self.finish(cx, conn, number);
-                } else {
-                    self.set_timer(conn, number, now + TAIL_LINGER);
-                }
-            }
-            // A tail request that is just starting needs the offsets of all shards. If a part has
-            // failed, leave the request to the retry timer that was set above.
-            Merge::Tail(..) if !gather.is_ending => {
-                let has_failed_part = gather.timer.is_some();
-                if is_complete && !has_failed_part {
-                    self.finish(cx, conn, number);
-                }
-            }
-            // In all other cases, finish when the last part has replied.
-            _ if is_complete => self.finish(cx, conn, number),
-            Merge::Read(..)
-            | Merge::Tail(..)
-            | Merge::Barrier
-            | Merge::First
-            | Merge::Listing(_)
-            | Merge::Contents(..)
-            | Merge::Usage(_) => {}
+            return;
+        }
+
+        if have_all_replied {
+            self.finish(cx, conn, number);
+        } else if matches!(gather.merge, Merge::Read(..)) && !is_unavailable {
+            // The first result or move ends the long poll on the other shards. An unavailable
+            // shard does not: the client asks again for its partitions after the poll.
+            self.end_parts(cx, conn, number);
+        }
+    }
+
+    /// Sets the timer that repeats a tail request, of which a part has moved or is unavailable.
+    /// Answers at once instead if all other parts have replied, and some have records.
+    fn on_tail_part_failed(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        number: u64,
+        have_all_replied: bool,
+    ) {
+        self.set_timer(conn, number, cx.now.instant + TAIL_RETRY_DELAY);
+        if have_all_replied && self.has_records(conn, number) {
+            self.finish(cx, conn, number);
+        }
+    }
+
+    /// Answers a tail request, or gives its remaining parts a short time to add their records.
+    #[inline]
+    fn on_tail_part_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        number: u64,
+        have_all_replied: bool,
+    ) {
+        if have_all_replied {
+            self.finish(cx, conn, number);
+        } else {
+            self.set_timer(conn, number, cx.now.instant + TAIL_LINGER);
         }
     }
 
@@ -375,6 +390,8 @@ impl ShardRouter {
                 }
             }
             Merge::Barrier => return self.finish_barrier(cx, conn, id, attempts),
+            // This is an unsubscribe, whose first part went to the home. The router has already
+            // forgotten the subscription, so it succeeds even if the home cannot answer.
             Merge::First => match replies_of(parts).next() {
                 Some(reply) if !split::is_moved_or_unavailable(&reply) => reply,
                 Some(_) | None => Reply::Done,
@@ -403,7 +420,7 @@ impl ShardRouter {
             self.submit(cx, conn, OutgoingRequest::new(Some(id), ShardRequest::Barrier.into()));
         } else if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
             self.barrier(cx, conn, id, attempts + 1);
-        } else if id == RequestId::NONE {
+        } else if id == CLOSING_BARRIER_ID {
             // Only the barrier of a closed connection has this id. Let the next poll remove it.
             self.closing.insert((cx.now.instant, conn));
         } else {

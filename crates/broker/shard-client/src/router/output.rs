@@ -17,7 +17,7 @@ use super::connection::{
 use super::path::{Context, Event, QueuedEvent};
 use super::send::HOPS_MAX;
 use crate::destination::can_be_split;
-use crate::host::Output;
+use crate::worker::Output;
 
 /// The time after a refusal or a loss before which the router does not connect to a shard again.
 pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -81,12 +81,12 @@ impl ShardRouter {
             Event::RateLimit(limits) => {
                 // Accept limits only from the shard of the login (`entry`) and from the home.
                 if shard == connection.entry || shard == connection.home() {
-                    cx.host.set_rate_limit(conn, &limits);
+                    cx.worker.set_rate_limit(conn, &limits);
                 }
             }
             // Before the login, a refusal concerns the client itself. After it, treat the refusal
             // as the loss of this one shard.
-            Event::Refused if connection.login.is_none() => cx.host.on_refused(conn),
+            Event::Refused if connection.login.is_none() => cx.worker.on_refused(conn),
             Event::Refused => self.on_lost(cx, shard, conn, DetachReason::Refused),
         }
     }
@@ -117,8 +117,9 @@ impl ShardRouter {
         };
 
         match reply {
-            // Send a returned request on. The exception is a part for several partitions, which can
-            // now be on different shards: `Moved` becomes its final reply.
+            // The shard has returned the request, so redirect it. A part of a split request may
+            // cover partitions that are now on different shards. It cannot be redirected as a
+            // whole, so `Moved` is its final reply.
             Reply::Moved(to, request)
                 if !(matches!(waiter, Waiter::Part(..)) && can_be_split(&request)) =>
             {
@@ -164,6 +165,8 @@ impl ShardRouter {
             Waiter::Part(number, index) => self.on_part(cx, conn, number, index, reply),
             Waiter::Subscribe(id, number) => self.on_subscribe_reply(cx, conn, id, number, reply),
             Waiter::Any(id, _) => {
+                // Only the home can tell that a stream does not exist. The other shards have a copy
+                // of its catalog, which can be behind.
                 if self.connections.get(conn).is_some_and(|connection| connection.home() != shard) {
                     report_unknown_streams_as_unavailable(&mut reply);
                 }
@@ -247,19 +250,7 @@ impl ShardRouter {
                 false
             }
             Notice::Shard(notice) => {
-                match *notice {
-                    ShardNotice::Login(login) if shard == connection.entry && !is_proxy => {
-                        self.on_login(cx, conn, login);
-                    }
-                    ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
-                    ShardNotice::PartitionMoved => {
-                        connection.returned.push_back(Returned::Move);
-                        self.release_returned(cx, conn);
-                    }
-                    ShardNotice::Login(_)
-                    | ShardNotice::Pipe(_)
-                    | ShardNotice::Placement { .. } => {}
-                }
+                self.on_shard_notice(cx, shard, conn, *notice);
                 return;
             }
             Notice::ConsumerCancelled(number) => {
@@ -268,9 +259,10 @@ impl ShardRouter {
                 }
                 is_home
             }
-            Notice::PublishingBlocked(_) | Notice::PermissionsReduced(_) | Notice::ReportClient => {
-                is_home
-            }
+            Notice::PublishingBlocked(_)
+            | Notice::PermissionsReduced(_)
+            | Notice::ReportClient
+            | Notice::ShareSuspended => is_home,
             Notice::SessionTakenOver
             | Notice::LameDuck
             | Notice::Draining
@@ -284,7 +276,35 @@ impl ShardRouter {
 
         // Pass nothing on for a proxy, because its local client gets notices from its own kernel.
         if is_for_session && !is_proxy {
-            cx.host.notice(conn, notice);
+            cx.worker.notice(conn, notice);
+        }
+    }
+
+    /// Handles a notice that a shard has addressed to the router. The session never sees it.
+    fn on_shard_notice(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        notice: ShardNotice,
+    ) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        match notice {
+            ShardNotice::Login(login) => {
+                let logs_in_on_shard =
+                    shard == connection.entry && connection.kind != ConnectionKind::Proxy;
+                if logs_in_on_shard {
+                    self.on_login(cx, conn, login);
+                }
+            }
+            ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
+            ShardNotice::PartitionMoved => {
+                // Handle the move in order with the requests that were returned for rerouting.
+                connection.returned.push_back(Returned::Move);
+                self.release_returned(cx, conn);
+            }
+            // These concern only the router's own connections: shard channels and watchers.
+            ShardNotice::Pipe(_) | ShardNotice::Placement { .. } => {}
         }
     }
 
@@ -314,7 +334,7 @@ impl ShardRouter {
 
         let entry = connection.entry;
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
-        let others: Vec<_> = attached.filter(|shard| *shard != entry).collect();
+        let other_shards: Vec<_> = attached.filter(|shard| *shard != entry).collect();
         if has_new_tenant {
             // Drop the subscriptions and the other attachments, which belong to the former tenant.
             connection.mirrors.clear();
@@ -322,11 +342,11 @@ impl ShardRouter {
             for number in numbers {
                 self.forget_subscription(cx, conn, number);
             }
-            for shard in others {
+            for shard in other_shards {
                 self.detach(cx, shard, conn, DetachReason::TenantChanged);
             }
         } else {
-            for shard in others {
+            for shard in other_shards {
                 self.adopt(cx, shard, conn);
             }
         }
@@ -348,31 +368,42 @@ impl ShardRouter {
             return;
         }
 
-        cx.host.notice(conn, Notice::Interrupted);
+        cx.worker.notice(conn, Notice::Interrupted);
         // Find out whether writes wait for the next leader. If so, keep the barriers waiting too,
         // because that leader can still redirect those writes to other shards.
         let has_writes = connection.waits_for.contains(&shard)
             || self.paths.get(shard).is_some_and(|path| path.gateway.holds_write(conn));
         connection.is_home_drained = !has_writes;
 
-        // The requests that can do without the home end now. The others wait for its next leader.
-        let can_end =
-            |number: &u64| connection.gathers.get(number).is_some_and(|gather| gather.can_end());
-        let splits_without_home: Vec<u64> =
-            connection.gathers.keys().copied().filter(can_end).collect();
-        let need_not_wait = |pending: &PendingRequest| {
-            let waiter = &pending.waiter;
-            let is_barrier =
-                matches!(waiter, Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_)));
-            pending.shard == shard
-                && ((is_barrier && !has_writes)
-                    || matches!(waiter, Waiter::Any(..))
-                    || matches!(waiter, Waiter::Part(number, _) if splits_without_home.contains(number)))
-        };
-        for pending in connection.take_pending_if(need_not_wait) {
+        for pending in Self::take_requests_to_end(connection, shard, has_writes) {
             self.fail(cx, conn, pending, Effect::None);
         }
         self.leave_direct_routes(cx, conn);
+    }
+
+    /// Removes the pending requests that need not wait for the next leader of `home`. `has_writes`
+    /// tells whether writes of the connection wait for it.
+    fn take_requests_to_end(
+        connection: &mut Connection,
+        home: ShardId,
+        has_writes: bool,
+    ) -> Vec<PendingRequest> {
+        // These split requests can be answered from the replies of their other shards.
+        let can_end =
+            |number: &u64| connection.gathers.get(number).is_some_and(|gather| gather.can_end());
+        let answerable_splits: Vec<u64> =
+            connection.gathers.keys().copied().filter(can_end).collect();
+
+        connection.take_pending_if(|pending| {
+            let waiter = &pending.waiter;
+            let is_barrier =
+                matches!(waiter, Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_)));
+            let can_use_any_shard = matches!(waiter, Waiter::Any(..));
+            let is_optional_part =
+                matches!(waiter, Waiter::Part(number, _) if answerable_splits.contains(number));
+            pending.shard == home
+                && ((is_barrier && !has_writes) || can_use_any_shard || is_optional_part)
+        })
     }
 
     /// Handles the end of an attachment, after which the connection either closes or continues.
@@ -440,8 +471,6 @@ impl ShardRouter {
     }
 
     /// Detaches a connection from a lost shard, and tells its session if that concerns it.
-    /// A mirror is a shard other than the home that has a copy of the connection's subscriptions. A
-    /// proxy is a connection that acts for a local client.
     fn continue_without(
         &mut self,
         cx: &mut Context<'_>,
@@ -451,29 +480,20 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let is_home = shard == connection.home();
-        let is_mirror = connection.mirrors.contains(&shard);
-        let is_proxy = connection.kind == ConnectionKind::Proxy;
+        let is_interrupted = connection.is_interrupted_by_loss_of(shard);
+        let must_attach_again = connection.gets_unrequested_output_from(shard);
         if shard == connection.entry {
             // Send future logins to the metadata shard instead.
             connection.entry = ShardId::META;
         }
 
-        let has_partitions = is_home || shard != ShardId::META;
-        let is_affected = if is_proxy {
-            // Tell a local client only about a mirror, where its pulls end without a reply.
-            is_mirror
-        } else {
-            connection.routing.works_without_home || connection.routing.receives_consumer_output
-        };
-        if reason == DetachReason::Failed && has_partitions && is_affected {
+        if reason == DetachReason::Failed && is_interrupted {
             self.paths.emit(cx, conn, Output::Notice(Notice::Interrupted));
         }
 
         self.detach(cx, shard, conn, reason);
-        // Attach again to a shard that can send output unasked. Any other shard is attached by the
-        // next request for it.
-        let is_always_needed = is_mirror || (!is_proxy && (is_home || shard == ShardId::META));
-        if is_always_needed {
+        // A shard that only answers requests is attached by the next request for it.
+        if must_attach_again {
             self.attach_later(cx, shard, conn);
         }
         if is_home {

@@ -13,12 +13,12 @@ use super::connection::OutgoingRequest;
 use super::direct::Delayed;
 use crate::client::{Client, ConnectionDetails};
 use crate::gateway::Gateway;
-use crate::host::{Activity, Output, WorkerSink};
+use crate::worker::{Activity, Output, WorkerSink};
 
 /// The time and the worker of one call of the router.
 pub(super) struct Context<'a> {
     pub(super) now: Now,
-    pub(super) host: &'a mut dyn WorkerSink,
+    pub(super) worker: &'a mut dyn WorkerSink,
 }
 
 /// Something that a gateway has reported about a connection of this worker.
@@ -101,7 +101,7 @@ impl ShardPath {
 /// The paths of all shards, and the output of their gateways that has not been handled.
 #[derive(Debug)]
 pub(super) struct ShardPaths {
-    worker: u16,
+    worker_index: u16,
     /// The paths by ascending shard. The first is that of shard 0.
     paths: Vec<ShardPath>,
     pub(super) events: VecDeque<QueuedEvent>,
@@ -112,10 +112,10 @@ pub(super) struct ShardPaths {
 }
 
 impl ShardPaths {
-    pub(super) fn new(worker: u16, meta: Gateway) -> Self {
+    pub(super) fn new(worker_index: u16, meta: Gateway) -> Self {
         let paths = vec![ShardPath::new(ShardId::META, meta)];
         Self {
-            worker,
+            worker_index,
             paths,
             events: VecDeque::new(),
             owners: HashMap::new(),
@@ -207,12 +207,12 @@ impl ShardPaths {
         at: usize,
         call: impl FnOnce(&mut Gateway, &mut dyn WorkerSink) -> R,
     ) -> R {
-        let Self { worker, paths, events, owners, delayed } = self;
+        let Self { worker_index, paths, events, owners, delayed } = self;
         let ShardPath { shard, gateway, .. } = &mut paths[at];
-        let worker = *worker;
+        let worker_index = *worker_index;
         let shard = *shard;
-        let host = &mut *cx.host;
-        call(gateway, &mut ShardWorkerSink { worker, shard, events, owners, delayed, host })
+        let worker = &mut *cx.worker;
+        call(gateway, &mut ShardWorkerSink { worker_index, shard, events, owners, delayed, worker })
     }
 
     /// Registers a connection on a shard. Returns `false` if the shard does not take it.
@@ -242,32 +242,32 @@ impl ShardPaths {
         request: Request,
     ) {
         let now = cx.now;
-        self.call(cx, shard, |gateway, host| gateway.request(now, conn, id, request, host));
+        self.call(cx, shard, |gateway, worker| gateway.request(now, conn, id, request, worker));
     }
 
     pub(super) fn disconnect(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         let now = cx.now;
-        self.call(cx, shard, |gateway, host| gateway.disconnect(now, conn, host));
+        self.call(cx, shard, |gateway, worker| gateway.disconnect(now, conn, worker));
     }
 
     /// Passes output to the session of a connection, or to the local client of a proxy.
     #[inline]
     pub(super) fn emit(&self, cx: &mut Context<'_>, conn: ConnId, output: Output) {
         match self.owners.get(&conn) {
-            Some((shard, owner)) => cx.host.post(*shard, *owner, output),
-            None => output.send(conn, cx.host),
+            Some((shard, owner)) => cx.worker.post(*shard, *owner, output),
+            None => output.send(conn, cx.worker),
         }
     }
 }
 
 /// The worker as the gateway of one shard sees it.
 struct ShardWorkerSink<'a> {
-    worker: u16,
+    worker_index: u16,
     shard: ShardId,
     events: &'a mut VecDeque<QueuedEvent>,
     owners: &'a HashMap<ConnId, (ShardId, ConnId)>,
     delayed: &'a HashMap<ConnId, Delayed>,
-    host: &'a mut dyn WorkerSink,
+    worker: &'a mut dyn WorkerSink,
 }
 
 /// Whether the router must see the output for a connection of this worker.
@@ -286,11 +286,11 @@ impl ShardWorkerSink<'_> {
     /// Passes output on, or queues it if the router must see it or if other events precede it.
     #[inline]
     fn output(&mut self, conn: ConnId, output: Output, routing: Routing) {
-        let is_own = conn.worker == self.worker;
+        let is_own = conn.worker == self.worker_index;
         if !is_own && self.shard != ShardId::META {
-            self.host.post(self.shard, conn, output);
+            self.worker.post(self.shard, conn, output);
         } else if !is_own || (routing == Routing::Optional && self.events.is_empty()) {
-            output.send(conn, self.host);
+            output.send(conn, self.worker);
         } else {
             self.queue_event(conn, Event::Output(output));
         }
@@ -314,7 +314,7 @@ impl ConnectionSink for ShardWorkerSink<'_> {
     }
 
     fn flush(&mut self) {
-        self.host.flush();
+        self.worker.flush();
     }
 
     fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
@@ -326,21 +326,21 @@ impl ConnectionSink for ShardWorkerSink<'_> {
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
-        self.host.count_routed(conn, to_streams, to_queues);
+        self.worker.count_routed(conn, to_streams, to_queues);
     }
 }
 
 impl WorkerSink for ShardWorkerSink<'_> {
     fn reserve(&mut self) -> ConnId {
-        self.host.reserve()
+        self.worker.reserve()
     }
 
     fn release(&mut self, conn: ConnId) {
-        self.host.release(conn);
+        self.worker.release(conn);
     }
 
     fn pace(&mut self, publisher: ConnId) {
-        self.host.pace(publisher);
+        self.worker.pace(publisher);
     }
 
     fn on_refused(&mut self, conn: ConnId) {
@@ -348,15 +348,15 @@ impl WorkerSink for ShardWorkerSink<'_> {
     }
 
     fn on_overflow(&mut self, conn: ConnId) {
-        self.host.on_overflow(conn);
+        self.worker.on_overflow(conn);
     }
 
     fn is_traced(&self) -> bool {
-        self.host.is_traced()
+        self.worker.is_traced()
     }
 
     fn describe(&mut self, conn: ConnId) -> Option<ConnectionDetails> {
-        self.host.describe(conn)
+        self.worker.describe(conn)
     }
 
     fn on_described(
@@ -365,7 +365,7 @@ impl WorkerSink for ShardWorkerSink<'_> {
         node: &Arc<str>,
         described: Vec<(ConnId, ConnectionDetails)>,
     ) {
-        self.host.on_described(query, node, described);
+        self.worker.on_described(query, node, described);
     }
 
     fn observe(&mut self, conn: ConnId, activity: Activity<'_>) {
@@ -373,9 +373,9 @@ impl WorkerSink for ShardWorkerSink<'_> {
         let is_hidden = matches!(activity, Activity::Connected { client, .. }
             if client.is_internal() || self.shard != ShardId::META);
         if matches!(activity, Activity::Disconnected) && self.shard != ShardId::META {
-            self.host.observe(conn, Activity::Detached);
+            self.worker.observe(conn, Activity::Detached);
         } else if !is_hidden {
-            self.host.observe(conn, activity);
+            self.worker.observe(conn, activity);
         }
     }
 }

@@ -18,7 +18,7 @@ impl ShardRouter {
             match connection.returned.pop_front() {
                 Some(Returned::Move) => self.send_move_barriers(cx, conn),
                 Some(Returned::Request(shard, mut outgoing)) => {
-                    self.end_wait(cx, conn, &mut outgoing);
+                    self.uncharge_waiting(cx, conn, &mut outgoing);
                     self.send_again(cx, shard, conn, *outgoing);
                 }
                 None => {
@@ -50,7 +50,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         for returned in std::mem::take(&mut connection.returned) {
             if let Returned::Request(shard, mut outgoing) = returned {
-                self.end_wait(cx, conn, &mut outgoing);
+                self.uncharge_waiting(cx, conn, &mut outgoing);
                 self.send(cx, shard, conn, *outgoing);
             }
         }

@@ -11,6 +11,9 @@
 //! The home is the shard with the connection's session. A placement names the shard of each
 //! partition of a stream. A barrier is a request whose reply shows that a shard has started all
 //! earlier ones.
+//!
+//! A shard returns a request that it cannot execute, so that the router sends it elsewhere. The
+//! home is drained while it is down and has no write of the connection that it could return.
 
 use broker_api::{
     ConnId, Destination, ReadRequest, Reply, Request, RequestId, SessionRequest, ShardId,
@@ -20,9 +23,12 @@ use model::record::Address;
 
 use super::ShardRouter;
 use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
-use super::path::Context;
+use super::path::{Context, ShardPaths};
 use crate::destination::{copy_for_any, is_report};
 use crate::placements::KnownPlacement;
+
+/// A version that is older than that of every placement.
+const BEFORE_ALL_PLACEMENTS: u64 = 0;
 
 /// The result of looking up a request.
 enum Route {
@@ -57,6 +63,40 @@ fn publisher_number(conn: ConnId, request: &Request) -> u64 {
     u64::from(conn.slot) + u64::from(conn.worker) + u64::from(conn.generation)
 }
 
+/// Returns `true` if a request that follows a placement of `placed_version` could overtake an
+/// earlier one at the home: one that went there before this placement was known, or a matching
+/// subscription that is not confirmed yet.
+#[inline]
+fn can_overtake_home(
+    connection: &Connection,
+    paths: &ShardPaths,
+    placed_version: u64,
+    request: &Request,
+) -> bool {
+    let follows_unplaced = connection.unplaced_since.is_some_and(|since| since < placed_version);
+    follows_unplaced
+        || (connection.precedes_subscription(request) && paths.is_available(connection.home()))
+}
+
+/// Records that the former shard of a partition gets a barrier, which covers all moves up to this
+/// version of the placements.
+fn record_move_barrier(connection: &mut Connection, former: ShardId, version: u64) {
+    if let Some(attachment) = connection.attachment(former) {
+        attachment.barrier_version = version;
+    }
+    // The former shard sends the writes of a user with deny rules through the home. Count them as
+    // unplaced, so that a barrier on the home follows this one.
+    connection.unplaced_since = Some(BEFORE_ALL_PLACEMENTS);
+}
+
+/// Returns `true` if a monitoring request is sent to the home. While that is down, this holds only
+/// for a report about a client that survives failovers: the home's gateway must see the report, so
+/// that it asks for a new one afterward.
+fn is_monitoring_sent(connection: &Connection, paths: &ShardPaths, request: &Request) -> bool {
+    let home = connection.home();
+    paths.is_available(home) || (is_report(request) && connection.is_resumable_on(home))
+}
+
 impl ShardRouter {
     /// Routes a new request, or keeps it behind the connection's held requests.
     #[inline]
@@ -69,7 +109,7 @@ impl ShardRouter {
         // The requests of a connection that was refused or removed are dropped.
         let Some(connection) = self.connections.get(conn) else { return };
         if connection.is_held() || !connection.held.is_empty() {
-            self.begin_wait(cx, conn, &mut outgoing);
+            self.charge_waiting(cx, conn, &mut outgoing);
             if let Some(connection) = self.connections.get_mut(conn) {
                 connection.held.push_back(outgoing);
             }
@@ -87,7 +127,7 @@ impl ShardRouter {
                 connection.held.shrink_to_fit();
                 return;
             };
-            self.end_wait(cx, conn, &mut outgoing);
+            self.uncharge_waiting(cx, conn, &mut outgoing);
             self.route(cx, conn, outgoing);
         }
     }
@@ -102,6 +142,25 @@ impl ShardRouter {
         !is_drained && (connection.is_attached(shard) || is_waiting())
     }
 
+    /// Returns `true` for a write of a connection with a `no_local` subscription. The home must
+    /// know its publisher, to keep it from that subscription.
+    #[inline]
+    fn must_go_through_home(
+        &self,
+        conn: ConnId,
+        connection: &Connection,
+        request: &Request,
+    ) -> bool {
+        // A proxy only forwards for an in-process client, which the home serves directly.
+        let has_own_no_local = connection.has_no_local && connection.kind != ConnectionKind::Proxy;
+        if !has_own_no_local || !broker::is_routed_write(request) {
+            return false;
+        }
+        // A home that is down is skipped, unless this write could overtake one that it returns.
+        let home = connection.home();
+        self.paths.is_available(home) || self.can_return(home, conn, connection)
+    }
+
     /// Looks up the route of a request. Returns `None` only if the connection does not exist.
     #[inline]
     fn find_route(&self, conn: ConnId, request: &Request) -> Option<Route> {
@@ -111,15 +170,9 @@ impl ShardRouter {
         let tenant = connection.tenant();
         let has_login = connection.login.is_some();
 
-        // Send the writes of a connection with a `no_local` subscription through the home, which
-        // must know their publisher to keep them from that subscription.
-        let must_go_through_home = connection.has_no_local
-            && connection.kind != ConnectionKind::Proxy
-            && broker::is_routed_write(request)
-            && (self.paths.is_available(home) || self.can_return(home, conn, connection));
         // `Route::Unplaced` leads to the home.
         let route_to = |placed: &KnownPlacement, shard: Option<ShardId>| match shard {
-            Some(shard) if !must_go_through_home => {
+            Some(shard) if !self.must_go_through_home(conn, connection, request) => {
                 self.placed_route(conn, connection, placed, shard)
             }
             Some(_) | None => Route::Unplaced,
@@ -212,7 +265,7 @@ impl ShardRouter {
         route: Route,
         mut outgoing: OutgoingRequest,
     ) {
-        let version = self.placements.version();
+        let current_version = self.placements.version();
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         // A home that is available again can get writes, so it no longer counts as free of them.
@@ -226,20 +279,14 @@ impl ShardRouter {
                 self.send(cx, shard, conn, outgoing);
             }
             Route::Placed(shard, placed_version) => {
-                // Wait for a barrier if the home can still have an earlier request: one that was
-                // sent before this placement was known, or a subscription that matches this
-                // publish.
-                let can_overtake =
-                    connection.unplaced_since.is_some_and(|since| since < placed_version)
-                        || (connection.precedes_subscription(&outgoing.request)
-                            && self.paths.is_available(home));
-                let needs_barrier = can_overtake
-                    && shard != home
-                    && self
-                        .connections
-                        .get(conn)
-                        .is_some_and(|connection| self.can_return(home, conn, connection));
-                if needs_barrier {
+                let can_overtake = shard != home
+                    && can_overtake_home(
+                        connection,
+                        &self.paths,
+                        placed_version,
+                        &outgoing.request,
+                    );
+                if can_overtake && self.can_home_return(conn) {
                     self.hold(cx, conn, HoldReason::Barrier, outgoing);
                 } else {
                     self.send(cx, shard, conn, outgoing);
@@ -248,17 +295,12 @@ impl ShardRouter {
             // A partition has left `former`. Hold the request for a barrier on that shard, so that
             // it cannot overtake the writes that were sent there.
             Route::AfterMove(former) => {
-                if let Some(attachment) = connection.attachment(former) {
-                    attachment.barrier_version = version;
-                }
-                // Force a barrier on the home afterwards, because the former shard sends the writes
-                // of a user with deny rules through it. Version 0 does that: it precedes every
-                // placement.
-                connection.unplaced_since = Some(0);
+                record_move_barrier(connection, former, current_version);
                 self.hold(cx, conn, HoldReason::Move(former), outgoing);
             }
             Route::Unplaced => {
-                connection.unplaced_since.get_or_insert(version);
+                // A later request that uses a newer placement must wait for this one.
+                connection.unplaced_since.get_or_insert(current_version);
                 self.send(cx, home, conn, outgoing);
             }
             Route::Any => {
@@ -268,18 +310,21 @@ impl ShardRouter {
                     self.send(cx, home, conn, outgoing);
                 }
             }
-            // Without the home, the request just succeeds. But the gateway of a resumable
-            // connection must see a report, so that it asks for a new one after the failover.
-            Route::Monitoring
-                if self.paths.is_available(home)
-                    || (is_report(&outgoing.request) && connection.is_resumable_on(home)) =>
-            {
+            Route::Monitoring if is_monitoring_sent(connection, &self.paths, &outgoing.request) => {
                 self.send(cx, home, conn, outgoing);
             }
+            // The home is down, so the request succeeds without being sent.
             Route::Monitoring => self.complete(cx, home, conn, outgoing.waiter, Reply::Done),
             Route::Several => self.route_to_several(cx, conn, outgoing),
             Route::AwaitsLogin => self.hold(cx, conn, HoldReason::Login, outgoing),
         }
+    }
+
+    /// Returns `true` if the home of a connection can still return one of its writes.
+    fn can_home_return(&self, conn: ConnId) -> bool {
+        self.connections
+            .get(conn)
+            .is_some_and(|connection| self.can_return(connection.home(), conn, connection))
     }
 
     /// Makes a request, and the later ones, wait.
@@ -290,7 +335,7 @@ impl ShardRouter {
         hold: HoldReason,
         mut outgoing: OutgoingRequest,
     ) {
-        self.begin_wait(cx, conn, &mut outgoing);
+        self.charge_waiting(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.held.push_front(outgoing);
             connection.hold = Some(hold);

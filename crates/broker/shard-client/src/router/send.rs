@@ -4,6 +4,10 @@
 //! The home is the shard with the connection's session. A request has moved if a shard has returned
 //! it because its partition is elsewhere, and `hops` counts these moves. A request is essential if
 //! its connection must close when it cannot be sent.
+//!
+//! A gateway is this worker's access to the leader of one shard, on this node or another. A
+//! connection is attached to a shard once that gateway knows it. A request's waiter says who gets
+//! its reply. A barrier is a request whose reply shows that a shard has started all earlier ones.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +22,8 @@ use super::connection::{
 };
 use super::path::{Context, Event, QueuedEvent, WaitingRequest};
 use crate::destination::{can_be_split, is_query, request_bytes};
-use crate::host::Output;
 use crate::resume::{is_unacknowledged, repeatable_copy};
+use crate::worker::Output;
 
 /// The time after the loss of a shard for which its requests wait. It covers an election.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -122,7 +126,7 @@ impl ShardRouter {
         }
 
         connection.waits_for.insert(shard);
-        self.begin_wait(cx, conn, &mut outgoing);
+        self.charge_waiting(cx, conn, &mut outgoing);
         if let Some(path) = self.paths.get_mut(shard) {
             path.waiting.push_back(WaitingRequest { conn, outgoing, since: now });
         }
@@ -150,8 +154,9 @@ impl ShardRouter {
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let OutgoingRequest { mut waiter, request, hops, is_essential, .. } = outgoing;
-        // A moved publish gets an id below, so a denial arrives as a reply. Keep the address, to
-        // turn that reply into the notice that the session expects.
+        // A request that has moved is tracked under an id, so that its hops are counted. For a
+        // publish that expects no reply, a denial then arrives as a reply instead of a notice. Keep
+        // the address, to turn that reply back into the notice.
         let was_moved = hops > 0;
         if was_moved
             && matches!(waiter, Waiter::None)
@@ -160,7 +165,6 @@ impl ShardRouter {
             waiter = Waiter::Unacknowledged(Box::new(publish.to.clone()));
         }
 
-        // A request that has moved needs an id, so that its hops are counted.
         let needs_id = was_moved || !matches!(waiter, Waiter::None);
         let id = if needs_id {
             self.last_id += 1;
@@ -218,15 +222,17 @@ impl ShardRouter {
         }
     }
 
-    /// Registers a connection on a further shard, with its login and its subscriptions.
+    /// Registers a connection on a shard, which can be its home, and sends that shard its state.
     /// Returns `false` if the connection has no login or is closing, or the shard does not take it.
     pub(super) fn attach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_known_mut(conn) else { return false };
-        let is_home = shard == connection.home();
-        let is_resumable = is_home && connection.kind == ConnectionKind::Resumable;
         if connection.login.is_none() || connection.kind == ConnectionKind::Closing {
             return false;
         }
+
+        // Only the home has a session that its gateway could resume after a failover.
+        let is_home = shard == connection.home();
+        let is_resumable = is_home && connection.kind == ConnectionKind::Resumable;
         let is_connected =
             self.paths.connect(cx.now, shard, conn, connection.client(), is_resumable);
         if !is_connected {
@@ -237,20 +243,26 @@ impl ShardRouter {
         if is_home {
             connection.awaits_home = false;
         }
-        let has_subscriptions = (is_home && connection.kind != ConnectionKind::Proxy)
-            || connection.mirrors.contains(&shard);
-        let now = cx.now;
-        let is_paused = connection.is_paused;
+        self.send_connection_state(cx, shard, conn);
+        true
+    }
 
-        // Bring the shard up to date: `adopt` sends the login, and the other state follows.
+    /// Sends a newly attached shard the connection's login, whether its deliveries are paused, and
+    /// its subscriptions if that shard delivers to them.
+    fn send_connection_state(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
+        let Some(connection) = self.connections.get_known(conn) else { return };
+        let is_paused = connection.is_paused;
+        let needs_subscriptions = connection.subscribes_on(shard);
+
         self.adopt(cx, shard, conn);
         if is_paused {
-            self.paths.call(cx, shard, |gateway, host| gateway.set_paused(now, conn, true, host));
+            let now = cx.now;
+            self.paths
+                .call(cx, shard, |gateway, worker| gateway.set_paused(now, conn, true, worker));
         }
-        if has_subscriptions {
+        if needs_subscriptions {
             self.send_subscriptions(cx, shard, conn);
         }
-        true
     }
 
     /// Gives a shard the connection's current login.
@@ -288,14 +300,19 @@ impl ShardRouter {
             return self.close(cx, conn);
         }
 
-        // The caller can be in the middle of sending the parts of a split request. So the error is
-        // queued as an event, as if the request were in flight and the shard had replied.
-        let waiter = outgoing.waiter;
+        self.queue_unavailable_reply(shard, conn, outgoing.waiter);
+    }
+
+    /// Queues a `ShardUnavailable` reply for `waiter`, as if its request were in flight and the
+    /// shard had replied. An immediate reply could arrive while a split request is still sending
+    /// its parts.
+    fn queue_unavailable_reply(&mut self, shard: ShardId, conn: ConnId, waiter: Waiter) {
         if let Some(connection) = self.connections.get_mut(conn)
             && !matches!(waiter, Waiter::None)
         {
             self.last_id += 1;
             let id = self.last_id;
+            // The request must not be repeated, and like a query it has changed nothing.
             let pending = PendingRequest {
                 id,
                 shard,
@@ -318,7 +335,7 @@ impl ShardRouter {
             && connection.kind != ConnectionKind::Closing
         {
             connection.kind = ConnectionKind::Closing;
-            cx.host.notice(conn, Notice::BrokerClosed);
+            cx.worker.notice(conn, Notice::BrokerClosed);
         }
     }
 
@@ -333,7 +350,7 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.waits_for.insert(shard);
-        repeated.iter_mut().for_each(|outgoing| self.begin_wait(cx, conn, outgoing));
+        repeated.iter_mut().for_each(|outgoing| self.charge_waiting(cx, conn, outgoing));
 
         let Some(path) = self.paths.get_mut(shard) else {
             debug_assert!(false, "a shard that had requests in flight has a path");
@@ -346,7 +363,8 @@ impl ShardRouter {
         self.poll_again_at(since + CONGESTION_INTERVAL);
     }
 
-    /// Sends a request again that the kernel of `from` has returned. `to` is `None` for the home.
+    /// Sends a request again that the shard `from` has returned. `to` is the shard that it has
+    /// named instead, or `None` if the home must decide.
     pub(super) fn on_moved(
         &mut self,
         cx: &mut Context<'_>,
@@ -357,37 +375,42 @@ impl ShardRouter {
     ) {
         self.stats.moved += 1;
         if self.is_publish_that_bypassed_home(from, conn, &outgoing.request) {
+            // A session has sent this message straight to its partition. It must now go through the
+            // home, in order with the session's other messages.
             return self.hold_returned(cx, conn, outgoing);
         }
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        let shard = to.unwrap_or(connection.home());
-        let goes_to_home = to.is_none();
-        if goes_to_home && broker::is_routed_write(&outgoing.request) {
+        // A shard that names the next shard has already authorized the request.
+        outgoing.is_authorized = to.is_some();
+        if to.is_none() && broker::is_routed_write(&outgoing.request) {
             // Record that the home has a write again, so that later barriers wait for the home.
             connection.is_home_drained = false;
         }
-        // A shard that names the next shard has already authorized the request.
-        outgoing.is_authorized = !goes_to_home;
         if can_be_split(&outgoing.request) {
             // Route it anew after a delay, because its partitions can now be on several shards.
             return self.delay(cx, conn, None, outgoing);
         }
 
-        let is_from_home = from == connection.home();
-        // Count the move, except for a first one from the home. That is the usual case, and
-        // `transmit` would have to track the request if it had hops.
-        if outgoing.hops > 0 || !is_from_home {
+        let home = connection.home();
+        let shard = to.unwrap_or(home);
+        if from != home {
+            outgoing.hops += 1;
+            return self.send_again(cx, shard, conn, outgoing);
+        }
+
+        // The home routinely redirects new requests. That counts as no hop, which spares
+        // `transmit` from tracking them all.
+        if outgoing.hops > 0 {
             outgoing.hops += 1;
         }
-        let must_wait_for_move = is_from_home && connection.move_barriers > 0;
-        if !must_wait_for_move {
+        if connection.move_barriers == 0 {
             return self.send_again(cx, shard, conn, outgoing);
         }
 
         // Keep the request until the barriers of a partition's move have replied, because an
         // earlier write can still come back from the former shard and must be sent first.
-        self.begin_wait(cx, conn, &mut outgoing);
+        self.charge_waiting(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.returned.push_back(Returned::Request(shard, Box::new(outgoing)));
         }
@@ -425,7 +448,7 @@ impl ShardRouter {
         }
 
         outgoing.hops += 1;
-        self.begin_wait(cx, conn, &mut outgoing);
+        self.charge_waiting(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.retries += 1;
         }
@@ -442,7 +465,7 @@ impl ShardRouter {
         let now = cx.now.instant;
         while let Some(retry) = self.retries.pop_front_if(|retry| retry.at <= now) {
             let DelayedRetry { conn, shard, mut outgoing, .. } = retry;
-            self.end_wait(cx, conn, &mut outgoing);
+            self.uncharge_waiting(cx, conn, &mut outgoing);
             let Some(connection) = self.connections.get_mut(conn) else {
                 // The connection has closed. A message that its client will not repeat is lost.
                 if is_unacknowledged(&outgoing.request) {
@@ -461,7 +484,7 @@ impl ShardRouter {
     }
 
     /// Charges a request that begins to wait.
-    pub(super) fn begin_wait(
+    pub(super) fn charge_waiting(
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
@@ -475,8 +498,8 @@ impl ShardRouter {
         self.update_suspension(cx, conn);
     }
 
-    /// Releases the charge of [`Self::begin_wait`].
-    pub(super) fn end_wait(
+    /// Releases the charge of [`Self::charge_waiting`].
+    pub(super) fn uncharge_waiting(
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
@@ -503,7 +526,7 @@ impl ShardRouter {
             || connection.attachments.iter().any(|attachment| attachment.is_suspended);
         if connection.is_suspended != is_suspended {
             connection.is_suspended = is_suspended;
-            cx.host.suspend_requests(conn, is_suspended);
+            cx.worker.suspend_requests(conn, is_suspended);
         }
     }
 
@@ -514,7 +537,8 @@ impl ShardRouter {
         }
     }
 
-    /// Polls the path to one shard, and schedules the next poll that it needs.
+    /// Sends the requests that wait for one shard, or expires them if it is down, and schedules the
+    /// next poll. A path holds the gateway and the waiting requests of its shard.
     #[inline]
     fn poll_path_at(&mut self, cx: &mut Context<'_>, index: usize) {
         let now = cx.now.instant;
@@ -555,7 +579,24 @@ impl ShardRouter {
         let shard = self.paths.at(index).shard;
         self.paths.at(index).expire_at = None;
         self.watch_placements(cx, index);
+        self.reattach_connections(cx, index, shard);
 
+        for _ in 0..PER_POLL {
+            let path = self.paths.at(index);
+            if path.waiting.is_empty() || !path.is_ready() {
+                break;
+            }
+            let Some(WaitingRequest { conn, mut outgoing, .. }) = path.waiting.pop_front() else {
+                break;
+            };
+            self.uncharge_waiting(cx, conn, &mut outgoing);
+            self.transmit(cx, shard, conn, outgoing);
+        }
+    }
+
+    /// Attaches some of the connections that wait for `shard`, whose path is at `index`.
+    #[inline]
+    fn reattach_connections(&mut self, cx: &mut Context<'_>, index: usize, shard: ShardId) {
         for _ in 0..PER_POLL {
             let path = self.paths.at(index);
             let is_paused_after_failure = path.retry_at.is_some();
@@ -569,18 +610,6 @@ impl ShardRouter {
                     self.attach_later(cx, shard, conn);
                 }
             }
-        }
-
-        for _ in 0..PER_POLL {
-            let path = self.paths.at(index);
-            if path.waiting.is_empty() || !path.is_ready() {
-                break;
-            }
-            let Some(WaitingRequest { conn, mut outgoing, .. }) = path.waiting.pop_front() else {
-                break;
-            };
-            self.end_wait(cx, conn, &mut outgoing);
-            self.transmit(cx, shard, conn, outgoing);
         }
     }
 
@@ -615,7 +644,7 @@ impl ShardRouter {
                 continue;
             }
 
-            self.end_wait(cx, conn, &mut waiting.outgoing);
+            self.uncharge_waiting(cx, conn, &mut waiting.outgoing);
             if is_resumable {
                 self.transmit(cx, shard, conn, waiting.outgoing);
             } else {
@@ -655,8 +684,9 @@ impl ShardRouter {
         while let Some(connection) = self.connections.get_mut(conn)
             && connection.waiting_bytes > 0
         {
-            // Flush the shards' queues before each held request. Their requests are older, and the
-            // previous iteration can have added one.
+            // Unsent requests wait in two places: the older ones in the queues of their shards, and
+            // the newer ones in `held`. Routing a held request can put it into a shard's queue, so
+            // empty those before each one.
             for index in 0..self.paths.len() {
                 self.flush_path_of(cx, index, conn);
             }
@@ -666,26 +696,38 @@ impl ShardRouter {
             // A closed connection cannot wait for a barrier, so treat the barrier as passed.
             connection.pass_barrier();
 
-            // If the login is still unknown, connect the client to the default home and send the
-            // requests there, because shard 0 would only return them.
-            let is_resumable = false;
-            if let Some(client) = connection.unidentified.take()
-                && connection.entry == ShardId::META
-                && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, is_resumable)
-            {
-                connection.entry = ShardId::DEFAULT_HOME;
-                connection.attachments.push(Attachment::new(connection.entry, is_resumable));
-            }
-
-            let entry = connection.entry;
-            let has_login = connection.login.is_some();
-            self.end_wait(cx, conn, &mut outgoing);
-            if has_login {
+            if connection.login.is_some() {
+                self.uncharge_waiting(cx, conn, &mut outgoing);
                 self.route(cx, conn, outgoing);
             } else {
-                self.transmit(cx, entry, conn, outgoing);
+                self.transmit_without_login(cx, conn, outgoing);
             }
         }
+    }
+
+    /// Sends a held request of a connection that has closed before its login was known. Without a
+    /// tenant it cannot be routed, so it goes to `entry`, the shard on which the client logs in.
+    fn transmit_without_login(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        mut outgoing: OutgoingRequest,
+    ) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        // Shard 0 would only return the requests, so use the default home in its place. This is
+        // tried only for the first request, which takes the description of the client.
+        let is_resumable = false;
+        if let Some(client) = connection.unidentified.take()
+            && connection.entry == ShardId::META
+            && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, is_resumable)
+        {
+            connection.entry = ShardId::DEFAULT_HOME;
+            connection.attachments.push(Attachment::new(connection.entry, is_resumable));
+        }
+
+        let entry = connection.entry;
+        self.uncharge_waiting(cx, conn, &mut outgoing);
+        self.transmit(cx, entry, conn, outgoing);
     }
 
     /// Transmits the requests of a connection that wait in the path with this index.
@@ -700,7 +742,7 @@ impl ShardRouter {
         path.waiting = others.into();
         let shard = path.shard;
         for WaitingRequest { mut outgoing, .. } in of_connection {
-            self.end_wait(cx, conn, &mut outgoing);
+            self.uncharge_waiting(cx, conn, &mut outgoing);
             self.transmit(cx, shard, conn, outgoing);
         }
     }

@@ -8,24 +8,30 @@
 //!                  Stored on each shard, then Delivered at home
 //! ```
 //!
-//! The connection's requests are held during these stages. A pause follows each return to the home, so
-//! a client that mixes both kinds of messages rarely waits.
+//! The connection's requests are held during these stages, with `HoldReason::Relay`. A pause
+//! follows each return to the home, so a client that mixes both kinds of messages rarely waits.
+//!
+//! The home is the shard with the session. It forwards the messages that it gets to their
+//! partitions. A bypass sends them around the home, to one partition on another shard. The
+//! placements name the shard of each partition.
 
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    ConnId, Now, PartitionRef, Publish, PublishStage, Reply, Request, RequestId, SessionRequest,
-    ShardId, ShardRequest, StreamRef, partition_hash,
+    ConnId, Now, PartitionRef, Publish, PublishStage, Reply, Request, SessionRequest, ShardId,
+    ShardRequest, StreamRef, partition_hash,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
 use model::system_subjects::is_birth;
 
 use super::ShardRouter;
-use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
-use super::path::Context;
-use crate::host::WorkerSink;
+use super::connection::{
+    CLOSING_BARRIER_ID, Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter,
+};
+use super::path::{Context, ShardPaths};
 use crate::placements::Placements;
+use crate::worker::WorkerSink;
 
 /// The time for which messages pass the home after one had to. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -58,6 +64,19 @@ enum AwaitedStage {
     /// This number of shards has yet to reply.
     Stored(usize),
     Delivered,
+}
+
+/// The way that one request of a session takes.
+#[derive(Clone, Copy, Debug)]
+enum RequestPath {
+    /// The home must handle the request.
+    ThroughHome,
+    /// The message's partition is on the home itself.
+    PartitionAtHome,
+    /// The message's partition, on this shard, already gets the session's messages directly.
+    Bypass(ShardId),
+    /// The message is the first that goes directly to this partition.
+    NewBypass(Partition),
 }
 
 /// The way of the messages of a connection that has a session.
@@ -122,6 +141,27 @@ impl SessionPublisher {
         Some(Partition { shard: placed.shard(number)?, stream: placed.stream.id, number })
     }
 
+    /// Chooses the way of a message, given the result of [`Self::partition_of`].
+    #[inline]
+    fn path_to(
+        &self,
+        partition: Option<Partition>,
+        home: ShardId,
+        paths: &ShardPaths,
+    ) -> RequestPath {
+        let Some(partition) = partition else { return RequestPath::ThroughHome };
+        if partition.shard == home {
+            RequestPath::PartitionAtHome
+        } else if self.sends_directly_to(partition) {
+            RequestPath::Bypass(partition.shard)
+        } else if paths.is_available(partition.shard) {
+            RequestPath::NewBypass(partition)
+        } else {
+            // The home stores the message, and forwards it when the shard is back.
+            RequestPath::ThroughHome
+        }
+    }
+
     /// Returns `true` if any partition on another shard gets the session's messages directly.
     #[inline]
     fn bypasses_home(&self) -> bool {
@@ -135,7 +175,7 @@ impl SessionPublisher {
     }
 
     /// Adds a partition, and its memory to `total`.
-    fn add(&mut self, partition: Partition, total: &mut usize) {
+    fn add_direct_partition(&mut self, partition: Partition, total: &mut usize) {
         self.partitions
             .insert(self.partitions.partition_point(|other| *other < partition), partition);
         *total += size_of::<Partition>();
@@ -147,7 +187,15 @@ impl SessionPublisher {
         std::mem::take(&mut self.partitions)
     }
 
-    fn begin_pause(&mut self, now: Instant) {
+    /// Stops sending directly, and returns the stage to ask the home for: the delivery of the
+    /// messages that went around it. Subtracts the freed memory from `total`.
+    fn begin_delivered_stage(&mut self, total: &mut usize) -> PublishStage {
+        self.awaited = Some(AwaitedStage::Delivered);
+        let partitions = self.take_partitions(total).into_iter();
+        PublishStage::Delivered(partitions.map(PartitionRef::from).collect())
+    }
+
+    fn pause_bypass(&mut self, now: Instant) {
         self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
         self.paused_until = Some(now + self.pause);
     }
@@ -214,51 +262,51 @@ impl ShardRouter {
             return Some(outgoing);
         }
 
-        // Only a publish that needs no home gets a `partition`.
-        let mut partition = None;
-        if let Request::Publish(publish) = &outgoing.request {
-            partition = session.partition_of(cx.now.instant, &self.placements, tenant, publish);
-        } else if let Request::Session(SessionRequest::Subscribe(subscribe)) = &outgoing.request {
-            // The home must see the session's messages to keep them from this subscription.
+        if let Request::Session(SessionRequest::Subscribe(subscribe)) = &outgoing.request {
+            // The home must see the session's messages to keep them from a `no_local` subscription.
             session.needs_home |= subscribe.no_local;
         }
+        let way = if let Request::Publish(publish) = &outgoing.request {
+            let partition = session.partition_of(cx.now.instant, &self.placements, tenant, publish);
+            session.path_to(partition, home, &self.paths)
+        } else {
+            RequestPath::ThroughHome
+        };
 
-        // Do not start to bypass the home for a shard that is down. The relay log at home takes the
-        // messages instead.
-        let starts_bypass =
-            partition.is_some_and(|to| to.shard != home && !session.sends_directly_to(to));
-        let direct_target =
-            partition.filter(|to| !starts_bypass || self.paths.is_available(to.shard));
-
-        let Some(to) = direct_target else {
-            // The request needs the home. It must first wait for any messages that bypassed it.
-            if session.bypasses_home() {
+        let shard = match way {
+            // The request must first wait for the messages that went around the home.
+            RequestPath::ThroughHome if session.bypasses_home() => {
                 self.hold_first(cx, conn, HoldReason::Relay, outgoing);
                 self.return_home(cx, conn);
                 return None;
             }
-            session.has_used_home |= matches!(outgoing.request, Request::Publish(_));
-            return Some(outgoing);
+            RequestPath::ThroughHome => {
+                session.has_used_home |= matches!(outgoing.request, Request::Publish(_));
+                return Some(outgoing);
+            }
+            RequestPath::PartitionAtHome => {
+                session.has_used_home = true;
+                home
+            }
+            RequestPath::Bypass(shard) => shard,
+            RequestPath::NewBypass(partition) => {
+                // Remember the placements at the first bypass, to detect a later change.
+                if !session.bypasses_home() {
+                    session.version = self.placements.version();
+                }
+                if session.has_used_home || self.paths.is_available(home) {
+                    // Hold the message until the home has forwarded all earlier ones.
+                    session.awaited = Some(AwaitedStage::Forwarded(partition));
+                    self.hold_first(cx, conn, HoldReason::Relay, outgoing);
+                    self.await_stage(cx, home, conn, PublishStage::Forwarded(partition.into()));
+                    return None;
+                }
+                // The home is down and has no message of this connection, so do not wait for it.
+                session.add_direct_partition(partition, &mut self.state_bytes);
+                partition.shard
+            }
         };
-
-        if starts_bypass {
-            // Remember the placements when the bypass begins, to detect a later change.
-            if !session.bypasses_home() {
-                session.version = self.placements.version();
-            }
-            // Hold the message until the home has forwarded any earlier ones for the partition.
-            // Skip that only if the home is down and has got no message of this connection.
-            if session.has_used_home || self.paths.is_available(home) {
-                session.awaited = Some(AwaitedStage::Forwarded(to));
-                self.hold_first(cx, conn, HoldReason::Relay, outgoing);
-                self.await_stage(cx, home, conn, PublishStage::Forwarded(to.into()));
-                return None;
-            }
-            session.add(to, &mut self.state_bytes);
-        }
-
-        session.has_used_home |= to.shard == home;
-        self.send(cx, to.shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
+        self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
         None
     }
 
@@ -283,6 +331,7 @@ impl ShardRouter {
             return;
         };
 
+        // The partitions are sorted by shard, so `dedup` leaves each shard once.
         let mut shards: Vec<_> = session.partitions.iter().map(|to| to.shard).collect();
         shards.dedup();
         // Skip a shard without an attachment or queued requests: no message is in flight there.
@@ -292,12 +341,15 @@ impl ShardRouter {
         });
 
         connection.hold = Some(HoldReason::Relay);
-        session.awaited = Some(AwaitedStage::Stored(shards.len()));
         if shards.is_empty() {
-            // No shard has to reply, so the stage is already complete.
+            // No shard has to store anything, so continue with the next stage.
+            let stage = session.begin_delivered_stage(&mut self.state_bytes);
             let home = connection.home();
-            self.on_stage_reply(cx, home, conn, &Reply::Done);
+            self.await_stage(cx, home, conn, stage);
+            return;
         }
+
+        session.awaited = Some(AwaitedStage::Stored(shards.len()));
         for shard in shards {
             self.await_stage(cx, shard, conn, PublishStage::Stored);
         }
@@ -322,7 +374,7 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
-        self.begin_wait(cx, conn, &mut outgoing);
+        self.charge_waiting(cx, conn, &mut outgoing);
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let Some(session) = &mut connection.session else {
             debug_assert!(false, "a returned message belongs to a session");
@@ -368,10 +420,10 @@ impl ShardRouter {
                     return;
                 }
                 if is_reached {
-                    session.add(to, &mut self.state_bytes);
+                    session.add_direct_partition(to, &mut self.state_bytes);
                 } else {
                     // Without the confirmation, keep sending through the home for a while.
-                    session.begin_pause(now);
+                    session.pause_bypass(now);
                 }
             }
             // Other shards have yet to reply.
@@ -381,16 +433,14 @@ impl ShardRouter {
             }
             // The last shard has stored its messages. Now wait until the home has delivered them.
             AwaitedStage::Stored(_) if is_reached => {
-                session.awaited = Some(AwaitedStage::Delivered);
-                let partitions = session.take_partitions(&mut self.state_bytes).into_iter();
-                let stage = PublishStage::Delivered(partitions.map(PartitionRef::from).collect());
+                let stage = session.begin_delivered_stage(&mut self.state_bytes);
                 return self.await_stage(cx, home, conn, stage);
             }
             // The return to the home is complete.
             AwaitedStage::Delivered if is_reached => {
                 session.returned = 0;
-                session.begin_pause(now);
-                // Each shard gets a new introduction before the next publish.
+                session.pause_bypass(now);
+                // Tell each shard again who the publisher is before its next publish there.
                 for attachment in &mut connection.attachments {
                     attachment.is_publisher_introduced = false;
                 }
@@ -443,7 +493,7 @@ impl ShardRouter {
         };
         session.is_closed = session.awaited.is_some() && connection.kind != ConnectionKind::Closing;
         if session.is_closed {
-            cx.host.retain(conn);
+            cx.worker.retain(conn);
             self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
         }
         session.is_closed
@@ -471,10 +521,10 @@ impl ShardRouter {
             self.unsubscribe(cx, conn, None, number);
         }
 
-        cx.host.retain(conn);
+        // Keep the worker from giving the id to a new connection meanwhile.
+        cx.worker.retain(conn);
         self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
-        // The id `NONE` makes the end of the barrier remove the connection.
-        let barrier = OutgoingRequest::new(Some(RequestId::NONE), ShardRequest::Barrier.into());
+        let barrier = OutgoingRequest::new(Some(CLOSING_BARRIER_ID), ShardRequest::Barrier.into());
         self.submit(cx, conn, barrier);
         true
     }
@@ -491,8 +541,8 @@ impl ShardRouter {
     }
 
     /// Sends the last requests of all closed connections, before the worker stops.
-    pub fn remove_closed(&mut self, now: Now, host: &mut dyn WorkerSink) {
-        let cx = &mut Context { now, host };
+    pub fn remove_closed(&mut self, now: Now, worker: &mut dyn WorkerSink) {
+        let cx = &mut Context { now, worker };
         while !self.closing.is_empty() {
             self.remove_first_closed(cx);
         }
@@ -504,7 +554,7 @@ impl ShardRouter {
             && self.connections.get(conn).is_some()
         {
             self.remove(cx, conn);
-            cx.host.release(conn);
+            cx.worker.release(conn);
         }
     }
 

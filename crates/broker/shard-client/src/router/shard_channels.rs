@@ -16,7 +16,7 @@ use super::ShardRouter;
 use super::output::RECONNECT_DELAY;
 use super::path::{Context, Event};
 use crate::client::Client;
-use crate::host::Output;
+use crate::worker::Output;
 
 /// The shard channel from a shard that this node leads to another one.
 #[derive(Debug)]
@@ -58,10 +58,10 @@ impl ShardRouter {
             return;
         }
         let shard = path.shard;
-        let conn = cx.host.reserve();
+        let conn = cx.worker.reserve();
         if !path.gateway.connect(cx.now, conn, internal_client()) {
             path.retry_at = Some(cx.now.instant + RECONNECT_DELAY);
-            cx.host.release(conn);
+            cx.worker.release(conn);
             return;
         }
         path.watcher = Some(conn);
@@ -73,7 +73,7 @@ impl ShardRouter {
     /// Opens the missing shard channels of the shards that this node leads.
     pub(super) fn poll_shard_channels(&mut self, cx: &mut Context<'_>) {
         // The first worker runs the shard channels for the whole node.
-        if self.worker != 0 {
+        if self.worker_index != 0 {
             return;
         }
 
@@ -121,7 +121,7 @@ impl ShardRouter {
 
     fn open_shard_channel(&mut self, cx: &mut Context<'_>, index: usize, epoch: u64) {
         let ShardChannel { from, to, .. } = self.shard_channels[index];
-        let conn = cx.host.reserve();
+        let conn = cx.worker.reserve();
         self.shard_channels[index].state = ShardChannelState::Open(conn);
 
         // The initiator sends at once, so the other end opens first.
@@ -146,7 +146,7 @@ impl ShardRouter {
             for shard in [shard_channel.from, shard_channel.to] {
                 self.paths.disconnect(cx, shard, conn);
             }
-            cx.host.release(conn);
+            cx.worker.release(conn);
             self.poll_again_at(until);
         }
     }
@@ -200,7 +200,7 @@ impl ShardRouter {
                 path.retry_at = Some(retry_at);
             }
             self.paths.disconnect(cx, shard, conn);
-            cx.host.release(conn);
+            cx.worker.release(conn);
             self.poll_again_at(retry_at);
         } else if let Event::Output(Output::Notice(Notice::Shard(notice))) = event
             && let ShardNotice::Placement { tenant, changes, is_complete } = *notice

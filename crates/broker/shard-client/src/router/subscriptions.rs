@@ -18,8 +18,8 @@ use model::subject::Subject;
 use super::ShardRouter;
 use super::connection::{Connection, ConnectionKind, OutgoingRequest, Waiter};
 use super::path::Context;
-use crate::host::Output;
 use crate::split::Merge;
+use crate::worker::Output;
 
 /// Returns the approximate memory of a recorded subscription in bytes.
 fn memory(subscribe: &Subscribe) -> usize {
@@ -84,6 +84,7 @@ impl ShardRouter {
         connection.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
 
+        // If the router replies in place of the home, no id is left for the home to answer.
         let id = self.answer_if_home_is_down(cx, conn, id, Reply::Subscribed);
         let awaits_home_reply = id.is_some();
         // Note the subscription as unconfirmed if the home has yet to answer. Until then, a
@@ -169,34 +170,42 @@ impl ShardRouter {
     fn send_to_home(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
-        let needs_no_reply = matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
-        let subscribes_from_other_shard = matches!(outgoing.waiter, Waiter::Subscribe(Some(_), _))
-            && self.paths.owners.get(&conn).is_some_and(|(shard, _)| *shard != home);
 
-        if subscribes_from_other_shard {
-            // The local client is on another shard, so its proxy subscribes at the home. As a mirror,
-            // the home gets the subscriptions again after a failover.
+        // A local client of another shard cannot subscribe at the home itself, so its proxy does.
+        // `owners` has an entry for each proxy, with the shard of its local client.
+        if matches!(outgoing.waiter, Waiter::Subscribe(Some(_), _))
+            && let Some((client_shard, _)) = self.paths.owners.get(&conn)
+            && *client_shard != home
+        {
+            // The shards in `mirrors` get the subscriptions again after a failover.
             if !connection.mirrors.contains(&home) {
                 connection.mirrors.push(home);
             }
             self.send(cx, home, conn, outgoing);
-        } else if connection.kind == ConnectionKind::Proxy {
-            // The local client subscribes at the home itself. Pass on only an unsubscribe, because
-            // it can end a tail request that the proxy has sent.
-            if matches!(outgoing.request, Request::Session(SessionRequest::Unsubscribe(_)))
-                && connection.is_attached(home)
-            {
+            return;
+        }
+
+        // Otherwise a proxy only repeats what its local client has done itself. Pass on just an
+        // unsubscribe, because it can end a tail request that the proxy has sent.
+        if connection.kind == ConnectionKind::Proxy {
+            let is_unsubscribe =
+                matches!(outgoing.request, Request::Session(SessionRequest::Unsubscribe(_)));
+            if is_unsubscribe && connection.is_attached(home) {
                 self.send(cx, home, conn, outgoing);
             }
-        } else if needs_no_reply && !connection.is_attached(home) && !self.paths.is_available(home)
-        {
-            // Drop the request and attach later, which sends all recorded subscriptions.
-            if !connection.awaits_home {
-                connection.awaits_home = true;
-                self.attach_later(cx, home, conn);
-            }
-        } else {
+            return;
+        }
+
+        let needs_reply = !matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
+        if needs_reply || connection.is_attached(home) || self.paths.is_available(home) {
             self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
+            return;
+        }
+
+        // The home is down. Drop the request, because attaching sends all recorded subscriptions.
+        if !connection.awaits_home {
+            connection.awaits_home = true;
+            self.attach_later(cx, home, conn);
         }
     }
 

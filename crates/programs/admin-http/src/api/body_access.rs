@@ -9,7 +9,8 @@ use security::{Action, Actions, Effect, Grant};
 use super::request_limits::BodyLimit;
 use super::{ApiContext, ApiResult, ROOT};
 
-/// Returns the body that the caller may send, or the denial if the path alone decides.
+/// Returns the size of the body that the caller may send. Only a caller who could be authorized for
+/// the route gets a large one. Fails at once if the path alone shows that it lacks the permission.
 pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> {
     if !matches!(parts.method, Method::POST | Method::PUT | Method::PATCH) {
         return Ok(BodyLimit::Small);

@@ -1,6 +1,9 @@
-//! Authorizes the requests that a cluster node answers itself. The users are stored in the kernel, so
-//! the node asks the leader. Without a leader, it accepts the cluster secret, and lets the callers
-//! read whom the leader has recently allowed to.
+//! Authorizes the requests that a cluster node answers itself.
+//!
+//! The users and the audit log are in the *kernel* of shard 0, the broker that only its leader
+//! runs, so the node asks that leader. Two kinds of callers can do without one: those with the
+//! cluster secret, and readers with an *approval*, which is a recent consent of the leader that
+//! this node has cached. Both can thus diagnose a cluster that has no leader.
 
 use std::collections::HashMap;
 use std::io;
@@ -43,43 +46,54 @@ pub(crate) struct Approvals {
     throttle: LoginThrottle,
 }
 
+/// Identifies the credentials of one request in [`Approvals`].
+struct CallerKeys {
+    approval: [u8; 32],
+    throttle: ThrottleKeys,
+}
+
 impl Approvals {
     fn lock(&self) -> MutexGuard<'_, HashMap<[u8; 32], Instant>> {
         self.approved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, key: [u8; 32], login: &ThrottleKeys, is_approved: bool) {
+    /// Replaces the caller's earlier approval with the leader's new decision.
+    fn record(&self, caller: &CallerKeys, is_approved: bool) {
         if is_approved {
-            self.throttle.on_success(login, Instant::now());
+            self.throttle.on_success(&caller.throttle, Instant::now());
         }
-        let mut all = self.lock();
-        all.retain(|other, at| *other != key && at.elapsed() < APPROVAL_LIFETIME);
-        if is_approved && all.len() < APPROVALS_MAX {
-            all.insert(key, Instant::now());
+        let mut approved = self.lock();
+        approved.retain(|key, at| *key != caller.approval && at.elapsed() < APPROVAL_LIFETIME);
+        if is_approved && approved.len() < APPROVALS_MAX {
+            approved.insert(caller.approval, Instant::now());
         }
     }
 
     /// Returns `true` if the credentials are approved. The answer reveals whether a password is
     /// correct, so it is throttled like a login.
-    fn admit(&self, key: &[u8; 32], login: &ThrottleKeys) -> bool {
+    fn admit(&self, caller: &CallerKeys) -> bool {
         let now = Instant::now();
-        if self.throttle.decide(login, now) != ThrottleDecision::Verify {
+        if self.throttle.decide(&caller.throttle, now) != ThrottleDecision::Verify {
             return false;
         }
-        let is_approved = self.lock().get(key).is_some_and(|at| at.elapsed() < APPROVAL_LIFETIME);
+        let is_approved =
+            self.lock().get(&caller.approval).is_some_and(|at| at.elapsed() < APPROVAL_LIFETIME);
         if !is_approved {
-            self.throttle.on_failure(login, now);
+            self.throttle.on_failure(&caller.throttle, now);
         }
         is_approved
     }
 
-    /// Returns the throttle's keys for a request with an approval key. A cookie counts as a token.
-    fn throttle_keys(&self, parts: &Parts, key: [u8; 32], address: IpAddr) -> Option<ThrottleKeys> {
+    /// Returns the keys of a request that has credentials. A cookie is throttled like a token.
+    fn caller_keys(&self, parts: &Parts, area: &str, address: IpAddr) -> Option<CallerKeys> {
+        let approval = approval_key(parts, area)?;
         let given = match parts.headers.get(header::AUTHORIZATION) {
             Some(text) => credentials(text.to_str().ok()?).ok()?,
-            None => Credentials::Token(Secret(key.to_vec().into())),
+            None => Credentials::Token(Secret(approval.to_vec().into())),
         };
-        self.throttle.keys(Some(address), &given, Verifier::Remote { client: &key })
+        let throttle =
+            self.throttle.keys(Some(address), &given, Verifier::Remote { client: &approval })?;
+        Some(CallerKeys { approval, throttle })
     }
 }
 
@@ -158,34 +172,33 @@ pub(super) async fn authorize_read(
 
     let request = question(client, parts, area, None);
     let approvals = &front.approvals;
-    // `key` identifies the caller's approval in the cache, which decides while no leader answers.
-    let keys = approval_key(parts, area).and_then(|key| {
-        let throttle_keys = approvals.throttle_keys(parts, key, client.address.ip())?;
-        Some((key, throttle_keys))
-    });
+    let caller = approvals.caller_keys(parts, area, client.address.ip());
+    let remember = |is_approved: bool| {
+        if let Some(caller) = &caller {
+            approvals.record(caller, is_approved);
+        }
+    };
 
     match decision(front.connect(0, &request).await).await {
-        // A leader that is losing its quorum has not decided, so an earlier approval remains.
-        Ok(Some(error)) if error.code == Code::Unavailable => Err(error.into()),
-        Ok(denial) => {
-            if let Some((key, throttle_keys)) = keys {
-                approvals.record(key, &throttle_keys, denial.is_none());
-            }
-            match denial {
-                Some(error) => Err(error.into()),
-                None => Ok(()),
-            }
+        Decision::Approved => {
+            remember(true);
+            Ok(())
         }
-        Err(error) => {
-            let was_approved =
-                keys.is_some_and(|(key, throttle_keys)| approvals.admit(&key, &throttle_keys));
+        // A leader that is losing its quorum has not decided, so an earlier approval remains.
+        Decision::Refused(error) if error.code == Code::Unavailable => Err(error.into()),
+        Decision::Refused(error) => {
+            remember(false);
+            Err(error.into())
+        }
+        Decision::Unanswered(error) => {
+            let was_approved = caller.as_ref().is_some_and(|caller| approvals.admit(caller));
             if was_approved { Ok(()) } else { Err(no_leader(front, &error)) }
         }
     }
 }
 
-/// Authorizes a change of the cluster and records it in the audit log. That happens first, because
-/// the change can close the kernel. A local caller may bring a node into a cluster (`is_bootstrap`).
+/// Authorizes a change of the cluster. It is audited before it is made, because it can close the
+/// kernel. `is_bootstrap` means that the change founds a cluster or joins one.
 pub(super) async fn authorize_change(
     front: &ClusterFront,
     parts: &Parts,
@@ -195,21 +208,29 @@ pub(super) async fn authorize_change(
     let client = client(front, parts)?;
     check_origin(&parts.headers)?;
 
-    // Trust a local bootstrap only while no kernel is reachable, which the missing announcement
-    // shows. Any other caller without the secret needs the leader's decision.
-    let is_trusted = is_bootstrap
+    let reaches_leader = || front.announcement.borrow().is_some();
+    // Before a cluster exists, no leader can decide, so a local caller is trusted to found or join
+    // one. Any other caller without the secret needs the leader's decision.
+    let is_local_bootstrap = is_bootstrap
         && is_local_request(parts)
         && !needs_credentials(&front.services, parts)
-        && front.announcement.borrow().is_none();
-    if !client.has_cluster_secret && !is_trusted {
-        let request = question(client, parts, AREA, Some(change));
-        return match decision(front.connect_patiently(0, &request).await).await {
-            Ok(None) => Ok(()),
-            Ok(Some(denial)) => Err(denial.into()),
-            Err(error) => Err(no_leader(front, &error)),
-        };
+        && !reaches_leader();
+    if client.has_cluster_secret || is_local_bootstrap {
+        audit_trusted_change(front, client, change).await;
+        return Ok(());
     }
 
+    // The leader audits a change when it approves it.
+    let request = question(client, parts, AREA, Some(change));
+    match decision(front.connect_patiently(0, &request).await).await {
+        Decision::Approved => Ok(()),
+        Decision::Refused(error) => Err(error.into()),
+        Decision::Unanswered(error) => Err(no_leader(front, &error)),
+    }
+}
+
+/// Logs a change that needs no decision of the leader, and has it audited if a leader is reachable.
+async fn audit_trusted_change(front: &ClusterFront, client: HttpClient, change: String) {
     tracing::info!(peer = %client.address, "requested: {change}");
     if let Ok(mut stream) =
         front.connect(0, &AdminRequest::Audit { client: Some(client), change }).await
@@ -217,7 +238,6 @@ pub(super) async fn authorize_change(
         // The log has the change even if the leader fails to record it.
         let _ = timeout(ATTEMPT_TIMEOUT, receive::<()>(&mut stream)).await;
     }
-    Ok(())
 }
 
 /// Builds the request that asks the leader to authorize a read, or else this change.
@@ -230,8 +250,23 @@ fn question(client: HttpClient, parts: &Parts, area: &str, change: Option<String
     AdminRequest::Authorize(Authorize { client, method, headers: headers.collect(), area, change })
 }
 
-/// Waits for the leader's answer, which is `None` for an approval.
-async fn decision(stream: io::Result<AdminStream>) -> io::Result<Option<ApiError>> {
+/// The result of asking the leader.
+enum Decision {
+    Approved,
+    Refused(ApiError),
+    Unanswered(io::Error),
+}
+
+/// Waits for the leader's answer, which [`decide`] produces.
+async fn decision(stream: io::Result<AdminStream>) -> Decision {
+    match receive_refusal(stream).await {
+        Ok(None) => Decision::Approved,
+        Ok(Some(error)) => Decision::Refused(error),
+        Err(error) => Decision::Unanswered(error),
+    }
+}
+
+async fn receive_refusal(stream: io::Result<AdminStream>) -> io::Result<Option<ApiError>> {
     timeout(DECISION_TIMEOUT, receive(&mut stream?)).await?
 }
 

@@ -142,6 +142,8 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             return Err(HttpError::new(Code::Unavailable, text));
         }
 
+        // Shard 0 or the RabbitMQ management API has authenticated the caller, and passed the
+        // request on with its identity.
         #[cfg(feature = "standard")]
         if let Some(Delegated(identity)) = parts.extensions.remove() {
             return Self::connect(status, peer, identity)?
@@ -151,20 +153,23 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
                 .admit_request(parts);
         }
 
-        let given = match header(&parts.headers, &header::AUTHORIZATION)? {
+        let header_credentials = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
             None => websocket_token(&parts.headers)?,
         };
-        let is_bearer = matches!(given, Some(Credentials::Token(_)));
+        let is_bearer = matches!(header_credentials, Some(Credentials::Token(_)));
         let cookie_session = browser::find_session(status, peer, &parts.headers);
-        let session = if given.is_none() { cookie_session } else { None };
+        let session = if header_credentials.is_none() { cookie_session } else { None };
 
+        // An MCP endpoint also accepts the OAuth tokens that were issued for its own URL.
         #[cfg(feature = "standard")]
-        let resource = services.config.at_startup().agents.resource_at(parts.uri.path());
+        let token_audience = services.config.at_startup().agents.resource_at(parts.uri.path());
         #[cfg(not(feature = "standard"))]
-        let resource = None;
-        let identity = match (given, &session) {
-            (Some(credentials), _) => authenticate(services, peer, credentials, resource).await?,
+        let token_audience = None;
+        let identity = match (header_credentials, &session) {
+            (Some(credentials), _) => {
+                authenticate(services, peer, credentials, token_audience).await?
+            }
             (None, Some(session)) => {
                 browser::use_session(session, parts)?;
                 session.identity.clone()
@@ -293,13 +298,15 @@ impl ApiContext {
         };
         let select =
             Request::Access(AccessRequest::SelectTenant(Bytes::copy_from_slice(name.as_bytes())));
+        // `/` switches nothing, but the broker still checks that the caller may use its own tenant.
         if name == security::DEFAULT_TENANT {
             return self.client.request(select).await.map(drop).map_err(rejected);
         }
 
         // Only a caller who could select the tenant learns that it does not exist.
         self.broker = tenant_broker(self.services()?, name).map_err(|not_found| {
-            if self.broker.tenant().is_empty() && self.can_describe(&format!("tenants.{name}")) {
+            let is_in_default_tenant = self.broker.tenant().is_empty();
+            if is_in_default_tenant && self.can_describe(&format!("tenants.{name}")) {
                 not_found
             } else {
                 rejected(CallError::Rejected(RequestError::PermissionDenied))

@@ -108,7 +108,8 @@ async fn open(cx: ApiContext, status: &Arc<ServerStatus>) -> ApiResult<(Session,
     Ok((Session { caller, tenant, admin: view.clone() }, view))
 }
 
-/// Reads the body of a call. Its large values are stored while they arrive.
+/// Reads the body of a call, and returns its JSON text. A small body is read at once. The large
+/// values of any other are stored as chunks while they arrive, so that they do not stay in memory.
 async fn read_body(
     view: Arc<CallerView>,
     session: &mut Session,
@@ -118,41 +119,45 @@ async fn read_body(
 ) -> ApiResult<Bytes> {
     let unreadable =
         |error: axum::Error| HttpError::invalid(format!("cannot read the request: {error}"));
-    let announced = body.size_hint().exact();
-    if announced.is_some_and(|length| length <= INLINE_BYTES_MAX as u64) {
+    let content_length = body.size_hint().exact();
+    if content_length.is_some_and(|length| length <= INLINE_BYTES_MAX as u64) {
         let body = axum::body::to_bytes(body, INLINE_BYTES_MAX).await.map_err(unreadable)?;
         view.cx.admit_message(body.len()).await?;
         return Ok(body);
     }
 
+    // This lifts the usual limits on the size and the duration of a body. The loop has its own.
     limits.stream_body();
     let mut parts = body.into_data_stream();
     let mut request = RequestBody::new(endpoint);
     let mut received = 0_usize;
-    // The bytes that count against the rate quotas, and against the user's share of memory.
-    let mut rate_counted_bytes = 0_usize;
+    // The received bytes that have not been charged to the user's rate quotas yet.
+    let mut unmetered_bytes = 0_usize;
     let mut reserved_memory = 0_usize;
     while let Some(part) = parts.try_next().await.map_err(unreadable)? {
         received += part.len();
-        if announced.unwrap_or(received as u64) > LARGE_BYTES_MAX {
+        if content_length.unwrap_or(received as u64) > LARGE_BYTES_MAX {
             let text = format!("the request body exceeds {LARGE_BYTES_MAX} bytes");
             return Err(HttpError::new(Code::TooLarge, text));
         }
 
-        if received - rate_counted_bytes > METERED_BYTES {
-            view.cx.admit_message(received - rate_counted_bytes).await?;
-            rate_counted_bytes = received;
+        unmetered_bytes += part.len();
+        if unmetered_bytes > METERED_BYTES {
+            view.cx.admit_message(unmetered_bytes).await?;
+            unmetered_bytes = 0;
         }
 
         // Only the JSON text stays in memory. At worst, the whole part is added to it.
-        let needed_memory = reserved_memory.max((request.json.len() + part.len()) * HANDLER_COPIES);
-        limits.reserve(needed_memory - reserved_memory)?;
-        reserved_memory = needed_memory;
+        let needed_memory = (request.json.len() + part.len()) * HANDLER_COPIES;
+        let missing_memory = needed_memory.saturating_sub(reserved_memory);
+        limits.reserve(missing_memory)?;
+        reserved_memory += missing_memory;
+
         request.push(session, &part).await.map_err(|error| mailboxes::failed(&view.cx, error))?;
         limits.check_length(request.json.len())?;
     }
 
-    view.cx.admit_message(received - rate_counted_bytes).await?;
+    view.cx.admit_message(unmetered_bytes).await?;
     limits.end_streaming();
 
     // The parsed size is now known, and replaces the estimate.
@@ -160,6 +165,7 @@ async fn read_body(
     limits.reserve(parsed_bytes(&request.json).saturating_mul(HANDLER_COPIES))?;
     check_keys(&request.json).map_err(|error| HttpError::invalid(error.to_string()))?;
 
+    // Tell the agent service which stored chunks this request has brought.
     session.tenant.agents = session.tenant.agents.sharing(request.chunks);
     Ok(Bytes::copy_from_slice(&request.json))
 }

@@ -163,30 +163,31 @@ impl HistoryStore {
         now_ms: u64,
         measurements: impl IntoIterator<Item = Measurement>,
     ) -> bool {
+        // Once the history uses this many bytes, this kind gets no new series.
         let admission_bytes = self.admission_bytes(kind);
         let mut is_full = false;
-        self.change(kind, |table, bytes| {
+        self.change(kind, |table, used_bytes| {
             for Measurement { key, id, values } in measurements {
                 let sample: Vec<_> = once(now_ms).chain(values).collect();
                 match table.entry(key) {
-                    Entry::Vacant(_) if *bytes >= admission_bytes => is_full = true,
+                    Entry::Vacant(_) if *used_bytes >= admission_bytes => is_full = true,
                     Entry::Vacant(entry) => {
-                        *bytes += entry.key().entry_bytes();
-                        *bytes += entry.insert(Series::new(id, &sample)).heap_bytes();
+                        *used_bytes += entry.key().entry_bytes();
+                        *used_bytes += entry.insert(Series::new(id, &sample)).heap_bytes();
                     }
                     Entry::Occupied(entry) => {
                         let series = entry.into_mut();
                         // An existing series may grow up to the overall limit, even if its kind
                         // gets no new series.
-                        let can_grow = *bytes < admission_bytes.max(self.max_bytes);
-                        *bytes -= series.heap_bytes();
+                        let can_grow = *used_bytes < admission_bytes.max(self.max_bytes);
+                        *used_bytes -= series.heap_bytes();
                         // Another id means that a new resource has taken over the key.
                         if series.id == id {
                             series.push(sample, self.retention, can_grow);
                         } else {
                             *series = Series::new(id, &sample);
                         }
-                        *bytes += series.heap_bytes();
+                        *used_bytes += series.heap_bytes();
                     }
                 }
             }

@@ -35,41 +35,46 @@ pub(super) fn with_forwarding(
     routes.route_layer(from_fn_with_state((status.clone(), answered_by), route))
 }
 
-/// On shard 0, forwards a request if its tenant has another home. On a data shard, accepts the
-/// identity that shard 0 has sent.
+/// Shard 0 receives all requests, and forwards those that another shard must answer: usually the
+/// tenant's home, which has its queues and sessions. That shard accepts the identity that shard 0
+/// has sent.
 async fn route(
     State((status, answered_by)): State<(Arc<ServerStatus>, AnsweredBy)>,
     request: Request,
     next: Next,
 ) -> Response {
+    // Only a cluster node whose services have started can forward a request.
     let Some((front, services)) = status.cluster.get().zip(status.services()) else {
         return next.run(request).await;
     };
 
     let (mut parts, body) = request.into_parts();
+    // On a data shard, the request comes from shard 0, which has authenticated the caller.
     if services.tenants.shard() != ShardId::META {
         let Some(identity) = sent_identity(&parts) else {
             return HttpError::internal().into_response();
         };
         parts.extensions.insert(Delegated(identity));
-    } else if !matches!(answered_by, AnsweredBy::Node | AnsweredBy::Meta) {
-        let cx = ApiContext::from_request_parts(&mut parts, &status).await;
-        let home =
-            cx.as_ref().map_or(ShardId::META, |cx| shard_of(answered_by, cx, services, &parts));
-        match cx {
-            Ok(cx) if home != ShardId::META => {
-                let forwarded =
-                    forward(front, cx, answered_by, home, Request::from_parts(parts, body));
-                return forwarded.await.unwrap_or_else(IntoResponse::into_response);
-            }
-            cx => {
-                // The handler takes this result instead of authenticating the caller again.
-                parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))));
-            }
-        }
+        return next.run(Request::from_parts(parts, body)).await;
+    }
+    if matches!(answered_by, AnsweredBy::Node | AnsweredBy::Meta) {
+        return next.run(Request::from_parts(parts, body)).await;
     }
 
-    next.run(Request::from_parts(parts, body)).await
+    // The shard depends on the caller's tenant, which is known only after authentication.
+    let cx = ApiContext::from_request_parts(&mut parts, &status).await;
+    let home = cx.as_ref().map_or(ShardId::META, |cx| shard_of(answered_by, cx, services, &parts));
+    match cx {
+        Ok(cx) if home != ShardId::META => {
+            let forwarded = forward(front, cx, answered_by, home, Request::from_parts(parts, body));
+            forwarded.await.unwrap_or_else(IntoResponse::into_response)
+        }
+        cx => {
+            // The handler takes this result instead of authenticating the caller again.
+            parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))));
+            next.run(Request::from_parts(parts, body)).await
+        }
+    }
 }
 
 fn sent_identity(parts: &Parts) -> Option<Identity> {
@@ -119,7 +124,8 @@ fn shard_of(
     }
 }
 
-/// Replaces the id that shard 0 has given a connection in a query with its id at the home.
+/// A connection has one id on shard 0, which lists it, and another at its tenant's home. If the
+/// query of `uri` has the former, this replaces it with the latter.
 async fn translate_connection(
     cx: &ApiContext,
     answered_by: AnsweredBy,

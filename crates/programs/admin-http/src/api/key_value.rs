@@ -130,8 +130,11 @@ impl KeyValueStore {
         }
     }
 
-    /// Stores a revision and returns its number. With `expected`, the key must have that revision, or
-    /// for 0 no value.
+    /// Revisions start at 1, so this one stands for a key without a value.
+    const NO_REVISION: u64 = 0;
+
+    /// Stores a revision and returns its number, which is the offset of its record plus 1. With
+    /// `expected`, the key must have that revision, or no value for [`Self::NO_REVISION`].
     pub(super) async fn write(
         &self,
         key: &str,
@@ -152,9 +155,9 @@ impl KeyValueStore {
             self.cx.request(Call::publish_captured(publish))
         };
         let mut result = append(expected).await;
-        // A revision conflict for a new key can come from a deletion, which is a revision without a
-        // value. Then retry and expect that revision, which is its offset plus 1.
-        if expected == Some(0)
+        // A deleted key has no value, but its delete marker is a revision, so creating the key
+        // again conflicts. In that case, retry and expect the revision of the marker.
+        if expected == Some(Self::NO_REVISION)
             && result.as_ref().is_err_and(|error| current_revision(error).is_some())
             && let Some(last) = self.latest(&subject).await?
             && Operation::of(&last.record) != Operation::Put
@@ -163,10 +166,10 @@ impl KeyValueStore {
         }
 
         let reply = result.map_err(|error| {
-            let message = match (current_revision(&error), expected.unwrap_or(0)) {
+            let message = match (current_revision(&error), expected.unwrap_or(Self::NO_REVISION)) {
                 (None, _) => return error.for_resource("key", key),
-                (Some(0), _) => format!("key {key:?} has no revision"),
-                (Some(current), 0) => {
+                (Some(Self::NO_REVISION), _) => format!("key {key:?} has no revision"),
+                (Some(current), Self::NO_REVISION) => {
                     format!("key {key:?} already exists, with revision {current}")
                 }
                 (Some(current), read) => format!("key {key:?} has revision {current}, not {read}"),

@@ -60,6 +60,8 @@ async fn execute(
 ) -> ApiResult<rabbitmq_management::Response> {
     let services = status.services().ok_or_else(HttpError::not_ready)?;
 
+    // RabbitMQ's tools send `guest:guest` by default. Until the first user exists, that counts as
+    // an anonymous login with a few more grants.
     let authorization = parts.headers.get(header::AUTHORIZATION);
     let is_guest = authorization.is_some_and(|value| value == GUEST) && !services.has_users();
     if is_guest {

@@ -353,13 +353,13 @@ async fn first_connections(
     includes: impl Fn(&PerTenant<ClientInfo>) -> bool,
 ) -> (Vec<OpenConnection>, usize) {
     let page_end = query.offset.saturating_add(query.limit());
-    let keep_first = |selected: &mut Vec<OpenConnection>| {
+    let sort_and_cut_at_page_end = |selected: &mut Vec<OpenConnection>| {
         selected.sort_unstable_by_key(|connection| query.sort.key(connection));
         selected.truncate(page_end);
     };
 
     let protocol = protocol_index(services);
-    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut scan = ConnectionScan::all(services);
     let mut selected = Vec::new();
     let mut total = 0;
     while let Some(mut snapshots) = scan.next().await {
@@ -375,11 +375,11 @@ async fn first_connections(
 
         // This limits the memory without a sort after every batch.
         if selected.len() > 2 * page_end {
-            keep_first(&mut selected);
+            sort_and_cut_at_page_end(&mut selected);
         }
     }
 
-    keep_first(&mut selected);
+    sort_and_cut_at_page_end(&mut selected);
     (selected, total)
 }
 

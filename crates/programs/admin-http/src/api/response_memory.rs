@@ -83,8 +83,9 @@ fn charged_parts(
     stream::iter((0..length).step_by(CHUNK_BYTES).map(part))
 }
 
-/// Charges a response. One of known length is rejected only for a `GET`, because any other request has
-/// already taken effect. A streaming one ends with an error at a part for which there is no room.
+/// Counts a response against its user's memory until it is sent. Without room, a response of known
+/// length is rejected only for a `GET`, because any other request has already taken effect. A
+/// streaming one ends with an error at the part that does not fit.
 pub(crate) async fn charge_response(
     State(memory): State<Arc<ResponseMemory>>,
     request: Request,
@@ -105,7 +106,7 @@ pub(crate) async fn charge_response(
     let user = limits.user();
     let (mut head, body) = response.into_parts();
     let body = match body.size_hint().exact().and_then(|length| usize::try_from(length).ok()) {
-        Some(..=CHUNK_BYTES) => body,
+        Some(length) if length <= CHUNK_BYTES => body,
         Some(length) => {
             if is_get {
                 memory.admit(&user, length)?;
@@ -117,7 +118,7 @@ pub(crate) async fn charge_response(
             head.headers.insert(header::CONTENT_LENGTH, length.into());
             Body::from_stream(charged_parts(bytes, Some(memory.unsent.charge(&user, length))))
         }
-        // A download has reserved its buffers.
+        // A stream that announces its length is an object download, which has reserved its buffers.
         None if head.headers.contains_key(header::CONTENT_LENGTH) => body,
         None => {
             let parts = body.into_data_stream().map(move |part| {

@@ -72,16 +72,21 @@ fn copy_string(letters: &mut std::str::Chars<'_>, quote: char, out: &mut String)
 /// Returns the lines of both texts. A line that differs only by a final comma counts as kept, because
 /// JSON has none after the last element.
 pub(super) fn diff(old: &str, new: &str) -> Vec<DiffLine> {
-    fn compared<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    fn without_final_commas<'a>(lines: &[&'a str]) -> Vec<&'a str> {
         lines.iter().map(|line| line.trim_end_matches(',')).collect()
     }
 
     let old: Vec<_> = old.lines().collect();
     let new: Vec<_> = new.lines().collect();
     let deadline = Some(Instant::now() + DIFF_TIME);
-    let before = compared(&old);
-    let after = compared(&new);
-    let steps = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
+    let old_compared = without_final_commas(&old);
+    let new_compared = without_final_commas(&new);
+    let steps = similar::capture_diff_slices_deadline(
+        Algorithm::Myers,
+        &old_compared,
+        &new_compared,
+        deadline,
+    );
 
     let line = |old: Option<usize>, new: Option<usize>, text: &str| {
         let number = |index: usize| index as u64 + 1;
@@ -89,12 +94,14 @@ pub(super) fn diff(old: &str, new: &str) -> Vec<DiffLine> {
     };
     let mut lines = Vec::new();
     for step in steps {
-        let (tag, removed, added) = step.as_tag_tuple();
+        let (tag, old_range, new_range) = step.as_tag_tuple();
         if tag == DiffTag::Equal {
-            lines.extend(removed.zip(added).map(|(from, to)| line(Some(from), Some(to), new[to])));
+            lines.extend(
+                old_range.zip(new_range).map(|(from, to)| line(Some(from), Some(to), new[to])),
+            );
         } else {
-            lines.extend(removed.map(|index| line(Some(index), None, old[index])));
-            lines.extend(added.map(|index| line(None, Some(index), new[index])));
+            lines.extend(old_range.map(|index| line(Some(index), None, old[index])));
+            lines.extend(new_range.map(|index| line(None, Some(index), new[index])));
         }
     }
     lines

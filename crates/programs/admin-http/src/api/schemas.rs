@@ -168,7 +168,12 @@ pub(super) struct RegistryCall {
     pub(super) body: Bytes,
 }
 
-/// Executes a request on a thread that can block, stores its change, and returns the response body.
+/// The error of a write that another change has preceded. It causes a retry.
+const WRITE_CONFLICT: broker_api::RequestError = broker_api::RequestError::InUse;
+
+/// Executes a request against a snapshot of the registry, and returns the response body. If the
+/// request changes something, the change is stored only if no other one came first. Otherwise the
+/// request runs again.
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
     let internal = || convert(HttpError::internal());
     // Only a POST can have a schema to analyze.
@@ -203,15 +208,14 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         let outcome = outcome.inspect_err(|error| audit_denial(cx, error))?;
 
         let Some(write) = outcome.write else { return Ok(outcome.body) };
-        let stored = cx.call_coordinator(write, |response| match WriteResult::of(&response) {
+        let storing = cx.call_coordinator(write, |response| match WriteResult::of(&response) {
             Some(WriteResult::Stored) => Ok(()),
-            Some(WriteResult::Conflict) => Err(broker_api::RequestError::InUse),
+            Some(WriteResult::Conflict) => Err(WRITE_CONFLICT),
             Some(WriteResult::Full) | None => Err(broker_api::RequestError::ResourceExhausted),
         });
-        match stored.await {
+        match storing.await {
             Ok(()) => return Ok(outcome.body),
-            Err(error) if error.cause() == Some(&broker_api::RequestError::InUse) => {
-                // Another change came first, so this one is computed again from the new state.
+            Err(error) if error.cause() == Some(&WRITE_CONFLICT) => {
                 tokio::time::sleep(Duration::from_millis(1 + attempt)).await;
             }
             Err(error) => return Err(convert(error)),

@@ -68,16 +68,16 @@ fn too_long() -> HttpError {
 async fn sort_pages(mut parts: Parts, next: Next, paginator: &Paginator) -> ApiResult<Response> {
     let _permit = SORTS.acquire().await;
     let field = paginator.spec.order.as_ref().and_then(|order| order.field.clone());
-    let pointer = format!("/{}", field.as_deref().unwrap_or_default().replace('.', "/"));
+    let field_pointer = format!("/{}", field.as_deref().unwrap_or_default().replace('.', "/"));
 
     let first_uri = first_page(&parts);
-    let mut after = String::new();
+    let mut cursor_parameter = String::new();
     let mut pager = paginator.pager(FIELDS);
     let mut remaining_bytes = LIST_BYTES_MAX;
     let mut has_field = false;
 
     loop {
-        parts.uri = format!("{first_uri}{after}").parse().map_err(|_| too_long())?;
+        parts.uri = format!("{first_uri}{cursor_parameter}").parse().map_err(|_| too_long())?;
         let response = next.clone().run(Request::from_parts(parts.clone(), Body::empty())).await;
         if response.status() != StatusCode::OK {
             return Ok(response);
@@ -88,14 +88,14 @@ async fn sort_pages(mut parts: Parts, next: Next, paginator: &Paginator) -> ApiR
             .map_err(|_| HttpError::invalid("this resource cannot be sorted"))?;
 
         for item in page.items {
-            let figure = item.pointer(&pointer).and_then(rank);
-            has_field |= figure.is_some();
+            let sort_key = item.pointer(&field_pointer).and_then(rank);
+            has_field |= sort_key.is_some();
             pager.matched += 1;
-            pager.add((figure.unwrap_or(0), item.to_string()))?;
+            pager.add((sort_key.unwrap_or(0), item.to_string()))?;
         }
 
         let Some(cursor) = page.next else { break };
-        after = format!("&after={}", utf8_percent_encode(&cursor, NON_ALPHANUMERIC));
+        cursor_parameter = format!("&after={}", utf8_percent_encode(&cursor, NON_ALPHANUMERIC));
         tokio::task::yield_now().await;
     }
 
@@ -106,6 +106,7 @@ async fn sort_pages(mut parts: Parts, next: Next, paginator: &Paginator) -> ApiR
         return Err(UnknownField(field).into());
     }
 
+    // A sorted page uses a count as its cursor, so the items need to supply none.
     let mut page = paginator.finish(pager, |_| String::new(), None);
     page.total = None;
     let page = page.map(|(_, json)| serde_json::from_str::<Value>(&json).unwrap_or_default());

@@ -86,7 +86,9 @@ fn counters_of(metrics: &Recording) -> impl Iterator<Item = &RecordedFamily> {
 }
 
 impl NodeHistory {
-    /// Adds up the answers. A silent node counts with its last counters, and without its gauges.
+    /// Adds up the metrics that the nodes have sent for a request at the time `asked`. A counter
+    /// must not decrease, so it includes a node's counts from before its restarts, and the last
+    /// counts of a node that has not answered. The gauges of such a node are left out.
     pub(super) fn sum(&self, asked: Instant, answers: &NodeAnswers) -> Recording {
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         nodes.retain(|name, _| answers.contains_key(name));

@@ -84,8 +84,11 @@ fn kernels(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
         family.sample(&[("shard", shard)], load.appended_records)?;
     }
 
-    let stats =
-        kernels.iter().map(|(id, kernel)| (id.to_string(), kernel.overview(0).stats.entries()));
+    // Only the totals are needed, not the lists of the largest resources.
+    let list_limit = 0;
+    let stats = kernels
+        .iter()
+        .map(|(id, kernel)| (id.to_string(), kernel.overview(list_limit).stats.entries()));
     let stats: Vec<_> = stats.collect();
     // All statistics have the same entries in the same order, so the default supplies the names.
     for (index, entry) in broker::BrokerStats::default().entries().iter().enumerate() {

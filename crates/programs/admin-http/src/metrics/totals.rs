@@ -99,8 +99,8 @@ pub(crate) fn of_kernel(status: &ServerStatus, services: &Services) -> KernelTot
     KernelTotals { opened_ms, metrics, ready, pending, consumers, lag_records, lag_is_upper_bound }
 }
 
-/// Asks the other shards for their current figures, and waits at most a second. Returns the shards
-/// that have not answered.
+/// Asks the other shards for their current figures, and stores them for `last`. Waits at most a
+/// second, and returns the shards that have not answered.
 #[cfg(feature = "standard")]
 pub(crate) async fn refresh(status: &ServerStatus) -> Vec<u16> {
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
@@ -185,8 +185,9 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
     nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
     let load = status.nodes.sum(asked, &nodes);
 
-    // Take the larger of two sums for each counter. That of the nodes includes kernels that have
-    // closed, but lacks nodes that have not reported. Gauges come only from the shards.
+    // Each broker counter is known twice, and both sums can be too low. That of the shards lacks
+    // what their earlier leaders have counted, and that of the nodes lacks the nodes that have not
+    // reported. Take the larger one. Gauges come only from the shards.
     let mut tenants = last(status, services);
     let shard_sums = tenants.stats.entries();
     tenants.stats = BrokerStats::from_fn(|entry| {

@@ -1,9 +1,13 @@
 //! Assigns a role and a topic to each connection of a workload.
 
+use std::ops::Range;
+
 use super::options::{MqttVersion, Options, Scenario};
 use crate::clients::credentials::Credentials;
 use crate::clients::target::{Protocol, Target};
 use crate::clients::{BenchClient, Role, SubscriptionScope, amqp, kafka, mqtt, nats};
+
+const NO_PUBLISHERS: Range<u32> = 0..0;
 
 /// One connection to open.
 #[derive(Clone, Debug)]
@@ -13,8 +17,8 @@ pub(super) struct ConnectionSpec {
     pub(super) target: Target,
     /// The publisher's index into the progress counters; `None` for a subscriber.
     pub(super) publisher: Option<u32>,
-    /// The publishers that a subscriber receives from, as the first index and the count.
-    pub(super) sources: (u32, u32),
+    /// The publishers that a subscriber receives from, by their indexes.
+    pub(super) sources: Range<u32>,
 }
 
 /// All connections of a run, and the number of deliveries expected per message.
@@ -52,12 +56,13 @@ pub(super) fn build(options: &Options, publish: Target, consume: Target, prefix:
             role,
             target: publish.clone(),
             publisher: Some(number(publisher)),
-            sources: (0, 0),
+            sources: NO_PUBLISHERS,
         }
     }));
 
-    let copies = if options.scenario == Scenario::FanOut { options.subscribers as u64 } else { 1 };
-    Plan { specs, publishers: number(publishers), copies }
+    let deliveries_per_message =
+        if options.scenario == Scenario::FanOut { options.subscribers as u64 } else { 1 };
+    Plan { specs, publishers: number(publishers), copies: deliveries_per_message }
 }
 
 /// Plans the connections of the subscribers.
@@ -74,15 +79,13 @@ fn subscriber_specs(
         publisher: None,
         sources,
     };
-    // The sources of a subscriber are the number of its first publisher and a count.
-    let all_publishers = (0, number(publishers));
-    let no_publishers = (0, 0);
+    let all_publishers = 0..number(publishers);
     let topic = prefix.to_owned();
 
     match options.scenario {
         Scenario::Publish => Vec::new(),
         Scenario::Subscribe => {
-            let spec = subscriber("bench".to_owned(), SubscriptionScope::Subtree, no_publishers);
+            let spec = subscriber("bench".to_owned(), SubscriptionScope::Subtree, NO_PUBLISHERS);
             vec![spec; options.subscribers]
         }
         Scenario::FanOut => {
@@ -97,15 +100,16 @@ fn subscriber_specs(
         Scenario::FanIn => vec![subscriber(topic, SubscriptionScope::Subtree, all_publishers)],
         Scenario::Pairs => (0..publishers)
             .map(|pair| {
-                subscriber(format!("{prefix}/{pair}"), SubscriptionScope::Exact, (number(pair), 1))
+                let own_publisher = number(pair)..number(pair + 1);
+                subscriber(format!("{prefix}/{pair}"), SubscriptionScope::Exact, own_publisher)
             })
             .collect(),
         Scenario::Connections if has_kafka => {
-            vec![subscriber(topic, SubscriptionScope::Exact, no_publishers); options.connections]
+            vec![subscriber(topic, SubscriptionScope::Exact, NO_PUBLISHERS); options.connections]
         }
         Scenario::Connections => (0..options.connections)
             .map(|index| {
-                subscriber(format!("{prefix}/{index}"), SubscriptionScope::Exact, no_publishers)
+                subscriber(format!("{prefix}/{index}"), SubscriptionScope::Exact, NO_PUBLISHERS)
             })
             .collect(),
     }

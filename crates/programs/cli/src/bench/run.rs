@@ -292,20 +292,16 @@ fn server_usage_between(
     })
 }
 
-/// Adds the message statistics of all workers to the report.
-fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: &Histogram<u64>) {
-    let (sent, acknowledged) = shared.progress();
-    let sum = |count: fn(&Counts) -> u64| -> u64 { workers.iter().map(count).sum() };
-    // These two cover only the measurement, whereas `sent` includes the warm-up.
-    let published = sum(|counts| counts.published);
-    let arrived = sum(|counts| counts.arrived);
-
-    let mut lost = sum(|counts| counts.lost);
-    let mut duplicates = sum(|counts| counts.duplicates);
+/// Returns the numbers of lost and of duplicated messages.
+fn lost_and_duplicates(shared: &Shared, workers: &[Counts]) -> (u64, u64) {
+    let mut duplicates: u64 = workers.iter().map(|counts| counts.duplicates).sum();
     if shared.options.scenario == Scenario::Publish {
-        // Without subscribers, unacknowledged messages count as lost.
-        lost = sent.saturating_sub(acknowledged);
+        // Without subscribers, a message counts as arrived when the server acknowledges it.
+        let (sent, acknowledged) = shared.progress();
+        return (sent.saturating_sub(acknowledged), duplicates);
     }
+
+    let mut lost: u64 = workers.iter().map(|counts| counts.lost).sum();
     if shared.options.scenario == Scenario::Queue {
         // The subscribers share the messages, so they have one tracker for each publisher.
         for progress in &shared.publisher_progress {
@@ -314,13 +310,24 @@ fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: 
             duplicates += tracker.duplicates;
         }
     }
+    (lost, duplicates)
+}
+
+/// Adds the message statistics of all workers to the report. The rates cover only the measurement,
+/// whereas the totals include the warm-up.
+fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: &Histogram<u64>) {
+    let sum = |count: fn(&Counts) -> u64| -> u64 { workers.iter().map(count).sum() };
+    let measured_publishes = sum(|counts| counts.published);
+    let measured_arrivals = sum(|counts| counts.arrived);
+    let (total_publishes, _) = shared.progress();
+    let (lost, duplicates) = lost_and_duplicates(shared, workers);
 
     let seconds = report.seconds.max(f64::MIN_POSITIVE);
     report.traffic = Some(Traffic {
-        published_per_second: published as f64 / seconds,
-        arrived_per_second: arrived as f64 / seconds,
-        published: sent,
-        expected: sent * shared.copies,
+        published_per_second: measured_publishes as f64 / seconds,
+        arrived_per_second: measured_arrivals as f64 / seconds,
+        published: total_publishes,
+        expected: total_publishes * shared.copies,
         lost,
         duplicates,
         reordered: sum(|counts| counts.reordered),
@@ -330,11 +337,11 @@ fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: 
     });
 
     if let Some(server) = &mut report.server
-        && arrived > 0
+        && measured_arrivals > 0
         && server.cpu_seconds > 0.0
     {
-        server.cpu_seconds_per_million = Some(server.cpu_seconds * 1e6 / arrived as f64);
-        server.messages_per_cpu_second = Some(arrived as f64 / server.cpu_seconds);
+        server.cpu_seconds_per_million = Some(server.cpu_seconds * 1e6 / measured_arrivals as f64);
+        server.messages_per_cpu_second = Some(measured_arrivals as f64 / server.cpu_seconds);
     }
 }
 

@@ -21,18 +21,18 @@ use super::options::{Cli, Command, Options, ScenarioFile};
 /// # Errors
 ///
 /// Fails if the file cannot be read or does not describe a valid workload.
-pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
-    let name = from.file.display();
-    let text =
-        fs::read_to_string(&from.file).map_err(BenchError::io(format!("failed to read {name}")))?;
+pub(super) fn read(scenario: &ScenarioFile) -> Result<Options, BenchError> {
+    let name = scenario.file.display();
+    let text = fs::read_to_string(&scenario.file)
+        .map_err(BenchError::io(format!("failed to read {name}")))?;
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
         BenchError::Options(format!("{name}: {}", error.message()))
     })?;
 
-    let mut words =
+    let mut command_line =
         arguments(&table).map_err(|error| BenchError::Options(format!("{name}: {error}")))?;
-    words.extend(from.options.iter().map(OsString::from));
-    let command = Cli::try_parse_from(words).map_err(|error| {
+    command_line.extend(scenario.options.iter().map(OsString::from));
+    let command = Cli::try_parse_from(command_line).map_err(|error| {
         // Keep only the first line; the rest is command-line usage text.
         let text = error.render().to_string();
         let line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");

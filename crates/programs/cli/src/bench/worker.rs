@@ -164,6 +164,44 @@ struct Publisher {
     pacer: Option<Pacer>,
 }
 
+/// The messages that a publisher has buffered in one turn.
+struct Burst {
+    messages: u64,
+    /// The longest time that the worker may wait before the publisher's next turn.
+    next_in: Duration,
+}
+
+impl Publisher {
+    /// Adds the messages that are due to the output of the connection, as far as it has room.
+    #[inline]
+    fn buffer_due(
+        &mut self,
+        shared: &Shared,
+        connection: &mut Connection,
+        progress: &PublisherProgress,
+        payload: &mut [u8],
+    ) -> Burst {
+        let now_ns = shared.now_ns();
+        let pacer = self.pacer.get_or_insert_with(|| new_pacer(shared, self.number, now_ns));
+        let permitted = match pacer.permit(progress, now_ns) {
+            Permit::Send(permitted) => permitted,
+            Permit::At(due_ns) => {
+                let next_in = Duration::from_nanos(due_ns.saturating_sub(now_ns));
+                return Burst { messages: 0, next_in };
+            }
+            Permit::Blocked => return Burst { messages: 0, next_in: WAIT_MAX },
+        };
+
+        let unsent = shared.messages_to_send(self.number) - progress.sent.load(Ordering::Relaxed);
+        let due = permitted.min(unsent);
+        let messages = buffer_messages(shared, connection, progress, pacer, due, payload);
+
+        // If the output had room for all, go on at once, because more may have become due.
+        let next_in = if due > 0 && messages == due { Duration::ZERO } else { WAIT_MAX };
+        Burst { messages, next_in }
+    }
+}
+
 pub(super) struct Worker {
     shared: Arc<Shared>,
     specs: Vec<(usize, ConnectionSpec)>,
@@ -279,30 +317,44 @@ impl Worker {
                 self.report_latencies();
             }
 
+            // Sockets that are still readable get no new event, so do not wait while there are any.
             let timeout = if self.readable.is_empty() { wait } else { Duration::ZERO };
-            // With a fixed rate, wake up by a timer, because a poll timeout has only milliseconds.
-            if !timeout.is_zero() && self.shared.options.rate.is_some() {
-                self.timer.set(timeout).map_err(BenchError::io("failed to set a timer"))?;
-            }
-            match self.poll.poll(&mut events, Some(timeout)) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(source) => return Err(BenchError::io("failed to poll sockets")(source)),
-            }
-
-            for event in &events {
-                self.on_socket_event(event)?;
-            }
-            // Each connection gets one read. If it has more data, it joins the queue again.
-            for _ in 0..self.readable.len() {
-                if let Some(index) = self.readable.pop_front() {
-                    self.read(index, phase)?;
-                }
-            }
+            self.serve_sockets(&mut events, timeout, phase)?;
         }
     }
 
-    /// Queues a readable connection, and sends the output of a writable one.
+    /// Waits up to `timeout` for socket events, and then serves the connections that are ready.
+    #[inline]
+    fn serve_sockets(
+        &mut self,
+        events: &mut Events,
+        timeout: Duration,
+        phase: Phase,
+    ) -> Result<(), BenchError> {
+        // With a fixed rate, wake up by a timer, because a poll timeout has only milliseconds.
+        if !timeout.is_zero() && self.shared.options.rate.is_some() {
+            self.timer.set(timeout).map_err(BenchError::io("failed to set a timer"))?;
+        }
+        match self.poll.poll(events, Some(timeout)) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
+            Err(source) => return Err(BenchError::io("failed to poll sockets")(source)),
+        }
+
+        for event in &*events {
+            self.on_socket_event(event)?;
+        }
+        // Each connection gets one read. If it has more data, it joins the queue again.
+        for _ in 0..self.readable.len() {
+            if let Some(index) = self.readable.pop_front() {
+                self.read(index, phase)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues a readable connection, and sends the output of a writable one. The first writable
+    /// event also completes the non-blocking connect.
     #[inline]
     fn on_socket_event(&mut self, event: &mio::event::Event) -> Result<(), BenchError> {
         let Token(index) = event.token();
@@ -320,7 +372,7 @@ impl Worker {
         if event.is_writable() {
             connection.writable = true;
             if !connection.connected {
-                Self::connected(connection)?;
+                Self::finish_connect(connection)?;
                 self.connecting -= 1;
             }
             write(connection)?;
@@ -329,7 +381,7 @@ impl Worker {
     }
 
     /// Checks the result of a non-blocking connect, and starts the protocol's handshake.
-    fn connected(connection: &mut Connection) -> Result<(), BenchError> {
+    fn finish_connect(connection: &mut Connection) -> Result<(), BenchError> {
         let context = || format!("failed to connect to {}", connection.address);
         match connection.stream.socket().take_error().map_err(BenchError::io(context()))? {
             None => {}
@@ -346,13 +398,13 @@ impl Worker {
         Ok(())
     }
 
-    /// Opens the next planned connections below the current target, with at most `--connecting`
-    /// attempts in progress.
+    /// Opens this worker's share of the connections that the run wants by now, with at most
+    /// `--connecting` attempts in progress. Connections are numbered across all workers.
     fn connect_more(&mut self) -> Result<(), BenchError> {
-        let target = self.shared.target.load(Ordering::Acquire);
+        let wanted_connections = self.shared.target.load(Ordering::Acquire);
         while self.connecting < self.shared.options.connecting
             && let Some((number, spec)) = self.specs.get(self.connections.len())
-            && *number < target
+            && *number < wanted_connections
         {
             let mut socket = connect(spec.target.address, *number)?;
             let index = self.connections.len();
@@ -364,9 +416,12 @@ impl Worker {
 
             let Shared { options, credentials, run, .. } = &*self.shared;
             let client = plan::new_client(options, credentials.as_ref(), spec, *run, *number);
-            let (first_source, source_count) = spec.sources;
-            if let Some(number) = spec.publisher {
-                self.publishers.push(Publisher { connection: index, number, pacer: None });
+            if let Some(publisher) = spec.publisher {
+                self.publishers.push(Publisher {
+                    connection: index,
+                    number: publisher,
+                    pacer: None,
+                });
             }
             self.connections.push(Connection {
                 stream: Stream::new(socket, &spec.target, &self.shared.encryption)?,
@@ -379,9 +434,9 @@ impl Worker {
                 ready: false,
                 writable: false,
                 readable: false,
-                first_source,
-                trackers: vec![SequenceTracker::default(); source_count as usize],
-                publisher: spec.publisher.map(|number| (number, VecDeque::new())),
+                first_source: spec.sources.start,
+                trackers: vec![SequenceTracker::default(); spec.sources.len()],
+                publisher: spec.publisher.map(|publisher| (publisher, VecDeque::new())),
             });
             self.connecting += 1;
         }
@@ -390,51 +445,28 @@ impl Worker {
 
     /// Publishes the messages that are due, and returns the time until the next one.
     fn publish(&mut self, phase: Phase) -> Result<Duration, BenchError> {
-        let mut wait = if phase == Phase::Connect { CONNECT_WAIT_MAX } else { WAIT_MAX };
-        if phase < Phase::WarmUp {
-            return Ok(wait);
+        if phase == Phase::Connect {
+            return Ok(CONNECT_WAIT_MAX);
         }
 
+        let mut wait = WAIT_MAX;
         for publisher in &mut self.publishers {
             let Some(connection) = self.connections.get_mut(publisher.connection) else { continue };
             let Some(progress) = self.shared.publisher_progress.get(publisher.number as usize)
             else {
                 continue;
             };
-            if phase <= Phase::Measure {
-                let now_ns = self.shared.now_ns();
-                let shared = &self.shared;
-                let pacer = publisher
-                    .pacer
-                    .get_or_insert_with(|| new_pacer(shared, publisher.number, now_ns));
-                match pacer.permit(progress, now_ns) {
-                    Permit::Send(permitted) => {
-                        let sent = progress.sent.load(Ordering::Relaxed);
-                        let count = permitted.min(shared.messages_to_send(publisher.number) - sent);
-                        let buffered = buffer_messages(
-                            shared,
-                            connection,
-                            progress,
-                            pacer,
-                            count,
-                            &mut self.payload,
-                        );
-                        if phase == Phase::Measure {
-                            self.counts.published += buffered;
-                        }
-                        if buffered == count && count > 0 {
-                            // Do not wait, because more messages may have become due meanwhile.
-                            wait = Duration::ZERO;
-                        }
-                    }
-                    Permit::At(due_ns) => {
-                        wait = wait.min(Duration::from_nanos(due_ns.saturating_sub(now_ns)));
-                    }
-                    Permit::Blocked => {}
+
+            if matches!(phase, Phase::WarmUp | Phase::Measure) {
+                let burst =
+                    publisher.buffer_due(&self.shared, connection, progress, &mut self.payload);
+                wait = wait.min(burst.next_in);
+                if phase == Phase::Measure {
+                    self.counts.published += burst.messages;
                 }
             }
 
-            if phase <= Phase::Drain {
+            if phase != Phase::Stop {
                 connection.client.flush(&mut connection.output);
             }
             if !connection.output.is_empty() {
@@ -532,7 +564,8 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Verifies a delivery, and records its sequence number and its latency.
+    /// Verifies a delivery, and records its sequence number and its latency. The subscriber has one
+    /// tracker for each publisher that it expects, starting with the publisher `first_source`.
     fn message(&mut self, payload: &[u8], first_source: u32, trackers: &mut [SequenceTracker]) {
         if self.phase == Phase::Measure {
             self.counts.arrived += 1;
@@ -560,6 +593,8 @@ impl Receiver<'_> {
         };
 
         if self.shared.options.scenario == Scenario::Queue {
+            // A member of a queue sees only some messages, so it can check only their order. Loss
+            // and duplicates show in the tracker that all members share.
             tracker.record_shared(header.number);
             progress
                 .queue_tracker

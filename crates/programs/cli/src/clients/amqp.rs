@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Answers the steps of the connection handshake on channel 0, and then opens the channel.
-    fn connection(
+    fn on_connection_method(
         &mut self,
         method: connection::Method,
         out: &mut BytesMut,
@@ -153,7 +153,7 @@ impl Client {
 
     /// Continues the setup after the declaration of the queue. A publisher enables confirms, and a
     /// subscriber binds and consumes the queue.
-    fn queue(&mut self, method: queue::Method, out: &mut BytesMut) {
+    fn on_queue_method(&mut self, method: queue::Method, out: &mut BytesMut) {
         let queue::Method::DeclareOk(declared) = method else { return };
         if !self.subscriber {
             Self::send(CHANNEL, confirm::Select { nowait: false }, out);
@@ -222,14 +222,14 @@ impl Client {
         self.unacked = self.delivering.take();
     }
 
-    fn method(
+    fn on_method(
         &mut self,
         method: Method,
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), ClientError> {
         match method {
-            Method::Connection(method) => self.connection(method, out)?,
+            Method::Connection(method) => self.on_connection_method(method, out)?,
             Method::Channel(channel::Method::OpenOk(_)) => self.on_channel_open(out, sink),
             Method::Channel(channel::Method::Close(close)) => {
                 let text = close.reply_text.to_text();
@@ -238,7 +238,7 @@ impl Client {
                     close.reply_code
                 )));
             }
-            Method::Queue(method) => self.queue(method, out),
+            Method::Queue(method) => self.on_queue_method(method, out),
             Method::Confirm(confirm::Method::SelectOk(_))
             | Method::Basic(basic::Method::ConsumeOk(_)) => sink(Event::Ready),
 
@@ -283,7 +283,7 @@ impl BenchClient for Client {
         while let Some(frame) = decode(input, &limits).map_err(invalid)? {
             match frame {
                 Frame::Heartbeat => {}
-                Frame::Method { method, .. } => self.method(method, out, sink)?,
+                Frame::Method { method, .. } => self.on_method(method, out, sink)?,
                 Frame::Header { header, .. } => {
                     self.body.clear();
                     self.body_left = header.body_size;

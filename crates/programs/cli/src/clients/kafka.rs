@@ -208,7 +208,7 @@ impl Client {
                     UNKNOWN_TOPIC if !self.creates => {
                         return Err(ClientError::peer(format!("topic {} not found", self.topic)));
                     }
-                    // The topic is still being created.
+                    // The topic is still being created, so `on_metadata` asks again.
                     UNKNOWN_TOPIC | NO_LEADER => {}
                     error => check_error_code("the metadata request", error)?,
                 }

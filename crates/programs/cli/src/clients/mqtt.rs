@@ -94,7 +94,7 @@ impl Client {
         Ok(false)
     }
 
-    fn packet(
+    fn on_packet(
         &mut self,
         packet: Packet,
         out: &mut BytesMut,
@@ -179,7 +179,7 @@ impl BenchClient for Client {
     ) -> Result<(), ClientError> {
         let invalid = |error| ClientError::peer(format!("invalid MQTT packet: {error}"));
         while let Some(packet) = decode(input, self.version, &self.limits).map_err(invalid)? {
-            self.packet(packet, out, sink)?;
+            self.on_packet(packet, out, sink)?;
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ mod tests {
         let denied = || Ack::new(NonZeroU16::MIN, ReasonCode::NotAuthorized);
         for (qos, packet) in [(1, Packet::PubAck(denied())), (2, Packet::PubRec(denied()))] {
             let mut client = Client::new(Version::V5, qos, "c".to_owned(), None, &role);
-            let result = client.packet(packet, &mut BytesMut::new(), &mut |_| {});
+            let result = client.on_packet(packet, &mut BytesMut::new(), &mut |_| {});
             assert!(matches!(result, Err(ClientError::Peer(_))), "QoS {qos}");
         }
     }

@@ -411,8 +411,10 @@ fn error_from_response(status: u16, text: &str) -> CliError {
     let mut failure = CliError::new(kind, message);
     failure.is_pending = field_text("/error/code").is_some_and(|code| code == "pending");
 
-    // The server's advice on credentials is for HTTP clients.
-    if status == 401 && response["error"]["setup_required"] != true {
+    // Replace the server's advice on credentials, which is for HTTP clients. Keep it while no user
+    // exists, because nobody can log in then.
+    let has_no_users = response["error"]["setup_required"] == true;
+    if status == 401 && !has_no_users {
         return failure.hint(
             "log in with `robust-ctl login`, or remove an outdated login with `robust-ctl logout`",
         );

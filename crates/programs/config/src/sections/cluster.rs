@@ -141,8 +141,7 @@ impl LoadedConfig {
                 format!("expected an address such as 10.0.0.1:7400, found {:?}", cluster.listen);
             return Err(self.invalid("cluster.listen", &message));
         };
-        // `advertise` only parses a `host:port`, and returns `None` for an empty text.
-        let advertised = self.advertise("cluster.advertise", &cluster.advertise)?;
+        let advertised = self.host_and_port("cluster.advertise", &cluster.advertise)?;
         if advertised.is_none() && listen.ip().is_unspecified() {
             let message = "set the host:port under which the other nodes reach this one";
             return Err(self.invalid("cluster.advertise", message));
@@ -153,7 +152,7 @@ impl LoadedConfig {
         {
             for address in addresses {
                 let empty = || self.invalid(key, "expected host:port, found an empty item");
-                self.advertise(key, address)?.ok_or_else(empty)?;
+                self.host_and_port(key, address)?.ok_or_else(empty)?;
             }
         }
         Ok(())

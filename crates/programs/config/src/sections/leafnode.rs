@@ -217,8 +217,8 @@ impl LoadedConfig {
             let Some(name) = key.strip_prefix("leafnode.") else { return false };
             !name.ends_with("listen") && !["isolate", "ping_interval", "urls"].contains(&name)
         };
-        // `origins` has each key that is set, even to an empty value. That is enough here, because
-        // `config show` prints all keys, and its output must be a valid configuration.
+        // `origins` has every key that is set. Even an empty `urls` counts as a mention of a hub,
+        // because `config show` prints all keys, and its output must be a valid configuration.
         let mentions_hub = !self.config.leafnode.remote.urls.is_empty()
             || self.origins.contains_key("leafnode.urls")
             || self.origins.contains_key("sync.hub");

@@ -131,8 +131,11 @@ fn forbid_unused_keys(table: &Connector, system: System, is_sink: bool) -> Resul
     if keys.schema_registry.is_empty() {
         table.forbid(&["schema_registry_authorization"], "without `schema_registry`")?;
     }
-    let writes_to_subjects = !is_sink || matches!(system, System::Mqtt | System::Amqp);
-    if !writes_to_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
+    // A source with `queue` writes there instead of to the subject `to`.
+    let writes_to_subjects =
+        (!is_sink || matches!(system, System::Mqtt | System::Amqp)) && keys.queue.is_empty();
+    let expands_subject = writes_to_subjects && keys.to.contains("{subject}");
+    if !expands_subject {
         table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
     }
     Ok(())
@@ -268,6 +271,19 @@ fn topic(table: &Connector, key: &str, name: &str) -> Result<String, ConfigError
     Err(table.invalid(key, "expected a Kafka topic of up to 249 letters, digits, '.', '_' and '-'"))
 }
 
+/// Returns `true` if a URL has only parts that the system uses. `path` includes the query.
+fn is_url_supported(system: System, address_count: usize, path: &str) -> bool {
+    let has_address_list = address_count > 1;
+    // A lone `/` is no path.
+    let has_path = path.len() > 1;
+    match system {
+        System::Kafka => !has_path,
+        System::Mqtt => !has_address_list && !has_path,
+        System::Amqp => !has_address_list && !path.contains('?'),
+        System::Http | System::Table(_) => !has_address_list,
+    }
+}
+
 /// Returns the remote system of `url`, with the settings of the connection to it.
 ///
 /// The errors do not quote the URL, because its path can contain a secret.
@@ -289,15 +305,13 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
         let addresses = authority.split(',').map(|address| with_port(address, default_port));
         (addresses.collect::<Option<Vec<_>>>().ok_or_else(malformed)?, path)
     };
-    let has_extra_addresses = addresses.len() > 1 && system != System::Kafka;
-    let has_unused_path = path.len() > 1 && matches!(system, System::Mqtt | System::Kafka);
-    let has_unused_query = path.contains('?') && system == System::Amqp;
     let is_printable = path.bytes().all(|byte| byte.is_ascii_graphic());
-    if has_extra_addresses || has_unused_path || has_unused_query || !is_printable {
+    if !is_printable || !is_url_supported(system, addresses.len(), path) {
         return Err(malformed());
     }
 
     forbid_unused_connection_keys(table, system)?;
+    // The connection to the schema registry uses the same certificate files.
     if !is_encrypted && !keys.schema_registry.starts_with("https:") {
         table.forbid(&["ca_file", "cert_file", "key_file"], "without TLS in `url`")?;
     }

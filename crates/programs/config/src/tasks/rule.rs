@@ -192,7 +192,8 @@ impl RuleText {
     }
 }
 
-/// Replaces the hidden values in the keys of a connector by the secrets of its stored definition.
+/// A client reads a connector with placeholders for its secrets, and can send them back when it
+/// edits the connector. This replaces each placeholder in `keys` with the stored secret.
 fn restore_secrets(keys: &mut toml::Table, stored: Option<&RuleText>) -> Result<(), String> {
     let secrets = stored.map(|stored| stored.secrets.clone()).unwrap_or_default();
     let stored_public = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
@@ -210,7 +211,8 @@ fn restore_secrets(keys: &mut toml::Table, stored: Option<&RuleText>) -> Result<
         restored_key = Some(key.clone());
     }
 
-    // A client must not redirect a secret that it does not know.
+    // A client could learn a restored secret by sending it to a server of its own. The keys that
+    // select the recipient must therefore be unchanged.
     let mut stored_with_secrets = stored_public;
     stored_with_secrets.extend(secrets.into_iter().map(|(key, secret)| (key, Value::from(secret))));
     let changed =

@@ -110,9 +110,8 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
         |Fields(fields): &Fields, name: &str| fields.iter().any(|(field, _)| field == name);
     if let Some(name) = keys.upsert.iter().find(|name| !has_field(&keys.columns, name)) {
         return Err(table.invalid("upsert", format!("{name:?} is not in `columns`")));
-    } else if has_field(&keys.tags, "*")
-        || (store == Store::Parquet && has_field(&keys.columns, "*"))
-    {
+    }
+    if has_field(&keys.tags, "*") || (store == Store::Parquet && has_field(&keys.columns, "*")) {
         return Err(table.invalid("columns", "only the `columns` of a database can have \"*\""));
     }
 
@@ -206,7 +205,8 @@ pub(super) fn complete(
         return Ok(());
     };
 
-    // The access belongs to the server, so each named tenant has a directory of its own.
+    // All tenants share the server's credentials for the store, so each named tenant is confined to
+    // its own subdirectory of an allowed URL.
     let directory = match table.values.tenant.as_str() {
         "" => String::new(),
         // The escapes make each name a single, distinct path segment.

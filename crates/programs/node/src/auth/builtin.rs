@@ -14,6 +14,7 @@ use security::{
     User,
 };
 
+use super::StageOutcome::{self, ContinueIn, Decided};
 use super::cache::CredentialCache;
 use super::rehash::{Rehasher, random_salt, scram_keys};
 use super::throttle::LoginThrottle;
@@ -57,8 +58,7 @@ impl BuiltinAuthenticator {
     }
 
     /// Authenticates a built-in user. Returns `None` if another backend may know the user.
-    /// `Err` is not a failure: it names the stage (thread pool) that must continue the attempt.
-    pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
+    pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<StageOutcome> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
             // Built-in tokens are generated secrets, which `check_generated` has already handled.
@@ -71,7 +71,7 @@ impl BuiltinAuthenticator {
                     }
                     _ => AuthResult::Failure(None),
                 };
-                Some(Ok(result))
+                Some(Decided(result))
             }
             Credentials::Nkey { key, nonce, signature } => {
                 let signer = attempt.policy.user_with(key, |credential| {
@@ -81,10 +81,10 @@ impl BuiltinAuthenticator {
                     Some((user, credential)) => accept(user, credential),
                     None => AuthResult::Failure(None),
                 };
-                Some(Ok(result))
+                Some(Decided(result))
             }
             Credentials::None | Credentials::UserJwt(_) | Credentials::Verified(_) => {
-                Some(Ok(AuthResult::Failure(None)))
+                Some(Decided(AuthResult::Failure(None)))
             }
         }
     }
@@ -109,13 +109,12 @@ impl BuiltinAuthenticator {
     }
 
     /// Checks a password. Returns `None` unless the user is a built-in one with a local credential.
-    /// `Err(Stage::Hash)` is not a failure: it passes the attempt to the pool that computes hashes.
     fn password(
         &self,
         attempt: &AuthAttempt,
         name: &[u8],
         password: &[u8],
-    ) -> Option<Result<AuthResult, Stage>> {
+    ) -> Option<StageOutcome> {
         let user = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name))?;
         if !user.has_local_credential() {
             return None;
@@ -137,63 +136,77 @@ impl BuiltinAuthenticator {
             self.is_password(&user.credentials, password) && user.enabled
         };
         let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
+        // The cache of verified passwords includes this in its key, so a change of the user
+        // invalidates the entry.
+        let stored_user = user.encode();
         Some(self.verify_password(
             attempt,
             name,
             password,
-            &user.encode(),
+            &stored_user,
             matches_stored_hash,
             accept,
         ))
     }
 
-    /// Verifies a password and returns the result of `accept` on success. The slow `check` is
-    /// skipped if the same password was recently verified against the same `stored` credentials,
-    /// with either result.
-    /// Returns `Err(Stage::Hash)` to pass the attempt on if `check` is needed but this pool must
-    /// not hash.
+    /// Verifies a password and returns the result of `accept` on success. If the same password was
+    /// recently verified against the same `stored` credentials, that result is reused. Otherwise
+    /// `matches_slow_hash` decides, for which the attempt may have to move to the pool that hashes.
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,
         name: &[u8],
         password: &[u8],
         stored: &[u8],
-        check: impl FnOnce() -> bool,
+        matches_slow_hash: impl FnOnce() -> bool,
         accept: impl FnOnce() -> AuthResult,
-    ) -> Result<AuthResult, Stage> {
+    ) -> StageOutcome {
         let now = Instant::now();
         let cache_key = self.cache.digest(&[name, password, stored]);
-        // The throttle remembers wrong passwords, and the cache remembers correct ones.
-        let is_known_wrong =
-            attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, now));
-        let lookup = || is_known_wrong || self.cache.contains(&cache_key, now);
-        let is_result_known = match &attempt.throttle_keys {
-            // Limit the lookups of the first stage, which cannot hash. A miss there tells the
-            // client that its guess is wrong before the throttle has counted the failure.
-            Some(keys) if !attempt.can_hash() => {
-                self.throttle.limit_cache_lookup(keys, now, lookup)
-            }
-            _ => lookup(),
-        };
-        if is_result_known {
-            return Ok(if is_known_wrong { attempt.failure(name) } else { accept() });
+        let is_cached = || self.cache.contains(&cache_key, now);
+        if let Some(is_correct) = self.recall_password(attempt, now, is_cached) {
+            return Decided(if is_correct { accept() } else { attempt.failure(name) });
         }
 
         if !attempt.can_hash() {
-            return Err(Stage::Hash);
+            return ContinueIn(Stage::Hash);
         }
-        if !check() {
-            return Ok(attempt.failure(name));
+        if !matches_slow_hash() {
+            return Decided(attempt.failure(name));
         }
         self.cache.add(cache_key, now);
-        Ok(accept())
+        Decided(accept())
+    }
+
+    /// Returns whether the password of an attempt is correct, if that is known without hashing it.
+    /// The throttle remembers wrong passwords, and `is_cached` looks among the correct ones.
+    fn recall_password(
+        &self,
+        attempt: &AuthAttempt,
+        now: Instant,
+        is_cached: impl FnOnce() -> bool,
+    ) -> Option<bool> {
+        let Some(keys) = &attempt.throttle_keys else {
+            return if is_cached() { Some(true) } else { None };
+        };
+
+        let is_wrong = self.throttle.is_wrong(keys, now);
+        let lookup = || is_wrong || is_cached();
+        let is_known = if attempt.can_hash() {
+            lookup()
+        } else {
+            // After a miss, the attempt waits for the pool that hashes. That delay tells the client
+            // that its guess is wrong before a failure is counted, so misses are limited too.
+            self.throttle.limit_cache_lookup(keys, now, lookup)
+        };
+        if is_known { Some(!is_wrong) } else { None }
     }
 
     /// Rejects an unknown user. A password takes the same path and time as the wrong password of a
     /// known user.
-    pub(super) fn reject_unknown_user(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
+    pub(super) fn reject_unknown_user(&self, attempt: &AuthAttempt) -> StageOutcome {
         let Credentials::Password { user, password } = &attempt.credentials else {
-            return Ok(AuthResult::Failure(None));
+            return Decided(AuthResult::Failure(None));
         };
         let check = || self.is_password(&[], &password.0);
         self.verify_password(attempt, user, &password.0, &[], check, || AuthResult::Failure(None))
@@ -374,11 +387,19 @@ mod tests {
         Credentials::Password { user: user.into(), password: Secret(password.into()) }
     }
 
+    #[track_caller]
+    fn decided(outcome: StageOutcome) -> AuthResult {
+        match outcome {
+            Decided(result) => result,
+            ContinueIn(stage) => panic!("the attempt needs the stage {stage:?}"),
+        }
+    }
+
     /// Returns the result when no other backend is configured.
     fn decide(builtin: &BuiltinAuthenticator, attempt: &AuthAttempt) -> AuthResult {
         let generated = attempt.secret().and_then(|secret| check_generated(attempt, secret));
-        let known = generated.map(Ok).or_else(|| builtin.check(attempt));
-        known.unwrap_or_else(|| builtin.reject_unknown_user(attempt)).unwrap()
+        let known = generated.map(Decided).or_else(|| builtin.check(attempt));
+        decided(known.unwrap_or_else(|| builtin.reject_unknown_user(attempt)))
     }
 
     fn builtin() -> BuiltinAuthenticator {
@@ -426,7 +447,7 @@ mod tests {
         let builtin = builtin();
         let check = |credentials| {
             let known = builtin.check(&attempt(credentials, &policy));
-            known.map(Result::unwrap)
+            known.map(decided)
         };
         assert_accepted(&decide(&builtin, &attempt(password("ada", "token"), &policy)), "ada");
         assert!(check(password("ada", "an LDAP password")).is_none());
@@ -473,13 +494,13 @@ mod tests {
         };
         for (user, given) in [("ada", "password"), ("ada", "wrong"), ("bob", "wrong")] {
             assert!(
-                matches!(check_without_hash(password(user, given)), Err(Stage::Hash)),
+                matches!(check_without_hash(password(user, given)), ContinueIn(Stage::Hash)),
                 "{user} {given}"
             );
         }
-        assert_rejected(&check_without_hash(Credentials::Token(Secret("wrong".into()))).unwrap());
+        assert_rejected(&decided(check_without_hash(Credentials::Token(Secret("wrong".into())))));
         assert_accepted(&decide(&builtin, &attempt(password("ada", "password"), &policy)), "ada");
-        assert_accepted(&check_without_hash(password("ada", "password")).unwrap(), "ada");
+        assert_accepted(&decided(check_without_hash(password("ada", "password"))), "ada");
     }
 
     #[test]

@@ -113,6 +113,7 @@ impl ExternalBackends {
             match self.read_token(attempt, token) {
                 Ok(user) => return Ok(Some(user)),
                 Err(JwtError::Unavailable) => return Err(BackendUnavailable),
+                // The secret has the form of a JWT, and no HTTP service could accept it instead.
                 Err(JwtError::Invalid) if self.needs_signature(attempt) => return Ok(None),
                 // The secret can still be a password or a token of another backend.
                 Err(JwtError::Invalid) => {}

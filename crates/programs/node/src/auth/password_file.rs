@@ -32,8 +32,8 @@ struct FileSnapshot {
 impl PasswordFile {
     /// Loads the file. A syntax error is reported with its line number.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let state = state(path)?;
-        let users = RwLock::new(Arc::new(users(path)?));
+        let state = modified_and_size(path)?;
+        let users = RwLock::new(Arc::new(read_users(path)?));
         let snapshot = FileSnapshot { checked_at: Instant::now(), state: Some(state) };
         Ok(Self { path: path.to_owned(), snapshot: Mutex::new(snapshot), users })
     }
@@ -48,10 +48,10 @@ impl PasswordFile {
         let mut snapshot = self.snapshot.lock().expect("no panic under this lock");
         if snapshot.checked_at.elapsed() >= POLL_INTERVAL {
             snapshot.checked_at = Instant::now();
-            let current_state = state(&self.path).ok();
+            let current_state = modified_and_size(&self.path).ok();
             if current_state != snapshot.state {
                 snapshot.state = current_state;
-                match users(&self.path) {
+                match read_users(&self.path) {
                     Ok(users) => {
                         *self.users.write().expect("no panic under this lock") = Arc::new(users)
                     }
@@ -78,7 +78,7 @@ pub(super) fn entry_id(hash: &str) -> u64 {
 }
 
 /// Returns the modification time and the size of the file.
-fn state(path: &Path) -> io::Result<(SystemTime, u64)> {
+fn modified_and_size(path: &Path) -> io::Result<(SystemTime, u64)> {
     let metadata = fs::metadata(path).map_err(|error| file_error(path, &error.to_string()))?;
     Ok((metadata.modified()?, metadata.len()))
 }
@@ -87,8 +87,9 @@ fn file_error(path: &Path, message: &str) -> io::Error {
     io::Error::other(format!("password file {}: {message}", path.display()))
 }
 
-fn users(path: &Path) -> io::Result<HashMap<String, String>> {
-    let (_, size) = state(path)?;
+/// Reads the file, and returns the password hash of each user name.
+fn read_users(path: &Path) -> io::Result<HashMap<String, String>> {
+    let (_, size) = modified_and_size(path)?;
     if size > BYTES_MAX {
         return Err(file_error(path, "the file is larger than 64 MiB"));
     }

@@ -229,23 +229,27 @@ impl LoginThrottle {
             | Credentials::Verified(_) => return None,
         };
 
-        // The name next to a JWT is not verified, so it must not become exempt.
+        // A successful login exempts its user name from refusals. A client can send any name with a
+        // JWT, so such a login counts as that of a token without a name.
         let keys = self.keys_of(address, if is_jwt(secret) { Name::Token } else { name });
 
-        // A local result depends on the stored credentials, and that of a remote backend can depend
-        // on the client id. Each is therefore part of a key.
+        // The same secret can get another result after the stored credentials have changed, or if a
+        // remote backend sees another client id. It then gets other keys, like a new guess.
         let (stored, client) = match verifier {
             Verifier::Local { stored } => (Some(stored), None),
             Verifier::Remote { client } => (None, Some(client)),
         };
-        let from_client = self.hasher.hash_one(("client", keys.exemption, secret, client));
-        let repeats = self.hasher.hash_one(("repeats", keys.network));
-        let secret = SecretKeys {
+        let from_client_key = self.hasher.hash_one(("client", keys.exemption, secret, client));
+        let repeats_key = self.hasher.hash_one(("repeats", keys.network));
+        let is_remote = client.is_some();
+        let secret_keys = SecretKeys {
+            // This recognizes the same guess from any client.
             digest: self.hasher.hash_one(("secret", name, secret, stored)),
-            from_client: Counter { key: from_client, rate: SAME_SECRET },
-            repeats: client.map(|_| Counter { key: repeats, rate: ADDRESS }),
+            from_client: Counter { key: from_client_key, rate: SAME_SECRET },
+            // With a remote backend, repetitions of a wrong secret also count against the address.
+            repeats: is_remote.then_some(Counter { key: repeats_key, rate: ADDRESS }),
         };
-        Some(ThrottleKeys { secret: Some(secret), ..keys })
+        Some(ThrottleKeys { secret: Some(secret_keys), ..keys })
     }
 
     /// Waits until a guess may be verified, or until the deadline. Guesses are counted only when they

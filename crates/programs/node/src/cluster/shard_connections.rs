@@ -41,7 +41,8 @@ pub fn accept(node: &Node, shards: Arc<Shards>) {
 pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
     let workers = shard_conns.clone();
     let accept = move |stream: PeerStream| {
-        // A direct connection has the index of a worker in the place of a shard.
+        // The handshake has a field for a shard. A direct connection uses it for the worker's
+        // index.
         let worker = stream.shard();
         match into_shard_conn(stream) {
             Ok((name, stream)) => workers.accept_peer(worker, &name, stream),
@@ -84,11 +85,12 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
     loop {
         let leader = view.borrow_and_update().leader_of(shard).cloned();
         if let Some(leader) = &leader {
-            // A paused or isolated leader does not close its shard connections.
+            // This closes the shard connections to a former leader, which does not close them
+            // itself if it is paused or isolated.
             shard_conns.set_leader(leader);
         }
 
-        let keep_connected = async {
+        let follow_leader = async {
             match leader.as_deref() {
                 Some(leader) if leader == node.name() => await_own_kernel(&shard_conns).await,
                 Some(leader) => keep_connected(&node, shard, &shard_conns, leader).await,
@@ -98,7 +100,7 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
         let leader_changed =
             async { view.wait_for(|view| view.leader_of(shard) != leader.as_ref()).await.is_ok() };
         tokio::select! {
-            () = keep_connected => {}
+            () = follow_leader => {}
             is_open = leader_changed => {
                 if !is_open {
                     // The node has shut down.

@@ -25,7 +25,9 @@ pub(super) struct OfflineBacklogs {
 }
 
 impl OfflineBacklogs {
-    /// Handles a sample of the free and the total bytes of the disk.
+    /// Handles a sample of the free and the total bytes of the disk. While the disk is nearly full,
+    /// the backlog of an offline session is limited to a quarter of the disk, and an alarm names
+    /// the sessions that exceed the limit.
     pub(super) fn poll(
         &mut self,
         (free, size): (u64, u64),
@@ -38,9 +40,12 @@ impl OfflineBacklogs {
         // With several tenants, each can hold only `SHARE_OF_FREE` times the free space. The part
         // that a tenant can therefore never fill does not count as free.
         let has_several_tenants = kernels.iter().any(|tenants| tenants.count() > 1);
-        let reserved = if has_several_tenants { size / (SHARE_OF_FREE + 1) } else { 0 };
-        let nearly_full =
-            is_nearly_full(free.saturating_sub(reserved), size - reserved, used_since_last_poll);
+        let unusable_bytes = if has_several_tenants { size / (SHARE_OF_FREE + 1) } else { 0 };
+        let nearly_full = is_nearly_full(
+            free.saturating_sub(unusable_bytes),
+            size - unusable_bytes,
+            used_since_last_poll,
+        );
 
         // The first poll at which the disk has room again lifts the limit.
         let was_nearly_full = std::mem::replace(&mut self.was_nearly_full, nearly_full);
@@ -53,7 +58,11 @@ impl OfflineBacklogs {
             }
         }
 
-        // Clear the alarm once no session has been reported for `ALARM_DURATION`.
+        self.clear_expired_alarm(alarms);
+    }
+
+    /// Clears the alarm once no session has been reported for `ALARM_DURATION`.
+    fn clear_expired_alarm(&mut self, alarms: &Alarms) {
         if self.named_at.is_some_and(|named_at| named_at.elapsed() > ALARM_DURATION) {
             self.named_at = None;
             self.names.clear();

@@ -180,6 +180,8 @@ impl QuicEndpoint {
                 // never receives the Retry packet.
                 let _ = incoming.retry();
             } else if let Some(charge) = self.memory.admit() {
+                // `establish_and_serve` decrements this once the wait for the first stream has
+                // ended.
                 self.pending.fetch_add(1, Ordering::Relaxed);
                 let listener = self.clone();
                 tokio::spawn(async move {
@@ -239,9 +241,7 @@ impl QuicEndpoint {
     /// Relays the streams of a connection until the first stream ends or the client certificate is
     /// revoked or expires.
     async fn serve(&self, connection: &Connection, first: (SendStream, RecvStream)) {
-        let chain = connection.peer_identity();
-        let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
-        let chain = chain.map(|chain| *chain).unwrap_or_default();
+        let chain = client_chain(connection);
         let certificate = chain
             .first()
             .and_then(|end_entity| driver::certificate::names(end_entity))
@@ -276,26 +276,7 @@ impl QuicEndpoint {
             relay(worker, send, receive, &flow).await
         };
 
-        let other_streams = async {
-            let mut streams = JoinSet::new();
-            while let Ok((send, receive)) = connection.accept_bi().await {
-                // The set keeps a finished task until it is joined.
-                while streams.try_join_next().is_some() {}
-
-                let listener = self.clone();
-                let client = client.clone();
-                let mut preamble = preamble.clone();
-                let flow = flow.clone();
-                streams.spawn(async move {
-                    let prefix = preamble.wait_for(Option::is_some).await;
-                    let first_stream_prefix = prefix.map_err(io::Error::other)?.clone();
-                    let worker = listener.inject(BridgedPeer { first_stream_prefix, ..client })?;
-                    relay(worker, send, receive, &flow).await
-                });
-            }
-            // Never complete, so that the `select!` below waits for the end of the first stream.
-            pending::<()>().await
-        };
+        let other_streams = self.relay_further_streams(connection, &client, &preamble, &flow);
 
         tokio::select! {
             biased;
@@ -310,6 +291,34 @@ impl QuicEndpoint {
         connection.close(VarInt::from_u32(0), b"");
     }
 
+    /// Accepts and relays the streams after the first. It never completes, because only the first
+    /// stream ends the connection. Dropping the future stops the relays.
+    async fn relay_further_streams(
+        &self,
+        connection: &Connection,
+        client: &BridgedPeer,
+        preamble: &watch::Receiver<Option<Bytes>>,
+        flow: &Arc<FlowControl>,
+    ) {
+        let mut streams = JoinSet::new();
+        while let Ok((send, receive)) = connection.accept_bi().await {
+            // The set keeps a finished task until it is joined.
+            while streams.try_join_next().is_some() {}
+
+            let listener = self.clone();
+            let client = client.clone();
+            let mut preamble = preamble.clone();
+            let flow = flow.clone();
+            streams.spawn(async move {
+                let prefix = preamble.wait_for(Option::is_some).await;
+                let first_stream_prefix = prefix.map_err(io::Error::other)?.clone();
+                let worker = listener.inject(BridgedPeer { first_stream_prefix, ..client })?;
+                relay(worker, send, receive, &flow).await
+            });
+        }
+        pending::<()>().await
+    }
+
     /// Creates a socket pair, passes one end to a worker and returns the other.
     fn inject(&self, client: BridgedPeer) -> io::Result<UnixStream> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
@@ -321,6 +330,12 @@ impl QuicEndpoint {
             Err(io::Error::other("too many connections"))
         }
     }
+}
+
+/// Returns the certificates that the client has presented, starting with its own.
+fn client_chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
+    let Some(identity) = connection.peer_identity() else { return Vec::new() };
+    identity.downcast::<Vec<CertificateDer<'static>>>().map(|chain| *chain).unwrap_or_default()
 }
 
 fn log_no_memory(peer: SocketAddr) {

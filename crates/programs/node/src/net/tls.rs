@@ -265,21 +265,23 @@ impl TlsProvider for CertificateStore {
         let now = unix_seconds();
         let clients = &files.current().clients;
 
-        let ends = chain.iter().filter_map(|certificate| expiry::expires_at(certificate));
-        let (past_ends, future_ends): (Vec<i64>, Vec<i64>) = ends.partition(|end| *end < now);
+        let expiry_times = chain.iter().filter_map(|certificate| expiry::expires_at(certificate));
+        let (past_expiries, future_expiries): (Vec<i64>, Vec<i64>) =
+            expiry_times.partition(|end| *end < now);
         let has_revoked = !files.config.crl_files.is_empty()
             && chain.iter().any(|certificate| clients.revoked.contains(certificate));
-        let is_suspect = has_revoked || !past_ends.is_empty();
-        // Verify a suspect chain again instead of rejecting it, because the revoked or expired
-        // certificate can be an extra one that the chain does not need.
-        let is_valid = !is_suspect
-            || clients
-                .verifier
-                .verify_client_cert(end_entity, intermediates, UnixTime::now())
-                .is_ok();
+        let has_expired = !past_expiries.is_empty();
+
+        let is_valid = if has_revoked || has_expired {
+            // Verify the chain again instead of rejecting it, because the revoked or expired
+            // certificate can be an extra one that the chain does not need.
+            clients.verifier.verify_client_cert(end_entity, intermediates, UnixTime::now()).is_ok()
+        } else {
+            true
+        };
         if is_valid {
             // A certificate is valid during its last second (RFC 5280 §4.1.2.5).
-            return Ok(future_ends.iter().min().map_or(i64::MAX, |end| (end + 1) * 1000));
+            return Ok(future_expiries.iter().min().map_or(i64::MAX, |end| (end + 1) * 1000));
         }
 
         self.revoked_connections.fetch_add(1, Ordering::Relaxed);

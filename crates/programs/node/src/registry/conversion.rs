@@ -27,12 +27,17 @@ const MARKER_FILE: &str = "converting";
 ///
 /// Returns a message for the operator.
 pub fn check_complete(config: &Config) -> Result<(), String> {
-    if ShardDirectories::new(config).root().join(MARKER_FILE).exists() {
+    if is_incomplete(config) {
         let text =
             "its conversion for a cluster is incomplete; start the server with [cluster] again";
         return Err(text.to_owned());
     }
     Ok(())
+}
+
+/// Returns `true` if a conversion has begun and has not ended.
+fn is_incomplete(config: &Config) -> bool {
+    ShardDirectories::new(config).root().join(MARKER_FILE).exists()
 }
 
 /// Converts the data directory if it has the data of a single node. Blocks.
@@ -45,7 +50,7 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
     let directories = ShardDirectories::new(config);
     let data_shard_dir = directories.path(ShardId::DEFAULT_HOME.0);
 
-    let was_interrupted = check_complete(config).is_err();
+    let was_interrupted = is_incomplete(config);
     if !was_interrupted {
         if data_shard_dir.exists() || !is_of_single_node(config)? {
             return Ok(());
@@ -67,6 +72,8 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
     File::open(directories.root())?.sync_all()?;
     drop(lock);
 
+    // The old journal is now the first data shard. Its tenants, users and other metadata belong in
+    // shard 0, which gets a new journal in the root directory.
     let meta = open(config, root).map_err(io::Error::other)?;
     let data = open(config, &data_shard_dir).map_err(io::Error::other)?;
     let copied = broker::copy_metadata(&data, &meta, cluster::list_with_first_shard());

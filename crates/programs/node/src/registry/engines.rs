@@ -53,8 +53,9 @@ pub fn open(
     }
 }
 
-/// Logs and stores that `async` streams can have lost records, if the machine has stopped without a clean
-/// shutdown of the server. Returns the current time in that case. Call it before the first write. Blocks.
+/// Detects whether the machine has stopped without a clean shutdown of the server, so that streams
+/// with the durability `async` can have lost records. If so, it logs and stores that, and returns
+/// the current time. Call it before the first write. Blocks.
 pub fn note_power_loss(engine: &dyn storage::Engine) -> Option<Instant> {
     let (mut ops, affected) = engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
     let detected_at = (affected > 0).then(Instant::now);
@@ -65,10 +66,12 @@ pub fn note_power_loss(engine: &dyn storage::Engine) -> Option<Instant> {
              durable for streams that must survive a power loss"
         );
     }
+    // There can be operations without a loss, because they also store the state of this start.
     if ops.is_empty() {
         return detected_at;
     }
 
+    // This first operation makes the engine accept the write although the disk counts as full.
     ops.insert(0, Op::UseReserve);
     let (sender, receiver) = std::sync::mpsc::channel();
     let write = WriteBatch { ops, mode: WriteMode::Durable };
@@ -194,6 +197,7 @@ pub fn open_replica(
         EngineOpenError { is_damaged_replica: true, ..open_error(directory, reason) }
     })?;
 
+    // Shard 0 stores encrypted secrets. A node whose keys cannot read them could not lead it.
     if shard == 0
         && let Err(error) = state.secrets.check_replica(&*replica.reader())
     {

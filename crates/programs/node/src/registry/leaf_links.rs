@@ -17,10 +17,11 @@ pub(super) fn configured(config: &Config) -> Arc<LeafLinks> {
 
 /// Describes the open links of all tenants, and the configured hubs that have none.
 pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
-    let mut remotes = links.remotes();
+    let mut unlinked_hubs = links.remotes();
     let mut all = Vec::new();
     for link in links.all() {
-        let remote = link.remote.and_then(|label| remotes.remove(label));
+        // Only a link that this server has opened to a hub has a `remote` label.
+        let hub = link.remote.and_then(|label| unlinked_hubs.remove(label));
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let conn = link.conn;
         let counters = &link.counters;
@@ -29,7 +30,7 @@ pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
             name: link.name.clone(),
             role: if link.remote.is_some() { "hub" } else { "leaf" }.to_owned(),
             state: if link.is_up() { "up" } else { "connecting" }.to_owned(),
-            address: remote.map_or_else(|| link.address.to_string(), |remote| remote.url),
+            address: hub.map_or_else(|| link.address.to_string(), |hub| hub.url),
             tenant: link.tenant.to_string(),
             user: link.user.to_string(),
             domain: link.domain.clone(),
@@ -49,8 +50,7 @@ pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
         });
     }
 
-    // The loop has removed the hubs that have a link.
-    all.extend(remotes.into_iter().map(|(label, remote)| admin_api::Link {
+    all.extend(unlinked_hubs.into_iter().map(|(label, remote)| admin_api::Link {
         id: label.to_owned(),
         name: label.to_owned(),
         role: "hub".to_owned(),

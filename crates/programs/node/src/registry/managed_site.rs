@@ -1,5 +1,7 @@
 //! Applies the settings that a site gets from its hub (ADR 56).
 //!
+//! A *site* is an edge server that synchronizes messages with a central server, its *hub*.
+//!
 //! The settings describe a whole state, so applying the previous ones undoes a change that has failed or
 //! that a crash has interrupted.
 
@@ -22,6 +24,36 @@ struct PipelineChange {
     key: RuleKey,
     definition: (RuleText, Compiled),
     is_new: bool,
+}
+
+/// What happens when a part of the settings cannot be applied.
+#[derive(Clone, Copy)]
+enum OnError {
+    /// The attempt ends with the error.
+    Reject,
+    /// The attempt continues without that part.
+    SkipPart,
+}
+
+impl OnError {
+    fn reject_or_log(self, error: String) -> Result<(), String> {
+        match self {
+            Self::Reject => Err(error),
+            Self::SkipPart => {
+                tracing::warn!("the site skips a part of its previous settings: {error}");
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Waits until a pipeline has started or has failed to.
+async fn wait_for_start(rule: &Rule, on_error: OnError) -> Result<(), String> {
+    rule.monitor.wait_until_started().await;
+    if let Some(error) = rule.monitor.status().error {
+        on_error.reject_or_log(format!("{} does not start: {error}", rule.key))?;
+    }
+    Ok(())
 }
 
 /// The task that changes a site.
@@ -50,11 +82,12 @@ impl ManagedSite {
                 self.site.next_settings(None).await
             }
         };
+        // The first settings are their own fallback: if they fail, `restore` applies the parts that
+        // are still allowed.
         let mut applied = offered.clone();
 
         loop {
-            // With `Err` as the error handler, the first part that fails rejects the settings.
-            let mut result = Box::pin(self.apply(&offered, Err)).await;
+            let mut result = Box::pin(self.apply(&offered, OnError::Reject)).await;
             if result.is_ok() {
                 result = offered.save(&self.context).await.map_err(|error| error.to_string());
             }
@@ -96,33 +129,25 @@ impl ManagedSite {
 
     /// Applies as much of the previous settings as the file and the streams of the site still allow.
     async fn restore(&self, previous: &HubSettings) {
-        let skip = |error: String| {
-            tracing::warn!("the site skips a part of its previous settings: {error}");
-            Ok(())
-        };
-        if let Err(error) = Box::pin(self.apply(previous, skip)).await {
+        if let Err(error) = Box::pin(self.apply(previous, OnError::SkipPart)).await {
             tracing::error!("the site has failed to return to its previous settings: {error}");
         }
     }
 
-    /// Applies the hub's settings. `on_error` gets the error of a part that fails: it returns `Err`
-    /// to end the attempt, or `Ok` to continue without that part.
-    async fn apply(
-        &self,
-        offered: &HubSettings,
-        on_error: fn(String) -> Result<(), String>,
-    ) -> Result<(), String> {
+    /// Applies the hub's settings to the site's synchronization and to its pipelines.
+    async fn apply(&self, offered: &HubSettings, on_error: OnError) -> Result<(), String> {
         let managed = ManagedSettings::parse(&offered.text)?;
-        // The fallback is what the file alone configures, without any setting of the hub.
-        let fallback = ManagedSettings::parse("")?.for_site(&self.file)?;
+        let file_only_settings = ManagedSettings::parse("")?.for_site(&self.file)?;
         let mut settings = match managed.for_site(&self.file) {
             Ok(settings) => settings,
             Err(error) => {
-                on_error(error)?;
-                fallback.clone()
+                on_error.reject_or_log(error)?;
+                file_only_settings.clone()
             }
         };
 
+        // The pipelines belong to the default tenant, whose name is empty, and run as the user
+        // `hub`.
         let hub = self.context.caller("", privileged_identity("hub"));
         let (Some(hub), Some(tenant)) = (hub, self.context.broker("")) else {
             return Err("the server is stopping".to_owned());
@@ -132,22 +157,21 @@ impl ManagedSite {
             self.compare_pipelines(managed, &hub.identity.user, on_error).await?;
 
         self.links.set_uplink_rate(settings.bandwidth);
-        // Reconfigure in two steps, and keep the running uploads until the pipelines have started.
-        // No message is then lost if a pipeline fails and the settings are rejected.
+
+        // A new pipeline can fail to start, and the settings are then rejected. To lose no message
+        // in that case, the site is reconfigured in two steps: the first keeps the current uploads
+        // running, and the second ends the obsolete ones once all pipelines have started.
         let interim = self.site.with_running_uploads(settings.clone());
         if let Err(error) = self.site.reconfigure(interim).await {
-            on_error(error.to_string())?;
-            settings.clone_from(&fallback);
-            self.site.reconfigure(fallback).await.map_err(|error| error.to_string())?;
+            on_error.reject_or_log(error.to_string())?;
+            settings.clone_from(&file_only_settings);
+            self.site.reconfigure(file_only_settings).await.map_err(|error| error.to_string())?;
         }
 
         for PipelineChange { key, definition, is_new } in changes {
             let put = self.rules.put(&tenant, key.clone(), definition, &hub, is_new).await;
             let rule = put.map_err(|error| format!("cannot save {key}: {error}"))?;
-            rule.monitor.wait_until_started().await;
-            if let Some(error) = rule.monitor.status().error {
-                on_error(format!("{key} does not start: {error}"))?;
-            }
+            wait_for_start(&rule, on_error).await?;
         }
         self.site.reconfigure(settings).await.map_err(|error| error.to_string())?;
 
@@ -160,17 +184,18 @@ impl ManagedSite {
     }
 
     /// Returns the pipelines to create or replace, and the rules of `hub_user` to delete.
-    /// A pipeline that the site's file forbids is skipped if `on_error` returns `Ok`.
+    /// `on_error` decides about a pipeline that the site's file forbids.
     async fn compare_pipelines(
         &self,
         managed: ManagedSettings,
         hub_user: &str,
-        on_error: fn(String) -> Result<(), String>,
+        on_error: OnError,
     ) -> Result<(Vec<PipelineChange>, Vec<Arc<Rule>>), String> {
         // Each rule that the hub has created is obsolete, unless the settings still have it.
         let mut obsolete = self.rules.all().await;
         obsolete.retain(|rule| {
-            rule.key.tenant.is_empty() && rule.monitor.status().creator.as_deref() == Some(hub_user)
+            let is_in_default_tenant = rule.key.tenant.is_empty();
+            is_in_default_tenant && rule.monitor.status().creator.as_deref() == Some(hub_user)
         });
         let mut changes = Vec::new();
         for (name, text) in managed.pipelines {
@@ -179,7 +204,8 @@ impl ManagedSite {
             if let Some(plan) = compiled.plan()
                 && let Err(error) = ManagedSettings::check_pipeline(plan, &self.file)
             {
-                on_error(error)?;
+                on_error.reject_or_log(error)?;
+                // The running version of a forbidden pipeline stays in `obsolete`, and is deleted.
                 continue;
             }
 

@@ -77,6 +77,7 @@ impl ObjectStorage {
 
         let options = tier_options(&config.tier, random_id()?);
         let tier = tier_store.map(|store| {
+            // The engines need a static reference, and the tier lives as long as the process.
             let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
             (tier, store)
         });
@@ -222,12 +223,14 @@ pub fn start_uploader(
         return check_no_objects(&**engine);
     };
 
+    // The uploader also stores a recovery image of the shard's state, for `restore --from-tier`.
     if let Some((_, store)) = &stores.tier {
         let writer = ImageWriter::new(store.clone(), shard, cluster_id, redact_row);
         let interval = Duration::from_millis(config.tier.catalog_interval.0);
         uploader.upload_image(Box::new(writer), interval);
     }
-    // The replicas of a cluster are different directories with one history.
+    // Only a single server is identified by its data directory. In a cluster, each replica of a
+    // shard has another directory, although they all have the same history.
     if !config.cluster.is_enabled()
         && let Some(id) = directory_id(config)
     {

@@ -70,9 +70,11 @@ impl Replication {
             usize::try_from(config.limits.max_message_bytes.0).unwrap_or(usize::MAX);
         let settings = config.site_settings().map_err(|(key, text)| format!("{key}: {text}"))?;
 
-        // A site belongs to the default tenant.
+        // A site is an edge server that synchronizes with a hub. It belongs to the default tenant,
+        // so only the kernel that runs that tenant's services (its home) starts it.
+        let default_tenant = "";
         let site = if let Some(of_file) = settings
-            && context.is_home("")
+            && context.is_home(default_tenant)
         {
             Some(start_site(context, config, of_file, message_bytes)?)
         } else {

@@ -1,5 +1,9 @@
 //! The pipelines and connectors of a kernel: those of the configuration file, and those that were
 //! created at run time (ADR 145). The latter are rows of their tenant, so the log replicates them.
+//!
+//! A *rule* is a pipeline or a connector, and a *stored* rule is one that was created at run time.
+//! Only a pipeline has a *plan*, which is its compiled definition. A rule's *position* says how far
+//! it has read its input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -169,6 +173,7 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// Starts a pipeline or connector. `stored` is `None` for one from the configuration file.
     fn start(
         context: &ServiceContext,
         key: RuleKey,
@@ -256,7 +261,7 @@ impl Rule {
     }
 
     /// Deletes the position of a stopped rule, or passes it to a changed pipeline.
-    async fn forget(&self, successor: Option<&Plan>) {
+    async fn release_position(&self, successor: Option<&Plan>) {
         for attempt in 1..=CLEANUP_ATTEMPTS {
             let result = match &self.task {
                 Task::Pipeline(pipeline) => pipeline.forget(successor).await,
@@ -312,6 +317,7 @@ impl Rules {
         });
 
         let start = |kind, name: String, tenant: String, compiled| {
+            // In a cluster, a rule runs only on its tenant's home shard.
             if context.is_home(&tenant) {
                 rules.insert(Rule::start(context, RuleKey { kind, name, tenant }, compiled, None));
             }
@@ -338,6 +344,8 @@ impl Rules {
             context.spawn(rules.clone().load(stored));
         }
 
+        // The request that deletes a tenant does not reach a data shard, so that shard must look
+        // for the remaining rules itself.
         let is_data_shard =
             context.broker("").is_some_and(|broker| broker.home() != broker_api::ShardId::META);
         if is_data_shard {
@@ -523,6 +531,7 @@ impl Rules {
         check_conflicts(&key, &compiled, old.map(|old| &**old), &others, create_only)?;
         check_pipeline_text(&key, &text, &others)?;
 
+        // The rule's read position is saved under this name, so a changed rule keeps it.
         let state_name = match old.and_then(|old| old.stored.as_ref()) {
             Some(stored) => stored.state_name.clone(),
             None => format!("{}.{:08x}", key.name, getrandom::u32().map_err(unavailable)?),
@@ -535,34 +544,44 @@ impl Rules {
             user: creator.identity.user.to_string(),
             creator: creator.encode_with_scope().into(),
         };
+        let stored = self.encode_rule(&key, &row, &text)?;
+        store(tenant, &key, Some(stored)).await?;
+
+        let Some(old) = old else {
+            return Ok(self.start_stored(tenant, key, row, text, Ok(compiled)));
+        };
+
+        old.monitor.stop();
+        // A changed pipeline takes over the position of the old one.
+        if let Some(plan) = compiled.plan() {
+            old.release_position(Some(plan)).await;
+        }
+        let rule = self.start_stored(tenant, key, row, text, Ok(compiled));
+        // Delete the old position if the kind of connector has changed, because a position is valid
+        // only for its kind.
+        if old.monitor.status().kind != rule.monitor.status().kind {
+            old.release_position(None).await;
+        }
+        Ok(rule)
+    }
+
+    /// Encodes the row of a rule, and encrypts its secrets.
+    fn encode_rule(
+        &self,
+        key: &RuleKey,
+        row: &Row,
+        text: &RuleText,
+    ) -> Result<StoredRule, RuleError> {
         let secrets = if text.secrets.is_empty() {
             None
         } else {
             let plain = serde_json::to_string(&text.secrets).map_err(unavailable)?;
             Some(self.keys.encrypt(&key.to_string(), plain).map_err(unavailable)?)
         };
-        let stored = StoredRule {
-            definition: serde_json::to_vec(&row).map_err(unavailable)?.into(),
+        Ok(StoredRule {
+            definition: serde_json::to_vec(row).map_err(unavailable)?.into(),
             secrets: secrets.map(Into::into),
-        };
-        store(tenant, &key, Some(stored)).await?;
-
-        if let Some(old) = old {
-            old.monitor.stop();
-            // A changed pipeline takes over the position of the old one.
-            if let Some(plan) = compiled.plan() {
-                old.forget(Some(plan)).await;
-            }
-        }
-        let rule = self.start_stored(tenant, key, row, text, Ok(compiled));
-        // Delete the old position if the kind of connector has changed, because a position is valid
-        // only for its kind.
-        if let Some(old) = old
-            && old.monitor.status().kind != rule.monitor.status().kind
-        {
-            old.forget(None).await;
-        }
-        Ok(rule)
+        })
     }
 
     /// Deletes a rule with its position. The future must not be canceled.
@@ -582,7 +601,7 @@ impl Rules {
         self.lock().remove(key);
         rule.monitor.stop();
         rule.monitor.release_capture();
-        rule.forget(None).await;
+        rule.release_position(None).await;
 
         let resumed = rule.monitor.set_paused(false).await;
         let replays_forgotten = forget_replays(&rule.monitor).await;
@@ -614,6 +633,15 @@ impl Rules {
     }
 }
 
+/// Returns `true` if `rule` is from the configuration file, and a request for `key` can mean it. A
+/// request without a tenant can mean the file's rule of any tenant.
+fn is_file_rule_for(rule: &Rule, key: &RuleKey) -> bool {
+    rule.stored.is_none()
+        && rule.key.kind == key.kind
+        && rule.key.name == key.name
+        && (key.tenant.is_empty() || rule.key.tenant == key.tenant)
+}
+
 /// Checks a new or changed rule against its `old` version and the `others` of all tenants.
 fn check_conflicts(
     key: &RuleKey,
@@ -623,13 +651,8 @@ fn check_conflicts(
     create_only: bool,
 ) -> Result<(), RuleError> {
     let conflict = |reason: &str| Err(RuleError::Conflict(reason.to_owned()));
-    // A request without a tenant also finds the rules that the file defines for other tenants.
-    let has_name = |Rule { key: other, .. }: &Rule| {
-        (other.kind, &other.name) == (key.kind, &key.name)
-            && (key.tenant.is_empty() || other.tenant == key.tenant)
-    };
-    let mut existing = others.iter().map(|rule| &**rule).chain(old);
-    let is_defined_in_file = existing.any(|rule| rule.stored.is_none() && has_name(rule));
+    let is_defined_in_file = others.iter().any(|rule| is_file_rule_for(rule, key))
+        || old.is_some_and(|rule| is_file_rule_for(rule, key));
     if is_defined_in_file {
         return Err(of_file());
     }

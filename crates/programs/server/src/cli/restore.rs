@@ -127,6 +127,7 @@ fn restore(
         return Err("the backup contains records of the object tier; set tier.url".to_owned());
     }
 
+    // With `--part`, the shards are divided among `count` nodes, which are numbered from 1.
     let Part { number, count } = args.part.unwrap_or(Part { number: 1, count: 1 });
     let local_shards = backup.divide(count.into()).swap_remove(usize::from(number - 1));
     let mut destination = Destination::claim(config, tier).map_err(one_line)?;
@@ -138,8 +139,8 @@ fn restore(
             }
             engine
         } else {
-            // This shard belongs to another node. Restore only its state, temporarily, so that
-            // every node reconciles the same states and makes the same corrections.
+            // Another node restores this shard. But `reconcile` corrects the shards against each
+            // other, and all nodes must get the same result, so its state is needed temporarily.
             shard.restore_state(&destination.temporary_target(*id)?).map_err(one_line)?
         };
         destination.engines.insert(*id, Arc::new(engine));

@@ -4,6 +4,12 @@
 //!  startup   open replica -> cluster port -> workers -> settings and definitions -> accept clients
 //!  shutdown  not ready -> hand over leadership -> close connections -> leave Raft -> close replica
 //! ```
+//!
+//! Shard 0 (`meta`) has the metadata. A shard's *kernel*, its brokers, runs only on its leader. The
+//! *front* is the state with which any node answers and forwards HTTP requests.
+//!
+//! For disaster recovery, a *standby* cluster copies a *primary* one. When the standby takes over,
+//! the primary is *stopped*: its nodes restart, and then only let the standby copy the last writes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -80,16 +86,7 @@ pub(super) fn run(
     if config.cluster.has_storage() {
         replica = Some(open_or_replace_replica(server, &secrets, signals)?);
         directories = Some(Arc::new(ShardDirectories::new(config)));
-        // Start the service only to validate its settings, and drop it. A mistake must stop the
-        // node now, and not when it becomes the leader.
-        AuthService::start(
-            1,
-            Bytes::new(),
-            &config.security,
-            &config.auth,
-            server.trusted_accounts.clone(),
-            &server.state,
-        )?;
+        check_auth_settings(server)?;
     }
 
     let storage = replica.clone().zip(directories.clone());
@@ -113,11 +110,21 @@ pub(super) fn run(
     if let Some(replica) = &replica {
         replica.close();
     }
-    // If the other cluster has taken over, the node starts again without serving clients.
-    if serves_clients && primary_role.is_some_and(|role| role.is_stopped()) {
+    let was_stopped_while_serving =
+        serves_clients && primary_role.is_some_and(|role| role.is_stopped());
+    if was_stopped_while_serving {
         return Err(disaster_recovery::restart(server));
     }
     tracing::info!("shutdown complete");
+    Ok(())
+}
+
+/// Validates the authentication settings by starting the service and dropping it. A mistake must
+/// stop the node at its start, and not when it becomes the leader.
+fn check_auth_settings(server: &Server<'_>) -> Result<(), StartError> {
+    let config = &server.loaded.config;
+    let accounts = server.trusted_accounts.clone();
+    AuthService::start(1, Bytes::new(), &config.security, &config.auth, accounts, &server.state)?;
     Ok(())
 }
 
@@ -142,6 +149,7 @@ fn serve(
     let validated = &server.validated;
     let NodeParts { node, secrets, replica, directories, primary_role } = parts;
 
+    // Start the I/O threads. They accept no clients until the topology thread allows it.
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
     let topology = CurrentTopology::pending();
@@ -173,12 +181,7 @@ fn serve(
     server.start_monitor(&services, None)?;
 
     let is_broker = config.cluster.has_role("broker");
-    server.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
-    if is_broker && config.cluster.direct_routes {
-        let direct_routes =
-            shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone());
-        server.runtime.spawn(direct_routes);
-    }
+    connect_to_nodes(server, &node, &meta_shard_conns);
 
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
     shard_connections::accept(&node, front.shards.clone());
@@ -189,10 +192,7 @@ fn serve(
     if let Some(directories) = &directories {
         found_restored_cluster(server, &node, directories)?;
     }
-    server.runtime.spawn(front.clone().watch_leader());
-    server.runtime.spawn(front.clone().share_rates());
-    server.status.set_cluster(front.clone());
-    admin_http::serve_node_metrics(&server.status, server.runtime.clone());
+    start_front(server, &front);
 
     let workers = driver.injector();
     let leaders = ShardLeaders::new(LeaderParts { server, front: &front, settings, workers });
@@ -203,6 +203,10 @@ fn serve(
         config.cluster.roles.join(", ")
     );
 
+    let is_taken_over = || primary_role.is_some_and(RunningPrimary::is_stopped);
+
+    // Each shard gets a thread that opens its kernel while this node leads it. The topology thread
+    // follows the state of the cluster, and starts those threads for new shards.
     std::thread::scope(|scope| {
         // All threads end when the sender is dropped.
         let (_stop_sender, stop_receiver) = watch::channel(());
@@ -221,8 +225,10 @@ fn serve(
         let status = &server.status;
         let audit = || drop(server.runtime.spawn(Arc::clone(&front).audit_reload()));
         wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
-        // When the other cluster takes over, all nodes stop together and their processes continue.
-        if !primary_role.is_some_and(RunningPrimary::is_stopped) {
+
+        // After a takeover by the standby cluster, no node of this one remains to lead, and the
+        // process restarts instead of exiting.
+        if !is_taken_over() {
             systemd::stopping();
             leaders.hand_over();
         }
@@ -230,9 +236,33 @@ fn serve(
     })?;
 
     driver.drain();
-    let is_taken_over = primary_role.is_some_and(RunningPrimary::is_stopped);
-    leaders.shut_down(is_taken_over.then_some(disaster_recovery::LINGER));
+    let linger = if is_taken_over() { Some(disaster_recovery::LINGER) } else { None };
+    leaders.shut_down(linger);
     Ok(())
+}
+
+/// Keeps the workers connected to the leader of shard 0 and, for direct routes, to other brokers.
+fn connect_to_nodes(
+    server: &Server<'_>,
+    node: &cluster::Node,
+    meta_shard_conns: &driver::ShardConnections,
+) {
+    server.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
+
+    let config = &server.loaded.config;
+    if config.cluster.has_role("broker") && config.cluster.direct_routes {
+        let direct_routes =
+            shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone());
+        server.runtime.spawn(direct_routes);
+    }
+}
+
+/// Starts the background tasks of the front, and makes the HTTP server use it.
+fn start_front(server: &Server<'_>, front: &Arc<ClusterFront>) {
+    server.runtime.spawn(front.clone().watch_leader());
+    server.runtime.spawn(front.clone().share_rates());
+    server.status.set_cluster(front.clone());
+    admin_http::serve_node_metrics(&server.status, server.runtime.clone());
 }
 
 fn timing(config: &Config) -> cluster::Timing {
@@ -451,17 +481,10 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         let mut announcements = self.front.announcement.subscribe();
         loop {
             let current = view.borrow_and_update().clone();
-            let mut announcement = announcements.borrow_and_update().clone();
-            let has_leader = announcement.is_some();
-            // The leader of shard 0 announces the cluster's settings. If none has done so since
-            // this node started, use the announcement on disk, so that the data shards can work.
-            if !has_leader && self.announcement.is_none() && !current.shards.is_empty() {
-                announcement.clone_from(&self.saved);
-            }
-            if let Some(announcement) = announcement {
-                self.apply_settings(&announcement);
-                self.announcement = Some(announcement);
-            }
+            // The leader of shard 0 announces the cluster's settings.
+            let from_leader = announcements.borrow_and_update().clone();
+            let has_leader = from_leader.is_some();
+            self.adopt_announcement(from_leader, &current);
 
             add_shards(&current);
             self.accept_after_definitions(has_leader);
@@ -474,6 +497,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             let is_draining = self.continue_drain();
             self.report_health(&current);
 
+            // A drain advances with time, and readiness is polled, so both need the short tick.
             let tick =
                 if is_draining || !self.has_been_ready { lame_duck::TICK } else { IDLE_TICK };
             let is_stopped = self.server.runtime.block_on(async {
@@ -487,6 +511,18 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             if is_stopped {
                 return;
             }
+        }
+    }
+
+    /// Applies and keeps the leader's announcement. If there has been none since this node started,
+    /// the copy on disk takes its place, so that the data shards can work.
+    fn adopt_announcement(&mut self, from_leader: Option<Announcement>, view: &ClusterView) {
+        let needs_saved =
+            from_leader.is_none() && self.announcement.is_none() && !view.shards.is_empty();
+        let announcement = if needs_saved { self.saved.clone() } else { from_leader };
+        if let Some(announcement) = announcement {
+            self.apply_settings(&announcement);
+            self.announcement = Some(announcement);
         }
     }
 
@@ -508,8 +544,8 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             return;
         }
 
-        // Without a leader, trust the last announcement only if it has the digest of the current
-        // definitions file, because the file can have changed since.
+        // Without a leader, the announcement can be older than the definitions file. It then counts
+        // only if it has the digest of that file.
         let server = self.server;
         let is_current = has_leader
             || server.definitions.as_ref().is_none_or(|file| file.digest() == last.definitions);
@@ -573,6 +609,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     }
 
     /// Gives the sessions the current topology, once this node has the settings of the cluster.
+    /// Notifies them if the addresses of the brokers have changed.
     fn apply_topology(&mut self, view: &ClusterView) {
         let node = self.front.services.config.node();
         let Some(announcement) = &self.announcement else { return };

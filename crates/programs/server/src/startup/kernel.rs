@@ -70,6 +70,7 @@ impl Kernel {
         let tenants = slot.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
 
         server.trusted_accounts.add_kernel(&tenants);
+        // Shard 0 has the users, so it stores the password hashes that replace imported ones.
         if shard == ShardId::META {
             auth.store_hashes_in(tenants.first());
         }
@@ -118,7 +119,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Connects the kernel to the running node, and makes it available to the HTTP handlers.
+    /// Connects the kernel to the running node, makes it available to the HTTP handlers, and starts
+    /// its background tasks. `tenants.first()` is the broker of the default tenant.
     pub(super) fn serve(
         &self,
         server: &Server<'_>,
@@ -133,6 +135,7 @@ impl Kernel {
         #[cfg(feature = "standard")]
         self.start_object_storage(server, node, &context)?;
 
+        // Tell the tenants how much of the node's capacity they share, and monitor them.
         let tenants = self.tenants.clone();
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         #[cfg(feature = "standard")]
@@ -160,6 +163,7 @@ impl Kernel {
         self.registry.add(admin_http::system_service(status));
         self.tenants.first().set_quota(node.config.current().config.quota.quota());
 
+        // Users, tenants and settings are managed only on the metadata shard.
         if self.shard == ShardId::META {
             server.state.imports.start(&context, node.config.node());
             server.trusted_accounts.create_tenants(&self.tenants);

@@ -1,5 +1,8 @@
 //! Opens a kernel whenever this cluster node becomes the leader of a shard, and closes it when the
 //! epoch ends (ADR 67, 89).
+//!
+//! A *kernel* is the brokers of all tenants on the shard's engine. An *epoch* is one term of
+//! leadership, and a *handover* is its planned transfer to another node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -92,29 +95,26 @@ impl<'a> Leader<'a> {
         let mut leadership = self.front.node.shard_leadership(shard);
         // `has_changed` fails once the sender is dropped.
         while stop.has_changed().is_ok() {
-            let held_leadership = leadership.borrow_and_update().clone();
-            let epoch = held_leadership.as_ref().map(Leadership::epoch);
+            let own_leadership = leadership.borrow_and_update().clone();
+            let epoch = own_leadership.as_ref().map(Leadership::epoch);
 
-            // A transfer of the leadership waits while `handover` holds a receiver. Take one before
-            // the kernel opens, because clients reach it meanwhile. If a transfer has already
-            // begun, it does not wait, so leave the kernel closed.
+            // A transfer of the leadership waits for as long as `handover` holds its receiver.
             let mut handover = None;
-            if let Some(held_leadership) = held_leadership {
-                handover =
-                    Some(held_leadership.watch_handover()).filter(|has_begun| !*has_begun.borrow());
-                if handover.is_some()
-                    && let Err(error) = self.open_kernel(&held_leadership)
-                {
-                    drop(handover);
-                    self.close_kernel();
-                    let is_still_leader = epoch_of(&leadership) == epoch;
-                    if is_still_leader {
-                        self.give_up_leadership(&error);
+            if let Some(own_leadership) = own_leadership {
+                match self.start_leading(&own_leadership) {
+                    Ok(receiver) => handover = receiver,
+                    Err(error) => {
+                        self.close_kernel();
+                        let is_still_leader = epoch_of(&leadership) == epoch;
+                        if is_still_leader {
+                            self.give_up_leadership(&error);
+                        }
+                        continue;
                     }
-                    continue;
                 }
             }
 
+            // Wait until this node gains or loses the leadership.
             loop {
                 let event = next_event(&mut leadership, epoch, &mut handover, &mut stop);
                 match runtime.block_on(event) {
@@ -133,6 +133,24 @@ impl<'a> Leader<'a> {
                 self.close_kernel();
             }
         }
+    }
+
+    /// Opens the kernel, and returns the receiver that reports a transfer of the leadership and
+    /// delays it. Returns `None` and leaves the kernel closed if a transfer has already begun,
+    /// because that one would not wait.
+    fn start_leading(
+        &self,
+        leadership: &Leadership,
+    ) -> Result<Option<watch::Receiver<bool>>, StartError> {
+        // Clients reach the kernel while it opens, so the receiver is taken first.
+        let handover = leadership.watch_handover();
+        let has_transfer_begun = *handover.borrow();
+        if has_transfer_begun {
+            return Ok(None);
+        }
+
+        self.open_kernel(leadership)?;
+        Ok(Some(handover))
     }
 
     /// Lets another node lead after the kernel has failed to open, and delays the next attempt.
@@ -238,38 +256,65 @@ impl<'a> Leader<'a> {
         is_met()
     }
 
-    /// Recovers the kernel, and starts its services, admin handlers and periodic tasks.
-    fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
-        let server = self.server;
+    /// Restores the cluster's settings if this is shard 0, which stores them. A data shard instead
+    /// waits for the list of shards.
+    fn prepare_settings(
+        &self,
+        leadership: &Leadership,
+        engine: &dyn Engine,
+    ) -> Result<(), StartError> {
         let node = &self.front.services;
-        let engine = leadership.engine();
-        let has_topology = || !node.config.node().topology.is_pending();
         if self.shard == 0 {
-            let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
+            let cluster_id = broker::cluster_id(engine, random_bytes()?)?;
             node.config
-                .restore(&*engine, cluster_id)
+                .restore(engine, cluster_id)
                 .map_err(system("failed to restore the settings"))?;
-        } else if !self.await_other_shards(leadership, has_topology) {
+            return Ok(());
+        }
+
+        let has_topology = || !node.config.node().topology.is_pending();
+        if !self.await_other_shards(leadership, has_topology) {
             tracing::warn!(
                 "the list of shards is incomplete, so configured streams are not spread"
             );
         }
+        Ok(())
+    }
 
-        let kernel = self.recover(leadership)?;
-        let clients = &self.place.local_clients;
+    /// Waits until the kernel has the users and admits in-process clients, which the services use.
+    fn await_kernel_ready(
+        &self,
+        leadership: &Leadership,
+        kernel: &Kernel,
+    ) -> Result<(), StartError> {
         if !self.await_other_shards(leadership, || kernel.tenants.has_metadata()) {
             return Err(StartError::Cluster("shard 0 has not sent the users".to_owned()));
         }
+
+        let clients = &self.place.local_clients;
         let identity = service::privileged_identity("cluster");
         let admits_client = || clients.connect(PeerInfo::default(), identity.clone()).is_some();
         if !wait_until(KERNEL_TIMEOUT, admits_client) {
             return Err(StartError::Cluster("the kernel admits no local client".to_owned()));
         }
+        Ok(())
+    }
 
+    /// Recovers the kernel, and starts its services, admin handlers and periodic tasks.
+    fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
+        let engine = leadership.engine();
+        self.prepare_settings(leadership, &*engine)?;
+        let kernel = self.recover(leadership)?;
+        self.await_kernel_ready(leadership, &kernel)?;
+
+        let server = self.server;
+        let node = &self.front.services;
+        let clients = &self.place.local_clients;
         let runtime = KernelRuntime::start().map_err(system("failed to start the services"))?;
         let running = kernel.start_services(server, clients, runtime.handle())?;
         let status = server.status.for_kernel(&server.budget);
         kernel.serve(server, node, &status, clients.clone(), running, &self.workers)?;
+
         let (announcement_sender, announcements) = watch::channel(None);
         let streams = runtime.serve(status.clone(), announcements);
         self.front.set_kernel(self.shard, Some((status.clone(), streams)));
@@ -279,7 +324,7 @@ impl<'a> Leader<'a> {
             self.start_meta_tasks(&open, engine, status, announcement_sender);
         } else {
             let tenants = open.kernel.tenants.clone();
-            open.runtime.handle().spawn(report_load(
+            open.runtime.handle().spawn(report_load_and_apply_quota(
                 self.front.clone(),
                 self.shard,
                 engine,
@@ -289,7 +334,8 @@ impl<'a> Leader<'a> {
         Ok(open)
     }
 
-    /// Starts the announcements and the import of the definitions.
+    /// Starts the tasks of the leader of shard 0. They announce the cluster's settings to all
+    /// nodes, collect the faults of the object tier, and import the definitions file.
     fn start_meta_tasks(
         &self,
         OpenKernel { runtime, kernel }: &OpenKernel,
@@ -456,7 +502,7 @@ fn wait_until(limit: Duration, mut is_met: impl FnMut() -> bool) -> bool {
 }
 
 /// Passes the load of a data shard to the cluster, and the configured quota to its kernel.
-async fn report_load(
+async fn report_load_and_apply_quota(
     front: Arc<ClusterFront>,
     shard: u16,
     engine: Arc<dyn Engine>,
@@ -484,6 +530,8 @@ async fn report_load(
         let load = ShardLoad {
             disk_bytes: stats.disk_bytes,
             write_rate,
+            // This is the shard, if any, whose removal the kernel agrees to. If that is its own
+            // shard, the call first makes it give up its objects in the object tier.
             released: shards::release_shard(&tenants, &engine),
             ..shards::load_of(&tenants)
         };

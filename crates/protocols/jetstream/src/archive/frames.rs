@@ -114,21 +114,16 @@ impl FrameBuffer {
         }
     }
 
-    /// Moves the content of the first frame to `plain`, which lacks `missing_bytes` bytes of an entry.
-    /// Returns `false` if more input is needed first.
+    /// Decompresses the first frame into `plain`, where the next archive entry still lacks
+    /// `missing_bytes` bytes. Returns `false` if more input is needed first.
     pub(super) fn decode(
         &mut self,
         plain: &mut BytesMut,
         missing_bytes: usize,
     ) -> Result<bool, MalformedFrame> {
-        // Add up the sizes in the headers of the complete frames, to learn without decompression
-        // whether the whole entry has arrived.
-        while self.content_bytes <= missing_bytes
-            && let Some(frame) = Frame::parse(&self.compressed[self.complete_bytes..])?
-        {
-            self.complete_bytes += frame.bytes;
-            self.content_bytes += frame.content_bytes;
-        }
+        // Add up the complete frames: `complete_bytes` is their size as received, and
+        // `content_bytes` their size after decompression.
+        self.measure_frames(missing_bytes)?;
 
         // Keep an incomplete entry compressed while that saves memory. Otherwise decode at once,
         // which also keeps padding from piling up.
@@ -153,6 +148,19 @@ impl FrameBuffer {
         self.content_bytes -= content_bytes;
         self.decoded_bytes += bytes;
         Ok(true)
+    }
+
+    /// Reads the headers of the frames that have arrived completely, until their content exceeds
+    /// `wanted_bytes`. Adds their sizes as received to `complete_bytes`, and their sizes after
+    /// decompression to `content_bytes`.
+    fn measure_frames(&mut self, wanted_bytes: usize) -> Result<(), MalformedFrame> {
+        while self.content_bytes <= wanted_bytes
+            && let Some(frame) = Frame::parse(&self.compressed[self.complete_bytes..])?
+        {
+            self.complete_bytes += frame.bytes;
+            self.content_bytes += frame.content_bytes;
+        }
+        Ok(())
     }
 }
 

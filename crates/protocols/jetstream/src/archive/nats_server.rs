@@ -107,40 +107,50 @@ impl Converter {
         limits: EntryLimits,
     ) -> Result<NextEntry, &'static str> {
         if self.has_ended {
-            // Only the deferred entries remain, and no bytes may follow the end.
-            let next = self.deferred.pop_front().map_or(NextEntry::Missing(1), NextEntry::Complete);
-            return if plain.is_empty() { Ok(next) } else { Err(CORRUPT) };
+            if !plain.is_empty() {
+                return Err(CORRUPT);
+            }
+            // Only the deferred entries remain. `NextEntry` has no variant for the end, so after
+            // them, report that no entry has begun.
+            return Ok(self
+                .deferred
+                .pop_front()
+                .map_or(NextEntry::UNKNOWN_LENGTH, NextEntry::Complete));
         }
 
+        // An entry starts with five varints. If they cannot be read, they may still be incomplete.
         let mut rest = &plain[..];
         let numbers = [(); 5].map(|()| take_varint(&mut rest));
         let [Some(name_len), Some(time), Some(sequence), Some(headers_len), Some(payload_len)] =
             numbers
         else {
             return if plain.len() < HEAD_BYTES_MAX {
-                Ok(NextEntry::Missing(1))
+                Ok(NextEntry::UNKNOWN_LENGTH)
             } else {
                 Err(CORRUPT)
             };
         };
 
-        let lengths = [name_len, headers_len, payload_len]
+        let part_lengths = [name_len, headers_len, payload_len]
             .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        let length = lengths.into_iter().fold(0, usize::saturating_add);
-        // The sequence 0 marks an entry that is not a message, such as the state of a consumer.
-        let limit = if sequence == 0 { limits.state_bytes } else { limits.record_bytes };
-        if length > limit {
+        let entry_length = part_lengths.into_iter().fold(0, usize::saturating_add);
+        // An entry that is not a message, such as the state of a consumer, has no offset.
+        let message_offset = offset(sequence);
+        let limit = if message_offset.is_some() { limits.record_bytes } else { limits.state_bytes };
+        if entry_length > limit {
             return Err(TOO_LARGE);
-        } else if rest.len() < length {
-            return Ok(NextEntry::Missing(length - rest.len()));
+        } else if rest.len() < entry_length {
+            return Ok(NextEntry::Missing(entry_length - rest.len()));
         }
 
-        plain.advance(plain.len() - rest.len());
-        let [name, headers, payload] = lengths.map(|length| plain.split_to(length).freeze());
-        match offset(sequence) {
+        let varint_bytes = plain.len() - rest.len();
+        plain.advance(varint_bytes);
+        let [name, headers, payload] = part_lengths.map(|length| plain.split_to(length).freeze());
+        match message_offset {
             Some(offset) if self.has_stream_state() => {
                 message(offset, time, &name, headers, payload).map(NextEntry::Complete)
             }
+            // No message may precede the state of the stream.
             Some(_) => Err(CORRUPT),
             None => self.convert(&name, &payload, limits).map(NextEntry::Complete),
         }
@@ -161,10 +171,12 @@ impl Converter {
         limits: EntryLimits,
     ) -> Result<ArchiveEntry, &'static str> {
         if !self.has_stream_state() {
+            // The first entry must be the state of the stream.
             if name != b"state.json" {
                 return Err(CORRUPT);
             }
             let state: StreamState = serde_json::from_slice(json).map_err(|_| CORRUPT)?;
+            // Sequences start at 1 and offsets at 0, so the last sequence is the end offset.
             self.deferred.push_back(ArchiveEntry::EndOffset(state.last_seq));
             Ok(ArchiveEntry::Header)
         } else if let Some(name) = name.strip_prefix(b"consumers/") {

@@ -364,7 +364,8 @@ impl Config {
     }
 
     /// Raises the values that are below their range, derives `ack_wait`, and fills unset fields
-    /// from the limits of the stream and the server. Returns the first field that was replaced.
+    /// from the limits of the stream and the server. In these fields, 0 means unset and -1
+    /// unlimited. Returns the first field that was replaced, which is an error in pedantic mode.
     fn apply_limits(
         &mut self,
         stream: &StreamConfig,
@@ -420,6 +421,8 @@ impl Config {
         Ok(replaced)
     }
 
+    /// Checks the configuration against the limits and the retention of its stream, which has
+    /// `replicas` replicas, and against the server's limit on pending messages.
     fn check_stream_limits(
         &self,
         stream: &StreamConfig,

@@ -114,8 +114,11 @@ pub(super) fn pull(
         return Next::Done;
     };
 
-    match parse_pull(PullRequest::new(to, 1), body.trim_ascii()) {
+    let default_records = 1;
+    match parse_pull(PullRequest::new(to, default_records), body.trim_ascii()) {
         Ok(pull) => {
+            // Remember a request that can wait, so that `WaitingPulls::end_all` can end it with a
+            // status.
             if !pull.no_wait
                 && let Some(to) = cx.reply_to
             {
@@ -158,7 +161,8 @@ fn parse_pull(defaults: PullRequest, body: &[u8]) -> Result<PullRequest, String>
 
     let priority =
         u8::try_from(body.priority.unwrap_or(0)).ok().filter(|priority| *priority <= PRIORITY_MAX);
-    // A pin that the server has not issued matches no consumer.
+    // The pin identifies the client that a priority group is pinned to. A malformed one becomes 0,
+    // which matches no consumer.
     let pin =
         body.id.filter(|id| !id.is_empty()).map(|id| u64::from_str_radix(&id, 16).unwrap_or(0));
 
@@ -187,7 +191,7 @@ fn parse_pull(defaults: PullRequest, body: &[u8]) -> Result<PullRequest, String>
 /// stream.consumer.deliveries.sequence.consumer_sequence.time.pending
 /// domain.account.stream.consumer.deliveries.sequence.consumer_sequence.time.pending[.more]
 /// ```
-pub(super) fn acknowledge<'a>(
+pub(super) fn parse_acknowledgement<'a>(
     cx: &Context<'_, '_>,
     tokens: &[&'a str],
     body: &[u8],
@@ -213,7 +217,7 @@ pub(super) fn acknowledge<'a>(
     let confirm = cx.reply_to.is_some() && verb != b"+NXT";
     let operation =
         ConsumerOperation::Acknowledge(vec![Acknowledgement { offset, outcome, confirm }]);
-    Some(Answer { stream, name, operation: Some(operation), confirm, last_stored: None })
+    Some(Answer { stream, name, operation: Some(operation), confirm, ack_up_to: None })
 }
 
 /// The tokens of an acknowledgement subject that identify the message.
@@ -263,10 +267,10 @@ pub(super) fn answer_flow_control<'a>(tokens: &[&'a str], message: &Publish) -> 
     let headers =
         message.headers.as_ref().and_then(|block| Headers::parse_first(block, HEADERS_MAX).ok());
     let last = headers.as_ref().and_then(|headers| headers.get("Nats-Last-Stream"));
-    let last_stored = last.and_then(|text| offset(str::from_utf8(text).ok()?.parse().ok()?));
+    let ack_up_to = last.and_then(|text| offset(str::from_utf8(text).ok()?.parse().ok()?));
     // Only other servers use ids that are not numbers.
     let operation = id.parse().ok().map(ConsumerOperation::AnswerFlowControl);
-    Some(Answer { stream, name, operation, confirm: false, last_stored })
+    Some(Answer { stream, name, operation, confirm: false, ack_up_to })
 }
 
 /// Returns `true` if the broker has not found the consumer or its stream.

@@ -2,6 +2,9 @@
 //!
 //! Their subjects do not name a domain. If the consumer does not exist here, the message is
 //! therefore published like any other, so that a leaf node connection can carry it.
+//!
+//! An *answer* is either of these messages from the client. A *reply* comes from the broker, and
+//! a *response* goes to the client.
 
 use broker_api::{
     AckOutcome, Acknowledgement, ConsumerName, ConsumerOperation, ConsumerRequest, Outbox, Publish,
@@ -30,7 +33,7 @@ pub(super) struct Answer<'a> {
     /// `true` if the client waits for a confirmation.
     pub(super) confirm: bool,
     /// The offset up to which a flow control answer asks to acknowledge the messages.
-    pub(super) last_stored: Option<u64>,
+    pub(super) ack_up_to: Option<u64>,
 }
 
 /// An answer that waits for the broker.
@@ -41,7 +44,7 @@ pub(crate) enum Step {
         consumer: (String, String),
         message: Box<nats_codec::Publish>,
         confirm: bool,
-        last_stored: Option<u64>,
+        ack_up_to: Option<u64>,
     },
     /// The consumer is being described, because only one ack policy lets a flow control answer
     /// acknowledge the messages up to this offset.
@@ -50,8 +53,8 @@ pub(crate) enum Step {
     Published { confirm: bool },
 }
 
-/// The streams and consumers that this connection has recently found on this server. Answers to them
-/// need no reply from the broker. Each entry starts with the name of the stream in subjects.
+/// The streams and consumers that this connection has recently found on this server. Answers to
+/// them need no reply from the broker. Each entry starts with the name of the stream in subjects.
 #[derive(Debug, Default)]
 pub(super) struct LocalConsumers(Vec<(String, ConsumerName)>);
 
@@ -82,13 +85,13 @@ impl LocalConsumers {
         message: &nats_codec::Publish,
         answer: Option<Answer<'_>>,
     ) -> Next<Step> {
-        let Some(Answer { stream, name, operation, confirm, last_stored }) = answer else {
+        let Some(Answer { stream, name, operation, confirm, ack_up_to }) = answer else {
             return Next::Done;
         };
         let Some(operation) = operation else { return publish(cx, message, confirm) };
 
         if !confirm
-            && last_stored.is_none()
+            && ack_up_to.is_none()
             && let Some(consumer) = self.find(stream, name)
         {
             send_oneway(cx.connection.out, consumer, operation);
@@ -98,10 +101,11 @@ impl LocalConsumers {
         let request = request(&StreamName::parse(stream), name, operation);
         let consumer = (stream.to_owned(), name.to_owned());
         let message = Box::new(message.clone());
-        Next::Request(request, Step::Local { consumer, message, confirm, last_stored })
+        Next::Request(request, Step::Local { consumer, message, confirm, ack_up_to })
     }
 
-    /// Continues with the broker's reply.
+    /// Continues with the broker's reply to an acknowledgement or a flow control answer. `confirm`
+    /// means that the client waits for a response.
     pub(super) fn resume(
         &mut self,
         cx: &mut Context<'_, '_>,
@@ -109,20 +113,28 @@ impl LocalConsumers {
         reply: &Reply,
     ) -> Next<Step> {
         match step {
-            Step::Local { message, confirm, .. } if is_missing(reply) => {
-                return publish(cx, &message, confirm);
-            }
-            // Clients take any answer for a confirmation, so a failure gets none.
-            Step::Local { .. } if matches!(reply, Reply::Error(_)) => {}
-            // A flow control answer asks to acknowledge the messages up to `offset`. Look up the
-            // consumer first, because only the ack policy `flow_control` allows that.
-            Step::Local { consumer, last_stored: Some(offset), .. } => {
-                let (stream, name) = &consumer;
-                let describe =
-                    request(&StreamName::parse(stream), name, ConsumerOperation::Describe);
-                return Next::Request(describe, Step::Describe { consumer, offset });
-            }
-            Step::Local { consumer: (stream, name), confirm, .. } => {
+            Step::Local { consumer, message, confirm, ack_up_to } => {
+                // This server does not have the consumer. Publish the message, so that it can reach
+                // another.
+                if is_missing(reply) {
+                    return publish(cx, &message, confirm);
+                }
+                // Clients take any response for a confirmation, so a failure gets none.
+                if matches!(reply, Reply::Error(_)) {
+                    return Next::Done;
+                }
+
+                // A flow control answer can ask to acknowledge the messages up to an offset. Look
+                // up the consumer first, because only the ack policy `flow_control` allows that.
+                if let Some(offset) = ack_up_to {
+                    let (stream, name) = &consumer;
+                    let describe =
+                        request(&StreamName::parse(stream), name, ConsumerOperation::Describe);
+                    return Next::Request(describe, Step::Describe { consumer, offset });
+                }
+
+                // The consumer has accepted the answer, so it is known to be on this server.
+                let (stream, name) = consumer;
                 self.remember(stream, &name);
                 if confirm {
                     cx.respond(Bytes::new(), Bytes::new());
@@ -142,6 +154,8 @@ impl LocalConsumers {
             }
 
             Step::Published { confirm } => {
+                // The server with the consumer sends the confirmation. If nobody has received the
+                // message, the client gets the status "no responders" instead.
                 let has_responders = matches!(reply, Reply::Published(to) if to.matched > 0);
                 if confirm && !has_responders {
                     respond_status(cx, 503, "");
@@ -152,7 +166,7 @@ impl LocalConsumers {
     }
 }
 
-/// Sends an answer that needs no reply. Consecutive acknowledgements for one consumer share a request.
+/// Sends an answer that needs no reply. Consecutive acks for one consumer share a request.
 fn send_oneway(out: &mut Outbox, consumer: &ConsumerName, mut operation: ConsumerOperation) {
     if let ConsumerOperation::Acknowledge(acks) = &mut operation
         && let Some((None, Request::Consumer(last))) = out.requests.last_mut()

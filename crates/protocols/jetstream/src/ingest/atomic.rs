@@ -54,6 +54,30 @@ struct Batch {
     deadline: Instant,
 }
 
+/// What the header `Nats-Batch-Commit` of a message asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Commit {
+    /// Further messages follow.
+    Later,
+    /// The batch ends with this message.
+    WithMessage,
+    /// The batch ends before this message, which is not stored (`eob`, end of batch).
+    WithoutMessage,
+}
+
+impl Commit {
+    #[inline]
+    fn of(message: &IncomingMessage, batch_sequence: usize) -> Result<Self, ApiError> {
+        match message.header("Nats-Batch-Commit") {
+            None => Ok(Self::Later),
+            Some(b"1") => Ok(Self::WithMessage),
+            Some(b"eob") if batch_sequence > 1 => Ok(Self::WithoutMessage),
+            Some(b"eob") => Err(INCOMPLETE.into()),
+            Some(_) => Err(INVALID_COMMIT.into()),
+        }
+    }
+}
+
 fn id_of(message: &IncomingMessage) -> Option<&str> {
     std::str::from_utf8(message.header(ID)?).ok().filter(|id| id.len() <= ID_BYTES_MAX)
 }
@@ -126,15 +150,8 @@ impl Batches {
             return Err(INCOMPLETE.into());
         }
 
-        // `eob` (end of batch) commits the earlier messages without storing this one.
-        let (is_stored, is_last) = match message.header("Nats-Batch-Commit") {
-            None => (true, false),
-            Some(b"1") => (true, true),
-            Some(b"eob") if batch_sequence > 1 => (false, true),
-            Some(b"eob") => return Err(INCOMPLETE.into()),
-            Some(_) => return Err(INVALID_COMMIT.into()),
-        };
-        if is_stored {
+        let commit = Commit::of(&message, batch_sequence)?;
+        if commit != Commit::WithoutMessage {
             batch.push(message)?;
         }
 
@@ -146,7 +163,7 @@ impl Batches {
             return Err(TOO_LARGE.with(text));
         }
 
-        if is_last {
+        if commit != Commit::Later {
             let request = Self::commit_request(cx, batch);
             return Ok(Next::Request(request, Step::Commit(id, reply_to)));
         }
@@ -189,10 +206,13 @@ impl Batch {
         let mut write = message.conditions("Nats-Batch-")?;
         write.reject_duplicate = true;
         let earlier_messages = self.records.len() as u64;
-        // Subtract the earlier messages of the batch from the expected end. If that is impossible,
-        // use `u64::MAX`, at which no stream ends, so that the condition fails.
-        write.expected_end =
-            write.expected_end.map(|end| end.checked_sub(earlier_messages).unwrap_or(u64::MAX));
+
+        // The client's expected last sequence includes the earlier messages of the batch. If it is
+        // too low for that, the condition must fail.
+        const IMPOSSIBLE_END: u64 = u64::MAX;
+        write.expected_end = write
+            .expected_end
+            .map(|end| end.checked_sub(earlier_messages).unwrap_or(IMPOSSIBLE_END));
 
         let Address::Subject(_, subject) = &message.publish.to else {
             return Err(INCOMPLETE.into());
@@ -200,23 +220,13 @@ impl Batch {
         let transformed = self.transform.as_ref().and_then(|rule| rule.apply(subject));
         let stored_subject = transformed.unwrap_or_else(|| subject.detached());
         if let Some((filter, _)) = &mut write.expected_subject_end {
-            // A condition on the message's own subject applies to the subject that is stored.
-            let is_own_subject = *filter == Filter::literal(subject);
-            let conflicts = if is_own_subject {
-                self.stored_subjects.contains(&stored_subject)
-            } else {
-                self.stored_subjects.iter().any(|other| filter.matches(other))
-            };
-            if conflicts {
-                let text =
-                    "wrong last sequence: an earlier message of the batch has the expected subject";
-                return Err(ErrorCode::WRONG_LAST_SEQUENCE.with(text));
-            }
+            self.check_subject_condition(filter, subject, &stored_subject)?;
             *filter = filter.detached();
         }
         self.bytes += size_of::<Subject>() + stored_subject.as_bytes().len();
         self.stored_subjects.push(stored_subject);
 
+        // The message waits until the commit, so it is copied (detached) out of the read buffer.
         message.remove_reply_address();
         let to = detached_address(&message.publish.to);
         let mut record = message.publish.record;
@@ -224,6 +234,30 @@ impl Batch {
         self.bytes += size_of::<NewRecord>() + size_of_val(&write) + message.headers.len();
         self.bytes += to.memory() + record.memory();
         self.records.push(NewRecord { write: Some(Box::new(write)), ..NewRecord::new(to, record) });
+        Ok(())
+    }
+
+    /// Refuses a condition on the last sequence of `filter` if the batch has already written to a
+    /// matching subject, because the broker could not check it.
+    #[inline]
+    fn check_subject_condition(
+        &self,
+        filter: &Filter,
+        subject: &Subject,
+        stored_subject: &Subject,
+    ) -> Result<(), ApiError> {
+        // The stream can transform the message's own subject, so compare the stored one.
+        let is_own_subject = *filter == Filter::literal(subject);
+        let conflicts = if is_own_subject {
+            self.stored_subjects.contains(stored_subject)
+        } else {
+            self.stored_subjects.iter().any(|other| filter.matches(other))
+        };
+        if conflicts {
+            let text =
+                "wrong last sequence: an earlier message of the batch has the expected subject";
+            return Err(ErrorCode::WRONG_LAST_SEQUENCE.with(text));
+        }
         Ok(())
     }
 }

@@ -145,16 +145,17 @@ impl Batches {
         mut message: IncomingMessage,
         target: Option<&TargetPartition>,
     ) -> Next<super::Step> {
+        // The reply subject carries the batch's id, the sequence in the batch and the operation.
         let reply = message.reply.take().unwrap_or_default();
         let Some(control) = Control::parse(&reply) else {
             return reject(cx, Some(reply.clone()), INVALID_PATTERN.into());
         };
 
-        let key = match target {
+        let lookup = match target {
             Some(target) => self.open(cx, control, &reply, target),
             None => self.key_of(control.id).ok_or(UNKNOWN_ID),
         };
-        let key = match key {
+        let key = match lookup {
             Ok(key) => key,
             Err(code) => return reject(cx, Some(reply.clone()), code.into()),
         };
@@ -293,7 +294,8 @@ impl Batch {
             return false;
         }
 
-        let can_continue = self.handle_gap(cx, control.sequence - 1, reply);
+        let previous_sequence = control.sequence - 1;
+        let can_continue = self.handle_gap(cx, previous_sequence, reply);
         if !can_continue {
             return false;
         }
@@ -307,8 +309,8 @@ impl Batch {
         }
 
         self.received = control.sequence;
-        // The sequence is above all earlier ones, so this returns `true`.
-        self.in_flight.insert(control.sequence)
+        self.in_flight.insert(control.sequence);
+        true
     }
 
     /// Acknowledges a ping on its own reply subject, unless it reveals a gap that ends the batch.

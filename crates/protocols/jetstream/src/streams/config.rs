@@ -225,7 +225,7 @@ impl StreamConfig {
         }
         self.enable_prerequisites();
         self.fill_defaults();
-        self.check_processing()?;
+        self.normalize_processing()?;
 
         // No message may leave a sealed stream.
         if self.sealed {
@@ -290,8 +290,8 @@ impl StreamConfig {
             self.max_msg_size = -1;
         }
 
-        // Replace the requested number of replicas, which the shard decides, so that it never makes
-        // two configurations differ.
+        // A stream has the replicas of its shard, whatever is requested. A fixed value keeps this
+        // field from making two configurations differ.
         self.num_replicas = 1;
         if self.subjects.is_empty() && self.origins().is_empty() {
             // The default subject is the name, in which `~` stands for a dot.
@@ -299,8 +299,9 @@ impl StreamConfig {
         }
     }
 
-    /// Checks the settings that transform, republish and count messages.
-    fn check_processing(&mut self) -> Result<(), ApiError> {
+    /// Checks the settings that transform, republish and count messages, and gives a republish rule
+    /// its default source.
+    fn normalize_processing(&mut self) -> Result<(), ApiError> {
         let transform = match &self.subject_transform {
             Some(rule) => rule.to_broker()?,
             None => None,
@@ -313,6 +314,7 @@ impl StreamConfig {
         let is_counter = self.allow_msg_counter;
         reject_any(&[
             (
+                // Sealing a stream sets `Discard::New`, so a sealed counter may have it.
                 is_counter && self.discard == Discard::New && !self.sealed,
                 "counter stream cannot use discard new",
             ),
@@ -575,6 +577,8 @@ impl StreamConfig {
     pub(crate) fn of(details: &StreamDetails) -> Self {
         let StreamDeclaration { name, filters, retention, durability, options, .. } =
             &details.declaration;
+        // The metadata has the configuration that a NATS client has sent. It supplies only what the
+        // broker's settings lack, because other protocols can change those.
         let stored = Self::from_metadata(options);
 
         // The limits of a stream that is only compacted have no effect.

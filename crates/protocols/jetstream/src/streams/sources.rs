@@ -132,6 +132,8 @@ fn optional_subject(text: &str) -> Result<Option<Subject>, ApiError> {
 }
 
 impl SourceConfig {
+    /// Validates a mirror or a source, and converts it to the broker's definition. `errors` has the
+    /// codes that differ between the two.
     fn to_source(&self, errors: &Errors) -> Result<StreamSource, ApiError> {
         if !is_name(&self.name) {
             return Err(errors.name.into());
@@ -144,6 +146,7 @@ impl SourceConfig {
         let start = match (offset(self.opt_start_seq), time.transpose()?) {
             (Some(_), Some(_)) => return Err(MIRROR_WITH_START.into()),
             (Some(offset), None) => ConsumerStart::Offset(offset),
+            // Go's zero time means that the field is not set.
             (None, Some(time)) if time != Timestamp::ZERO => ConsumerStart::Time(time.0),
             (None, _) => ConsumerStart::First,
         };
@@ -171,6 +174,7 @@ impl SourceConfig {
 
     /// Returns the filters that select the origin's messages, and the transforms of their subjects.
     fn selection(&self, errors: &Errors) -> Result<(Vec<Filter>, Vec<SubjectTransform>), ApiError> {
+        // A `filter_subject` is treated as one transform without a destination, which only filters.
         let single = [TransformConfig { src: self.filter_subject.clone(), dest: String::new() }];
         let rules = if self.filter_subject.is_empty() {
             &self.subject_transforms[..]

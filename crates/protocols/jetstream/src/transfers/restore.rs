@@ -220,7 +220,8 @@ impl Restore {
         self.request(Request::Stream(StreamRequest::Alter(Box::new(alter))), Stage::Activate)
     }
 
-    /// Continues with the broker's reply.
+    /// Continues with the broker's reply. A restore validates the configuration, creates the stream
+    /// without subjects, stores the archive, activates the subjects, and describes the result.
     pub(super) fn resume(&mut self, cx: &mut Context<'_, '_>, reply: Reply) -> Progress {
         // The next stage is `Store`, unless an arm sets another.
         match (std::mem::replace(&mut self.stage, Stage::Store), reply) {

@@ -127,7 +127,8 @@ impl Snapshot {
         }))
     }
 
-    /// Reads the next page, or ends the archive.
+    /// Requests the next page of the archive from the broker. The order is: the header, the
+    /// consumers' configurations, the records, the consumers' states and the trailer.
     pub(super) fn next_page(&mut self, cx: &mut Context<'_, '_>) -> Progress {
         let request = match (self.stage, self.consumers.last()) {
             (Stage::Describe | Stage::Authorize, _) => return Progress::Continue(Next::Done),
@@ -169,7 +170,7 @@ impl Snapshot {
         Progress::Continue(Next::Json(json!({ "config": info["config"], "state": info["state"] })))
     }
 
-    /// Continues with the broker's reply.
+    /// Converts the broker's reply to archive entries, sends them, and selects the next stage.
     pub(super) fn resume(&mut self, cx: &mut Context<'_, '_>, reply: Reply) -> Progress {
         let entries = match (self.stage, reply) {
             (Stage::Authorize, Reply::Records(_)) => {
@@ -193,6 +194,7 @@ impl Snapshot {
                     .collect()
             }
             (Stage::Records(_), Reply::Records(mut page)) => {
+                // Leave out the records that were appended after the snapshot began.
                 page.records.retain(|record| record.offset < self.end);
                 if let Some(last) = page.records.last() {
                     self.stage = Stage::Records(last.offset + 1);

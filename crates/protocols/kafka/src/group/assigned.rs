@@ -38,7 +38,7 @@ pub(super) struct AssignedGroup {
     /// The estimated memory of the members, as of the last change of the target assignment.
     pub(super) bytes: usize,
     /// The members that the current operation may have added, changed or removed.
-    pub(super) changed: Vec<Text>,
+    pub(super) members_to_store: Vec<Text>,
 }
 
 #[derive(Debug, Default)]
@@ -92,6 +92,29 @@ impl AssignedMember {
         for partition in std::mem::take(&mut self.revoking).keys() {
             owned.remove(partition);
         }
+    }
+
+    /// Takes the free partitions of the target that the member lacks. Returns `true` if it got any.
+    ///
+    /// In a consumer group, a partition stays in the group's `owned` until its previous owner has
+    /// revoked it. In a share group, it can have several owners.
+    fn claim_target(&mut self, owned: &mut Partitions, epoch: i32, is_share: bool) -> bool {
+        if self.assigned.len() >= self.target.len() {
+            return false;
+        }
+
+        let mut has_gained = false;
+        for partition in &self.target {
+            if self.assigned.contains_key(partition) {
+                continue;
+            }
+            let is_claimed = is_share || owned.insert(*partition);
+            if is_claimed {
+                self.assigned.insert(*partition, epoch);
+                has_gained = true;
+            }
+        }
+        has_gained
     }
 
     /// Returns `true` if the member has exactly its target assignment.
@@ -170,7 +193,7 @@ impl AssignedGroup {
     }
 
     /// Starts the next epoch, with a new target assignment.
-    pub(super) fn advance(&mut self) {
+    pub(super) fn start_next_epoch(&mut self) {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         let assignor = self.assignor();
 
@@ -193,6 +216,7 @@ impl AssignedGroup {
             }
         }
 
+        // Only the topics that exist and still have subscribers are assigned.
         self.topics.retain(|name, _| subscribers.contains_key(name));
         let mut topics = Vec::new();
         for topic in self.topics.values() {
@@ -201,25 +225,26 @@ impl AssignedGroup {
             }
         }
 
-        let current: Vec<_> =
+        let old_targets: Vec<_> =
             members.iter_mut().map(|(_, member)| std::mem::take(&mut member.target)).collect();
         let targets = match assignor {
             assignor::SIMPLE => assignor::shared(&topics, members.len()),
             assignor::RANGE => assignor::range(&topics, members.len()),
-            _ => assignor::uniform(&topics, &current),
+            _ => assignor::uniform(&topics, &old_targets),
         };
 
-        for (((id, member), target), old) in members.into_iter().zip(targets).zip(current) {
-            if target != old {
-                self.changed.push(id.clone());
+        let changes = targets.into_iter().zip(old_targets);
+        for ((id, member), (target, old_target)) in members.into_iter().zip(changes) {
+            if target != old_target {
+                self.members_to_store.push(id.clone());
             }
             member.target = target;
         }
-        self.measure();
+        self.update_memory_estimate();
     }
 
     /// Updates the estimated memory of the topics and the members.
-    pub(super) fn measure(&mut self) {
+    pub(super) fn update_memory_estimate(&mut self) {
         let topics = self.topics.keys().map(|name| NAME_BYTES + name.len());
         let members = self.members.values();
         let members =
@@ -227,8 +252,11 @@ impl AssignedGroup {
         self.bytes = topics.chain(members).sum();
     }
 
-    /// Moves a member toward its target assignment. `reported` has the partitions that it says it
-    /// owns. Returns `true` if its assignment has changed.
+    /// Moves a member toward its target assignment in three steps: it finishes its last revocation,
+    /// revokes what a new epoch takes from it, and gets the free partitions of its target.
+    ///
+    /// `reported` has the partitions that the member says it owns. It confirms a revocation by
+    /// leaving them out. Returns `true` if its assignment has changed.
     pub(super) fn reconcile(
         &mut self,
         group: &Text,
@@ -248,18 +276,18 @@ impl AssignedGroup {
         member.release_revoked(&mut self.owned);
         cx.timers.clear(&mut member.revocation, group, &timer);
 
-        let mut has_changed = false;
+        let mut has_lost = false;
         if member.epoch != self.epoch {
             // Start to revoke the partitions that are not in the new target.
             member.revoking = member
                 .assigned
                 .extract_if(.., |partition, _| !member.target.contains(partition))
                 .collect();
-            has_changed = !member.revoking.is_empty();
+            has_lost = !member.revoking.is_empty();
             let deadline = cx.now.instant + member.rebalance_timeout;
             cx.timers.set(&mut member.revocation, deadline, group, &timer);
             if !member.has_revoked(reported, self.is_share) {
-                return has_changed;
+                return has_lost;
             }
 
             // There is nothing to wait for, so the member enters the new epoch at once.
@@ -268,21 +296,8 @@ impl AssignedGroup {
             member.previous_epoch = std::mem::replace(&mut member.epoch, self.epoch);
         }
 
-        // Give the member the partitions of its target that it still lacks.
-        if member.assigned.len() < member.target.len() {
-            for partition in &member.target {
-                if member.assigned.contains_key(partition) {
-                    continue;
-                }
-                // In a consumer group, the claim fails until the previous owner has revoked it.
-                let is_claimed = self.is_share || self.owned.insert(*partition);
-                if is_claimed {
-                    member.assigned.insert(*partition, self.epoch);
-                    has_changed = true;
-                }
-            }
-        }
-        has_changed
+        let has_gained = member.claim_target(&mut self.owned, self.epoch, self.is_share);
+        has_lost || has_gained
     }
 
     /// Removes a member and frees its partitions. The caller must start the next epoch.
@@ -293,7 +308,7 @@ impl AssignedGroup {
         cx: &mut Context<'_>,
     ) -> Option<AssignedMember> {
         let mut member = self.members.remove(id)?;
-        self.changed.push(id.clone());
+        self.members_to_store.push(id.clone());
         cx.timers.clear(&mut member.session, group, &TimerKind::Session(id.clone()));
         cx.timers.clear(&mut member.revocation, group, &TimerKind::Revocation(id.clone()));
         for partition in member.assigned.keys().chain(member.revoking.keys()) {
@@ -307,13 +322,13 @@ impl AssignedGroup {
         if !self.is_share {
             self.owned.extend(member.assigned.keys().chain(member.revoking.keys()));
         }
-        self.changed.push(id.clone());
+        self.members_to_store.push(id.clone());
         self.members.insert(id.detached(), member);
     }
 
     /// Restarts the session timer of a member. A classic member has its own timeout, and ignores
     /// `timeout`.
-    pub(super) fn touch(
+    pub(super) fn restart_session_timer(
         &mut self,
         group: &Text,
         id: &Text,
@@ -364,11 +379,8 @@ impl AssignedGroup {
 
         let is_owned_since_epoch = |(topic, partition): (&Text, i32)| {
             let key = (self.topics.get(topic).map_or(Uuid::ZERO, |known| known.id), partition);
-            member
-                .assigned
-                .get(&key)
-                .or(member.revoking.get(&key))
-                .is_some_and(|since| *since <= epoch)
+            let assigned_in_epoch = member.assigned.get(&key).or(member.revoking.get(&key));
+            assigned_in_epoch.is_some_and(|since| *since <= epoch)
         };
         let is_accepted =
             epoch == member.epoch || (epoch < member.epoch && partitions.all(is_owned_since_epoch));

@@ -76,7 +76,8 @@ impl AssignedGroup {
 }
 
 impl Group {
-    /// Removes topics from a share group and adds others, and stores the result.
+    /// Changes the list of topics in which a share group can have a read position, and stores it.
+    /// Adding a known topic only raises its number of partitions.
     pub(super) fn change_consumed(
         &mut self,
         removed: &[Text],
@@ -94,7 +95,9 @@ impl Group {
         for topic in added {
             // A topic that was deleted and created again has another ID, and counts as new.
             let old = assigned.consumed.get(&topic.name).filter(|old| old.topic.id == topic.id);
-            if old.is_none_or(|old| old.topic.partitions < topic.partitions) {
+            let is_new_or_grown = old.is_none_or(|old| old.topic.partitions < topic.partitions);
+            if is_new_or_grown {
+                // This number stays as it was when the group began to read the topic.
                 let initial_partitions = old.map_or(topic.partitions, |old| old.initial_partitions);
                 let topic = Topic { name: topic.name.detached(), ..*topic };
                 assigned
@@ -140,7 +143,8 @@ impl Group {
         self.generation = 1;
     }
 
-    /// Applies a command. Returns the previous topics and their initial numbers of partitions.
+    /// Adds topics to a share group or removes them. Returns the topics from before the change, and
+    /// the number of partitions that each had when the group began to read it.
     fn execute_share(
         &mut self,
         command: &ShareCommand,
@@ -149,7 +153,7 @@ impl Group {
         if !command.added.is_empty() {
             // Adding topics makes this a share group, unless it is in use as another type.
             let is_share = true;
-            self.convert(is_share, &Resolution::default(), cx)?;
+            self.convert_to_assigned(is_share, &Resolution::default(), cx)?;
         }
         let assigned = self
             .assigned
@@ -160,6 +164,7 @@ impl Group {
             return Err(ErrorCode::NonEmptyGroup);
         }
 
+        // `consumed` has the topics in which the group can already have a position.
         let new_topics =
             command.added.iter().filter(|topic| !assigned.consumed.contains_key(&topic.name));
         // Estimate the memory of the new topics, with the formula of `AssignedGroup::memory_bytes`.

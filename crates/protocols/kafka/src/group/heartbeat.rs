@@ -1,5 +1,9 @@
 //! ConsumerGroupHeartbeat and ShareGroupHeartbeat: members join, report their state, get their
 //! assignments and leave.
+//!
+//! An *assigned* group is one whose partitions the coordinator assigns, unlike a *classic* one. A
+//! *resolution* has the topics that the session has looked up for a heartbeat. The *reported*
+//! partitions are those that the member says it owns.
 
 use std::time::Duration;
 
@@ -103,6 +107,15 @@ impl Heartbeat {
         )
     }
 
+    /// Returns `true` if the member joins, or sends the fields that it omits while they are
+    /// unchanged. A client does that after an error, so it may have missed its last assignment.
+    fn is_full_request(&self) -> bool {
+        let request = &self.request;
+        request.member_epoch == JOIN_EPOCH
+            || request.subscribed_topic_names.is_some()
+            || request.rebalance_timeout_ms >= 0
+    }
+
     /// Applies the fields that the request sets. Returns `true` if they affect the assignment.
     fn update(
         &self,
@@ -129,9 +142,10 @@ impl Heartbeat {
             has_changed |= update_field(&mut member.regex, regex.detached());
         }
 
-        // A member that has dropped its regular expression loses the earlier matches.
-        // `has_matches` means that the session has searched again, even if it found no topic.
-        if resolution.has_matches || member.regex.is_empty() {
+        // The matches are replaced if the session has searched the topics again, and become empty
+        // if the member has no regular expression.
+        let has_searched = resolution.has_matches;
+        if has_searched || member.regex.is_empty() {
             has_changed |= update_field(&mut member.matches, sorted_names(&resolution.matches));
             member.matched_at = Some(cx.now.instant);
         }
@@ -176,7 +190,8 @@ pub(super) struct Timing {
 }
 
 impl GroupCoordinator {
-    /// Returns the topics that the session must look up for a heartbeat.
+    /// Returns the topics that a heartbeat needs. The client's session looks them up in the broker,
+    /// and then sends the heartbeat again with the result.
     pub(super) fn lookup(&self, Heartbeat { request, .. }: &Heartbeat, now: Now) -> Lookup {
         // A member with a negative epoch is leaving, and needs no topics.
         if request.member_epoch < JOIN_EPOCH {
@@ -257,7 +272,7 @@ impl Group {
     }
 
     /// Makes this a share group or a consumer group, unless it is in use as something else.
-    pub(super) fn convert(
+    pub(super) fn convert_to_assigned(
         &mut self,
         is_share: bool,
         resolution: &Resolution,
@@ -282,7 +297,8 @@ impl Group {
         Ok(())
     }
 
-    /// Applies a valid heartbeat. Its epoch says whether the member joins, stays or leaves.
+    /// Applies a valid heartbeat to a consumer group or share group, and returns the response. The
+    /// epoch in the request says whether the member joins, stays or leaves.
     fn assigned_heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -306,28 +322,26 @@ impl Group {
 
         self.check_growth(heartbeat, resolution, cx)?;
         if request.member_epoch == JOIN_EPOCH {
-            self.convert(heartbeat.is_share, resolution, cx)?;
+            self.convert_to_assigned(heartbeat.is_share, resolution, cx)?;
         }
         let assigned =
             self.assigned.as_deref_mut().filter(|assigned| assigned.is_share == heartbeat.is_share);
         let assigned = assigned.ok_or(ErrorCode::UnknownMemberId)?;
 
         let group = &self.id;
-        let is_new_member = match request.member_epoch {
-            JOIN_EPOCH => assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?,
-            LEAVE_EPOCH => {
-                assigned.check_member(request, reported.as_ref())?;
-                self.remove_assigned(&id, cx);
-                return Ok(response);
-            }
-            _ => {
-                assigned.check_member(request, reported.as_ref())?;
-                false
-            }
+        let is_new_member = if request.member_epoch == JOIN_EPOCH {
+            assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?
+        } else {
+            assigned.check_member(request, reported.as_ref())?;
+            false
         };
+        if request.member_epoch == LEAVE_EPOCH {
+            self.remove_assigned(&id, cx);
+            return Ok(response);
+        }
 
-        assigned.touch(group, &id, timing.session_timeout, cx);
-        assigned.changed.push(id.clone());
+        assigned.restart_session_timer(group, &id, timing.session_timeout, cx);
+        assigned.members_to_store.push(id.clone());
         let member = assigned.members.get_mut(&id).ok_or(ErrorCode::UnknownMemberId)?;
         member.client.conn = client.conn;
         if request.member_epoch == ABSENT_EPOCH {
@@ -339,30 +353,21 @@ impl Group {
             return Ok(response);
         }
 
+        // The member stays. A change of the members or topics gives the group a new target
+        // assignment, and each heartbeat moves its member toward that.
         let has_missed_response = request.member_epoch != member.epoch;
         let has_new_subscription = heartbeat.update(member, resolution, cx);
         let has_new_topics = assigned.update_topics(&resolution.topics);
         if is_new_member || has_new_subscription || has_new_topics {
-            assigned.advance();
+            assigned.start_next_epoch();
         }
         let has_new_assignment = assigned.reconcile(group, &id, reported.as_ref(), cx);
 
-        // Answer a full request with the assignment even if it is unchanged. A client sends all
-        // fields again after an error, so it may have missed the last assignment.
-        let is_full_request = request.member_epoch == JOIN_EPOCH
-            || request.subscribed_topic_names.is_some()
-            || request.rebalance_timeout_ms >= 0;
         let member = assigned.members.get(&id).ok_or(ErrorCode::UnknownMemberId)?;
-        if has_new_assignment || has_missed_response || is_full_request {
+        if has_new_assignment || has_missed_response || heartbeat.is_full_request() {
             response.assignment = Some(assigned.heartbeat_assignment(member));
         }
-
-        let interval = if assigned.is_stable() {
-            timing.heartbeat_interval
-        } else {
-            timing.heartbeat_interval.min(RECONCILING_INTERVAL)
-        };
-        response.heartbeat_interval_ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
+        response.heartbeat_interval_ms = assigned.heartbeat_interval_ms(timing.heartbeat_interval);
         response.member_epoch = member.epoch;
         Ok(response)
     }
@@ -400,7 +405,7 @@ impl Group {
     pub(super) fn remove_assigned(&mut self, id: &Text, cx: &mut Context<'_>) {
         let Some(assigned) = &mut self.assigned else { return };
         assigned.remove(&self.id, id, cx);
-        assigned.advance();
+        assigned.start_next_epoch();
         if assigned.members.is_empty() {
             self.empty_since_ms = cx.now.unix_ms;
         } else if assigned.members.values().all(|member| member.classic.is_some()) {
@@ -442,6 +447,13 @@ impl AssignedGroup {
         consumer_group_heartbeat_response::Assignment { topic_partitions: topics.collect() }
     }
 
+    /// Returns the time until a member's next heartbeat, which is shorter during a rebalance.
+    fn heartbeat_interval_ms(&self, configured: Duration) -> i32 {
+        let interval =
+            if self.is_stable() { configured } else { configured.min(RECONCILING_INTERVAL) };
+        i32::try_from(interval.as_millis()).unwrap_or(i32::MAX)
+    }
+
     /// Returns `true` if the limits allow no further member.
     fn is_full(&self, cx: &Context<'_>) -> bool {
         let share_max = usize::try_from(cx.settings.number("group.share.max.size")).unwrap_or(0);
@@ -458,8 +470,8 @@ impl AssignedGroup {
         client: &ClientIdentity,
         cx: &mut Context<'_>,
     ) -> Result<bool, ErrorCode> {
-        // A static member can return under a new ID. It replaces its previous entry if that has
-        // left or uses the classic protocol.
+        // A static member can return under a new ID. If its previous entry is still active, the
+        // instance ID is taken, unless that entry uses the classic protocol.
         let previous_id = self.static_member(instance).unwrap_or_else(|| id.clone());
         if previous_id != *id {
             let is_instance_in_use = self

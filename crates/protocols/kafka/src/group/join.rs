@@ -159,7 +159,7 @@ impl Group {
 
         // Hold the request until the join phase completes, and start the member's session timer.
         self.park(id, ParkedRequest::Join(join.waiter), cx);
-        self.touch(id, Some(NEW_MEMBER_JOIN_MAX), cx);
+        self.restart_session_timer(id, Some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Group {
         let id = join.request.member_id.clone();
         let Some(member) = self.members.get(&id) else { return Err(ErrorCode::UnknownMemberId) };
         let has_same_protocols = member.matches(&join.request.protocols);
-        let rebalances = match self.state {
+        let needs_rebalance = match self.state {
             GroupState::Empty => return Err(ErrorCode::UnknownMemberId),
             GroupState::Preparing => true,
             // The member may have missed the response to its previous join.
@@ -187,8 +187,8 @@ impl Group {
             // generation.
             GroupState::Stable => !has_same_protocols || self.leader.as_ref() == Some(&id),
         };
-        if !rebalances {
-            self.touch(&id, None, cx);
+        if !needs_rebalance {
+            self.restart_session_timer(&id, None, cx);
             cx.respond(join.waiter, &self.join_response(&id, self.member_list(&id)));
             return Ok(());
         }
@@ -204,8 +204,9 @@ impl Group {
             member.knows_id = true;
         });
 
+        // The response is sent when the join phase of the rebalance ends.
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
-        self.touch(&id, None, cx);
+        self.restart_session_timer(&id, None, cx);
         self.rebalance(cx);
         Ok(())
     }
@@ -214,42 +215,47 @@ impl Group {
     /// under a new ID, and the old ID is fenced (KIP-345).
     fn replace_static_member(
         &mut self,
-        old: &Text,
+        old_id: &Text,
         join: &JoinCommand,
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
-        let Some(before) = self.members.get(old) else { return Err(ErrorCode::UnknownMemberId) };
+        let Some(old_member) = self.members.get(old_id) else {
+            return Err(ErrorCode::UnknownMemberId);
+        };
         let mut member = Member::new(join);
-        member.assignment = before.assignment.clone();
-        member.is_new = before.is_new;
-        member.synced = before.synced;
-        self.check_capacity(member.memory_bytes(), before.memory_bytes(), cx)?;
+        member.assignment = old_member.assignment.clone();
+        member.is_new = old_member.is_new;
+        member.synced = old_member.synced;
+        self.check_capacity(member.memory_bytes(), old_member.memory_bytes(), cx)?;
 
-        let id = new_member_id(join, cx);
+        let new_id = new_member_id(join, cx);
         // Remove the old entry. A request that it has parked fails with this code.
-        self.take(old, ErrorCode::FencedInstanceId, cx);
+        self.take_member(old_id, ErrorCode::FencedInstanceId, cx);
         let leader_before = self.leader.clone();
-        if self.leader.as_ref() == Some(old) {
-            self.leader = Some(id.clone());
+        if self.leader.as_ref() == Some(old_id) {
+            self.leader = Some(new_id.clone());
         }
-        self.insert(&id, member);
+        self.insert(&new_id, member);
 
         // Respond without a rebalance if the selected protocol stays the same, because the
         // assignments are then still valid.
         if self.state == GroupState::Stable && self.select_protocol() == self.protocol {
-            self.touch(&id, None, cx);
-            if let Some(member) = self.members.get_mut(&id) {
+            self.restart_session_timer(&new_id, None, cx);
+            if let Some(member) = self.members.get_mut(&new_id) {
                 member.knows_id = true;
                 member.is_new = false;
             }
-            cx.respond(join.waiter, &self.replacement_response(&id, leader_before, join.waiter));
+            cx.respond(
+                join.waiter,
+                &self.replacement_response(&new_id, leader_before, join.waiter),
+            );
             return Ok(());
         }
 
-        self.park(&id, ParkedRequest::Join(join.waiter), cx);
-        let is_new = self.members.get(&id).is_some_and(|member| member.is_new);
-        // Restart the session timer. A new member gets a fixed time instead of its own timeout.
-        self.touch(&id, is_new.then_some(NEW_MEMBER_JOIN_MAX), cx);
+        self.park(&new_id, ParkedRequest::Join(join.waiter), cx);
+        let is_new = self.members.get(&new_id).is_some_and(|member| member.is_new);
+        // A new member gets a fixed time instead of its own session timeout.
+        self.restart_session_timer(&new_id, is_new.then_some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
         Ok(())
     }

@@ -67,6 +67,8 @@ impl Group {
         }
     }
 
+    /// Handles SyncGroup. The leader's request brings the assignments of all members, so a follower
+    /// that asks earlier waits (is parked). The caller responds only to an error.
     fn try_sync(
         &mut self,
         waiter: ReplyTo,
@@ -119,7 +121,7 @@ impl Group {
 
     fn on_synced(&mut self, id: &Text, cx: &mut Context<'_>) {
         self.set_synced(id, true);
-        self.touch(id, None, cx);
+        self.restart_session_timer(id, None, cx);
         if self.unsynced == 0 {
             cx.timers.clear(&mut self.sync_timer, &self.id, &TimerKind::Sync);
         }
@@ -157,7 +159,7 @@ impl Group {
         for id in self.ids() {
             if let Some(ParkedRequest::Sync(waiter)) = self.unpark(&id, cx) {
                 cx.respond(waiter, &self.assignment(&id));
-                self.touch(&id, None, cx);
+                self.restart_session_timer(&id, None, cx);
             }
         }
     }
@@ -209,7 +211,7 @@ impl Group {
     /// keeps its longer deadline.
     pub(super) fn keep_alive(&mut self, id: &Text, cx: &mut Context<'_>) {
         if self.members.get(id).is_some_and(|member| !member.is_new) {
-            self.touch(id, None, cx);
+            self.restart_session_timer(id, None, cx);
         }
     }
 

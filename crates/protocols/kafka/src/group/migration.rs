@@ -27,7 +27,7 @@ pub(super) const CONSUMER: Text = Text::from_static("consumer");
 /// The estimated memory of a classic member in a consumer group, relative to its classic state.
 const MEMORY_FACTOR: usize = 4;
 /// The timeout argument for the session of a classic member, which uses its own timeout instead.
-const UNUSED_TIMEOUT: Duration = Duration::ZERO;
+const IGNORED_FOR_CLASSIC_MEMBER: Duration = Duration::ZERO;
 
 encoded! {
     /// The partitions of one topic in Kafka's consumer protocol.
@@ -59,7 +59,7 @@ pub(super) fn assignment(member: &Member) -> Result<Vec<NamedPartitions>, Decode
 
 impl AssignedGroup {
     /// Replaces the names of topics by their IDs, and omits unknown topics.
-    fn with_ids(&self, named: &[NamedPartitions]) -> Partitions {
+    fn with_topic_ids(&self, named: &[NamedPartitions]) -> Partitions {
         let known = named
             .iter()
             .filter_map(|topic| Some((self.topics.get(&topic.topic)?.id, &topic.partitions)));
@@ -144,7 +144,7 @@ impl Group {
     /// Moves the classic members into a new consumer group, with the partitions that they can own.
     pub(super) fn migrate_members(
         &mut self,
-        assigned: &mut AssignedGroup,
+        consumer_group: &mut AssignedGroup,
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
         let is_convertible = self.protocol_type == Some(CONSUMER)
@@ -157,33 +157,37 @@ impl Group {
         }
 
         for id in self.ids() {
-            let Some(classic) = self.take(&id, ErrorCode::RebalanceInProgress, cx) else {
+            let Some(classic) = self.take_member(&id, ErrorCode::RebalanceInProgress, cx) else {
                 continue;
             };
 
             // During a rebalance, a member can still own partitions outside its assignment. If two
             // members claim a partition, the first one gets it.
             let (names, owned) = subscription(&classic).unwrap_or_default();
-            let mut target = assigned.with_ids(&assignment(&classic).unwrap_or_default());
-            target.extend(assigned.with_ids(&owned));
-            target.retain(|partition| !assigned.owned.contains(partition));
+            let mut target =
+                consumer_group.with_topic_ids(&assignment(&classic).unwrap_or_default());
+            target.extend(consumer_group.with_topic_ids(&owned));
+            target.retain(|partition| !consumer_group.owned.contains(partition));
 
             let member = AssignedMember {
                 instance: classic.instance.clone(),
                 client: classic.client.clone(),
                 rebalance_timeout: classic.rebalance_timeout,
-                epoch: assigned.epoch,
+                epoch: consumer_group.epoch,
                 names,
-                assigned: target.iter().map(|partition| (*partition, assigned.epoch)).collect(),
+                assigned: target
+                    .iter()
+                    .map(|partition| (*partition, consumer_group.epoch))
+                    .collect(),
                 target,
                 classic: Some(classic),
                 ..AssignedMember::default()
             };
-            assigned.insert(&id, member);
-            assigned.touch(&self.id, &id, UNUSED_TIMEOUT, cx);
+            consumer_group.insert(&id, member);
+            consumer_group.restart_session_timer(&self.id, &id, IGNORED_FOR_CLASSIC_MEMBER, cx);
         }
 
-        // The classic state is unused from now on.
+        // The classic state is unused from now on. `close` cancels its timers and pending joins.
         self.close(cx);
         self.statics.clear();
         self.state = GroupState::Empty;
@@ -202,17 +206,18 @@ impl Group {
                 &id,
                 Member { assignment, is_new: false, knows_id: true, synced: true, ..classic },
             );
-            self.touch(&id, None, cx);
+            self.restart_session_timer(&id, None, cx);
         }
 
-        assigned.changed.iter().for_each(|id| self.stored.mark(id));
+        assigned.members_to_store.iter().for_each(|id| self.stored.mark(id));
         if !self.members.is_empty() {
             self.protocol_type = Some(CONSUMER);
             self.rebalance(cx);
         }
     }
 
-    /// Handles JoinGroup in a consumer group or share group that has members.
+    /// Handles the JoinGroup request of a classic client in a consumer group (KIP-848). It has the
+    /// effect of a heartbeat of the new protocol, and is answered at once.
     pub(super) fn join_assigned(
         &mut self,
         join: &JoinCommand,
@@ -232,15 +237,17 @@ impl Group {
         let protocol = assigned
             .common_protocol(&request.member_id, &classic)
             .ok_or(ErrorCode::InconsistentGroupProtocol)?;
+        // A static member can return under a new ID. For a new member, `previous_id` is empty.
         let (id, previous_id) = assigned.identify(join, cx)?;
 
         let old_classic =
             assigned.members.get(&previous_id).and_then(|member| member.classic.as_ref());
         let old_bytes = old_classic.map_or(0, Member::memory_bytes);
         let added_bytes = MEMORY_FACTOR * classic.memory_bytes().saturating_sub(old_bytes);
-        if !cx.can_grow(assigned.memory_bytes(), added_bytes)
-            || (old_classic.is_none() && !cx.can_assign_another(assigned.members.len()))
-        {
+        let is_new = old_classic.is_none();
+        let has_room = cx.can_grow(assigned.memory_bytes(), added_bytes)
+            && (!is_new || cx.can_assign_another(assigned.members.len()));
+        if !has_room {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
 
@@ -261,11 +268,12 @@ impl Group {
         assigned.insert(&id, member);
 
         if needs_new_epoch {
-            assigned.advance();
+            assigned.start_next_epoch();
         }
-        let reported = assigned.with_ids(&owned);
+        let reported = assigned.with_topic_ids(&owned);
         assigned.reconcile(&self.id, &id, Some(&reported), cx);
-        assigned.touch(&self.id, &id, UNUSED_TIMEOUT, cx);
+        assigned.restart_session_timer(&self.id, &id, IGNORED_FOR_CLASSIC_MEMBER, cx);
+        // A classic member confirms a revocation by joining again, for which it has limited time.
         if assigned.members.get(&id).is_some_and(|member| !member.revoking.is_empty()) {
             assigned.await_rejoin(&self.id, &id, cx);
         }
@@ -294,7 +302,7 @@ impl Group {
         } else if generation != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        assigned.touch(&self.id, id, UNUSED_TIMEOUT, cx);
+        assigned.restart_session_timer(&self.id, id, IGNORED_FOR_CLASSIC_MEMBER, cx);
         Ok((assigned, assigned.members.get(id).ok_or(ErrorCode::UnknownMemberId)?))
     }
 

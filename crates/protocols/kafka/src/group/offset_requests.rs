@@ -77,7 +77,8 @@ pub(super) fn fetch_response(
             let mut partitions = Vec::new();
             for &index in &topic.partition_indexes {
                 let committed = group.and_then(|group| group.offsets.get(&topic.name, index));
-                if committed.is_none() || seen.insert((&topic.name, index)) {
+                let is_repeated = committed.is_some() && !seen.insert((&topic.name, index));
+                if !is_repeated {
                     partitions.push(partition_offset(index, committed));
                 }
             }
@@ -133,12 +134,13 @@ impl Group {
             );
         }
 
-        if generation < 0 && self.state == GroupState::Empty {
+        let has_generation = generation >= 0;
+        if !has_generation && self.state == GroupState::Empty {
             // The sender is a consumer without group management or a tool that resets an empty
             // group.
             return Ok(());
         }
-        if generation < 0 && request.member_id.is_empty() && instance.is_none() {
+        if !has_generation && request.member_id.is_empty() && instance.is_none() {
             return Err(ErrorCode::UnknownMemberId);
         }
 

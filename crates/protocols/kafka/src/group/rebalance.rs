@@ -25,6 +25,7 @@ impl Group {
 
     /// Starts a rebalance.
     fn prepare(&mut self, cx: &mut Context<'_>) {
+        // The first rebalance of a group is delayed, so that more members can join it (KIP-134).
         if self.state == GroupState::Empty && !cx.settings.duration(INITIAL_DELAY).is_zero() {
             self.initial_delay_end = Some(cx.now.instant + self.rebalance_timeout());
         }
@@ -85,7 +86,7 @@ impl Group {
         cx.timers.clear(&mut self.join_timer, &self.id, &TimerKind::Join);
         self.initial_delay_end = None;
 
-        // A member that has rejoined has a parked request.
+        // The JoinGroup request of a member that has rejoined is parked: it waits for its response.
         let missing: Vec<Text> = self
             .members
             .iter()
@@ -151,7 +152,7 @@ impl Group {
             }
             self.stored.mark(&id);
             self.set_synced(&id, false);
-            self.touch(&id, None, cx);
+            self.restart_session_timer(&id, None, cx);
         }
     }
 
@@ -205,7 +206,7 @@ impl Group {
         let Some(member) = self.members.get(id) else { return };
         if member.parked.is_some() && !member.is_new {
             // The member is connected but cannot send heartbeats while its request is parked.
-            self.touch(id, None, cx);
+            self.restart_session_timer(id, None, cx);
             return;
         }
         self.remove(id, cx);

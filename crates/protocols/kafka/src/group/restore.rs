@@ -37,6 +37,8 @@ impl Group {
         let mut group = None;
         let mut members = Vec::new();
         for (row, value) in rows {
+            // Record every row as stored. `store_membership` later compares the stored rows with
+            // the group's state, and so deletes those that are not restored below.
             self.stored.set_stored(row.clone(), Some(&value));
             match row {
                 RowId::Group => group = GroupRow::decode(value),
@@ -52,11 +54,15 @@ impl Group {
             return;
         }
 
-        // Rows store an optional field as a list. Only a classic group has an empty `assigned`.
-        let is_share = group.assigned.first().is_some_and(|assigned| assigned.is_share);
-        // Ignore the members if the group's other rows show another type: a share group has no
-        // committed offsets. A server version that stores no members can have changed the type.
-        let has_other_type = if is_share { !self.offsets.is_empty() } else { self.is_share() };
+        // `assigned` has one entry for a consumer group or share group, and none for a classic one.
+        let assigned_row = group.assigned.first();
+        let was_share = assigned_row.is_some_and(|assigned| assigned.is_share);
+
+        // An older server version does not update these rows. If the group has changed its type
+        // under such a version, they are outdated. Committed offsets show that a former share group
+        // has done so, because a share group has none.
+        let has_committed_offsets = !self.offsets.is_empty();
+        let has_other_type = if was_share { has_committed_offsets } else { self.is_share() };
         if has_other_type {
             return;
         }
@@ -64,8 +70,8 @@ impl Group {
         self.generation = group.generation;
         self.protocol_type = optional(&group.protocol_type);
         self.protocol = optional(&group.protocol);
-        if let Some(row) = group.assigned.first() {
-            let timeout = if is_share { timeouts.share } else { timeouts.consumer };
+        if let Some(row) = assigned_row {
+            let timeout = if was_share { timeouts.share } else { timeouts.consumer };
             self.assigned.get_or_insert_default().restore(&self.id, row, &members, timeout, cx);
         } else if let Some(state) = group.classic_state() {
             self.restore_classic(state, optional(&group.leader), &members, cx);
@@ -82,7 +88,7 @@ impl Group {
         for (id, row) in members {
             if let Some(member) = row.to_classic() {
                 self.insert(id, member);
-                self.touch(id, None, cx);
+                self.restart_session_timer(id, None, cx);
             }
         }
         if self.members.is_empty() {
@@ -146,15 +152,15 @@ impl AssignedGroup {
             }
             self.epoch = self.epoch.max(member.epoch);
             self.insert(id, member);
-            self.touch(group, id, session_timeout, cx);
+            self.restart_session_timer(group, id, session_timeout, cx);
         }
 
         // Keep the stored targets if the rows agree, and only update the memory estimate. Otherwise
         // start a new epoch, which assigns all partitions again.
         if self.epoch == row.epoch && self.has_complete_targets() {
-            self.measure();
+            self.update_memory_estimate();
         } else {
-            self.advance();
+            self.start_next_epoch();
         }
     }
 

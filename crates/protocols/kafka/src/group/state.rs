@@ -128,7 +128,8 @@ impl Group {
         self.member_bytes
     }
 
-    /// Schedules the next sweep. Returns `false` if the group is no longer needed.
+    /// Schedules the next periodic cleanup (sweep) of the group. Returns `false` instead if the
+    /// group has been without members and offsets for long enough to be removed.
     pub(super) fn schedule_sweep(&mut self, cx: &mut Context<'_>) -> bool {
         let vacant = self.state == GroupState::Empty
             && self.members.is_empty()
@@ -277,7 +278,7 @@ impl Group {
     /// Removes a member. Its parked request fails with `UNKNOWN_MEMBER_ID`, so that the client
     /// joins as a new member.
     pub(super) fn remove(&mut self, id: &Text, cx: &mut Context<'_>) {
-        if let Some(member) = self.take(id, ErrorCode::UnknownMemberId, cx) {
+        if let Some(member) = self.take_member(id, ErrorCode::UnknownMemberId, cx) {
             if let Some(instance) = &member.instance
                 && self.statics.get(instance) == Some(id)
             {
@@ -290,7 +291,7 @@ impl Group {
     }
 
     /// Removes and returns a member. The caller must update the leader and the static member map.
-    pub(super) fn take(
+    pub(super) fn take_member(
         &mut self,
         id: &Text,
         code: ErrorCode,
@@ -359,7 +360,12 @@ impl Group {
 
     /// Restarts a member's session timer, with `wait` instead of the session timeout if it is
     /// given.
-    pub(super) fn touch(&mut self, id: &Text, wait: Option<Duration>, cx: &mut Context<'_>) {
+    pub(super) fn restart_session_timer(
+        &mut self,
+        id: &Text,
+        wait: Option<Duration>,
+        cx: &mut Context<'_>,
+    ) {
         if let Some(member) = self.members.get_mut(id) {
             let at = cx.now.instant + wait.unwrap_or(member.session_timeout);
             cx.timers.set(&mut member.session, at, &self.id, &TimerKind::Session(id.clone()));
@@ -423,13 +429,11 @@ impl Group {
         }
     }
 
-    /// Handles the loss of the connection of a parked or pending member.
-    ///
-    /// The member remains until its session times out, and the group waits for it again. A member
-    /// that never received its ID cannot rejoin and is removed immediately. A pending member is
-    /// removed too, so that it does not delay the rebalance. The caller must then try to complete
-    /// the rebalance.
+    /// Handles the loss of a connection on which a member was joining or syncing. The caller must
+    /// then try to complete the rebalance.
     pub(super) fn disconnect(&mut self, id: &Text, conn: ConnId, cx: &mut Context<'_>) {
+        // A pending member has got an ID but has not joined with it. It must not delay the
+        // rebalance.
         if self.pending.get(id).is_some_and(|pending| pending.conn == conn) {
             self.drop_pending(id, cx);
             return;
@@ -444,13 +448,15 @@ impl Group {
             return;
         }
 
+        // The waiting (parked) request is dropped, and the member has until its session timeout to
+        // repeat it. One that has never received its ID cannot do that.
         match self.unpark(id, cx) {
             None => {}
             Some(ParkedRequest::Join(_)) if !can_rejoin => self.remove(id, cx),
-            Some(ParkedRequest::Join(_)) => self.touch(id, None, cx),
+            Some(ParkedRequest::Join(_)) => self.restart_session_timer(id, None, cx),
             Some(ParkedRequest::Sync(_)) => {
                 self.set_synced(id, false);
-                self.touch(id, None, cx);
+                self.restart_session_timer(id, None, cx);
             }
         }
     }

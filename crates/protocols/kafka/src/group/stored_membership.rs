@@ -86,8 +86,10 @@ fn digest(value: &[u8]) -> u64 {
 impl Group {
     /// Writes the rows that have changed, unless the group waits after a refused write.
     pub(super) fn store_membership(&mut self, cx: &mut Context<'_>) {
+        // Only a consumer group or share group has `assigned`, which lists its changed members
+        // itself. Move them to `stored.changed`, which has those of a classic group.
         if let Some(assigned) = &mut self.assigned {
-            assigned.changed.drain(..).for_each(|id| self.stored.mark(&id));
+            assigned.members_to_store.drain(..).for_each(|id| self.stored.mark(&id));
         }
         if self.stored.retry_timer.is_set() {
             return;
@@ -98,20 +100,29 @@ impl Group {
             generation: self.generation,
             assigned_epoch: self.assigned.as_ref().map(|assigned| assigned.epoch),
         });
-        let old_version = std::mem::replace(&mut self.stored.version, version);
+        let has_new_version = self.stored.version != version;
+        self.stored.version = version;
         // The members of a classic group determine its leader and its protocol type.
         let has_classic_changes = self.assigned.is_none() && !self.stored.changed.is_empty();
-        let mut may_affect_group_row = old_version != version || has_classic_changes;
 
-        for row in std::mem::take(&mut self.stored.changed).into_iter().map(RowId::Member) {
-            let value = self.membership_row(&row);
-            may_affect_group_row |= self.store_row(row, value, cx);
-        }
-        // The group's row comes last, because it exists only while a member has a row.
-        if may_affect_group_row {
+        let has_written_member = self.store_changed_members(cx);
+
+        // The group's own row comes last, because it exists only while a member has a row. It is
+        // encoded only if it can have changed.
+        if has_new_version || has_classic_changes || has_written_member {
             self.store_row(RowId::Group, self.group_row(), cx);
         }
         debug_assert!(self.has_current_rows(), "a change of group {} was not marked", self.id);
+    }
+
+    /// Writes the rows of the marked members that differ. Returns `true` if there were any.
+    fn store_changed_members(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut has_written_member = false;
+        for row in std::mem::take(&mut self.stored.changed).into_iter().map(RowId::Member) {
+            let value = self.membership_row(&row);
+            has_written_member |= self.store_row(row, value, cx);
+        }
+        has_written_member
     }
 
     fn group_row(&self) -> Option<Bytes> {

@@ -83,8 +83,9 @@ pub(super) struct Transaction {
     /// The previous producer, if it may still retry the request that has replaced it.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) state: TransactionState,
-    /// Records of the current epoch can belong to a transaction that has ended (version 1).
-    pub(super) reuses_epoch: bool,
+    /// A transaction has ended without raising the epoch (transaction version 1), so records of the
+    /// current epoch can belong to it.
+    pub(super) has_ended_in_epoch: bool,
     pub(super) timeout_ms: i32,
     /// The Unix times of the start of the transaction, and of the last change of state.
     pub(super) started_ms: i64,
@@ -100,7 +101,7 @@ pub(super) struct Transaction {
     /// The time at which the transaction times out, or the unused id expires.
     pub(super) deadline: Option<Instant>,
     /// The time under which it is in the set of timers. It is never later than `deadline`.
-    pub(super) armed: Option<Instant>,
+    pub(super) timer_at: Option<Instant>,
     /// The time of the last request that has found the id in memory.
     pub(super) used_at: Option<Instant>,
 }
@@ -149,11 +150,11 @@ pub fn fence_transaction_row(key: &[u8], value: &[u8]) -> Option<Bytes> {
 
     // The markers of a commit can still be missing, so the row keeps the epoch of its records.
     let is_commit = row.state == TransactionState::Ended { is_commit: true };
-    let decided = if row.reuses_epoch { Some(row.producer) } else { row.previous };
+    let decided = if row.has_ended_in_epoch { Some(row.producer) } else { row.previous };
     row.state = TransactionState::Ended { is_commit };
     row.previous = if is_commit { decided } else { None };
     row.producer.epoch = FENCED_EPOCH;
-    row.reuses_epoch = true;
+    row.has_ended_in_epoch = true;
     Some(row.encode())
 }
 
@@ -207,7 +208,7 @@ impl Transaction {
                 TransactionState::Ending { is_commit: false }
                 | TransactionState::Ended { is_commit: false } => 3,
             },
-            reuses_epoch: self.reuses_epoch,
+            reuses_epoch: self.has_ended_in_epoch,
             timeout_ms: self.timeout_ms,
             started_ms: self.started_ms,
             updated_ms: self.updated_ms,
@@ -245,7 +246,7 @@ impl Transaction {
             producer: ProducerEpoch::new(row.producer_id, row.epoch),
             previous: (previous.id >= 0).then_some(previous),
             state,
-            reuses_epoch: row.reuses_epoch,
+            has_ended_in_epoch: row.reuses_epoch,
             timeout_ms: row.timeout_ms,
             started_ms: row.started_ms,
             updated_ms: row.updated_ms,
@@ -289,11 +290,11 @@ mod tests {
 
     #[test]
     fn fence_completes_only_a_decided_commit() {
-        let row = |state, previous, reuses_epoch| Transaction {
+        let row = |state, previous, has_ended_in_epoch| Transaction {
             producer: ProducerEpoch::new(7, 3),
             state,
             previous,
-            reuses_epoch,
+            has_ended_in_epoch,
             ..Transaction::default()
         };
         let committed = TransactionState::Ended { is_commit: true };

@@ -88,6 +88,7 @@ impl GroupCoordinator {
         out: &mut Effects,
     ) -> Option<Bytes> {
         let version = waiter.version;
+        // Older versions do not have the error code PRODUCER_FENCED.
         let knows_fenced = waiter.version >= FIRST_WITH_FENCED;
 
         Some(match request {
@@ -102,7 +103,8 @@ impl GroupCoordinator {
                 let id = &request.transactional_id;
                 let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
                 // This only begins the transaction. The offsets follow with TxnOffsetCommit.
-                let begun = self.transactions.extend(id, producer, 0, now, |_, _| {});
+                let added_bytes = 0;
+                let begun = self.transactions.extend(id, producer, added_bytes, now, |_, _| {});
                 if let Ok(transaction) = begun {
                     out.rows.push(transaction.to_row(id));
                 }
@@ -231,7 +233,8 @@ impl GroupCoordinator {
     ) -> Result<(), ErrorCode> {
         let id = &request.transactional_id;
         let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
-        self.transactions.check_ongoing(id, producer, version >= FIRST_COMMIT_THAT_BEGINS)?;
+        let may_begin = version >= FIRST_COMMIT_THAT_BEGINS;
+        self.transactions.check_ongoing(id, producer, may_begin)?;
         if request.group_id.len() > GROUP_ID_BYTES_MAX {
             return Err(ErrorCode::InvalidGroupId);
         }
@@ -249,20 +252,7 @@ impl GroupCoordinator {
         }
 
         // Check the group's limits now, because the later commit of the offsets must not fail.
-        let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
-        let has_room = match self.groups.get(&request.group_id) {
-            Some(group) => offsets.iter().all(|(key, offset)| {
-                group.offsets.has_capacity(
-                    &key.topic,
-                    key.partition,
-                    offset.metadata.len(),
-                    self.memory_limit.saturating_sub(self.memory_bytes),
-                    max_offsets,
-                )
-            }),
-            None => self.memory_bytes + bytes <= self.memory_limit,
-        };
-        if !has_room {
+        if !self.has_room_for_offsets(&request.group_id, &offsets, bytes) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
 
@@ -277,6 +267,30 @@ impl GroupCoordinator {
             })?;
         out.rows.push(transaction.to_row(id));
         Ok(())
+    }
+
+    /// Returns `true` if the limits let a group store each of `offsets`. For a group that does not
+    /// exist yet, their total of `bytes` must fit into the coordinator's memory.
+    fn has_room_for_offsets(
+        &self,
+        group_id: &Text,
+        offsets: &[(OffsetKey, CommittedOffset)],
+        bytes: usize,
+    ) -> bool {
+        let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
+        let Some(group) = self.groups.get(group_id) else {
+            return self.memory_bytes + bytes <= self.memory_limit;
+        };
+        let available_bytes = self.memory_limit.saturating_sub(self.memory_bytes);
+        offsets.iter().all(|(key, offset)| {
+            group.offsets.has_capacity(
+                &key.topic,
+                key.partition,
+                offset.metadata.len(),
+                available_bytes,
+                max_offsets,
+            )
+        })
     }
 
     /// Completes a transaction. The rows of its offsets were stored with its decision.
@@ -419,6 +433,7 @@ impl Group {
     ) -> Result<(), ErrorCode> {
         let generation = request.generation_id;
         let instance = request.group_instance_id.as_ref();
+        // A producer that sends only the group ID names no member that could be checked.
         let names_member = generation >= 0 || !request.member_id.is_empty() || instance.is_some();
         if !names_member && !self.is_share() {
             return Ok(());
@@ -430,6 +445,7 @@ impl Group {
             });
             let checked =
                 assigned.check_commit(&request.member_id, generation, self.generation, partitions);
+            // TxnOffsetCommit reports an outdated member with the code of the classic protocol.
             return checked.map_err(|code| {
                 if code == ErrorCode::StaleMemberEpoch {
                     ErrorCode::IllegalGeneration

@@ -2,6 +2,10 @@
 //!
 //! With version 2 of KIP-890, a batch joins its transaction by itself and each transaction has an
 //! epoch of its own. With version 1, the producer registers its partitions first.
+//!
+//! The *decision* is whether a transaction commits or aborts. It is stored in the *row* of the
+//! transactional id, and written to each partition as a *marker*. `previous` is the producer ID and
+//! epoch from before the epoch was last raised, with which a client may repeat its request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -48,6 +52,17 @@ struct OpenPartition {
 
 fn latest_epoch(parts: &[OpenPartition]) -> i16 {
     parts.iter().map(|part| part.epoch).max().unwrap_or_default()
+}
+
+/// Returns `true` if the stored decision commits the records of `writer` that lack a marker.
+fn commits_records_of(transaction: &Transaction, writer: ProducerEpoch) -> bool {
+    // An id that was fenced after a loss of data can have begun another transaction after the
+    // stored decision. The records of that one are aborted.
+    let is_fenced = transaction.producer.epoch == FENCED_EPOCH;
+    if is_fenced && transaction.previous != Some(writer) {
+        return false;
+    }
+    transaction.state == TransactionState::Ended { is_commit: true }
 }
 
 /// Estimates the memory of a transactional id, without its partitions and offsets.
@@ -112,8 +127,8 @@ impl Transactions {
     /// Removes an id that has no open transaction, and its row.
     fn remove(&mut self, id: &Text, out: &mut Effects) {
         let Some(transaction) = self.by_id.remove(id) else { return };
-        if let Some(armed) = transaction.armed {
-            self.timers.remove(&(armed, id.clone()));
+        if let Some(timer_at) = transaction.timer_at {
+            self.timers.remove(&(timer_at, id.clone()));
         }
         self.bytes -= id_bytes(id);
         out.rows.push((row_key(id), None));
@@ -175,23 +190,19 @@ impl Transactions {
             return;
         }
 
-        // The row shows no ongoing transaction, but a batch can begin one without writing a row.
-        // Continue it if the records have the current epoch, and no transaction has ended in that.
+        // A batch can begin a transaction without writing a row, so the stored state can be too
+        // old. If the records have the current epoch, and no transaction has ended in that epoch,
+        // they belong to such a transaction, and it continues.
         let writer = ProducerEpoch::new(producer_id, latest_epoch(&open_partitions));
         let is_current = writer == transaction.producer;
-        if is_current && !transaction.reuses_epoch {
+        if is_current && !transaction.has_ended_in_epoch {
             transaction.state = TransactionState::Ongoing;
             transaction.started_ms = now.unix_ms;
             return;
         }
 
-        // Otherwise the transaction has ended, so write its missing markers. Commit only if the
-        // stored decision is about these records: a fenced id can have begun another transaction
-        // after its last commit, and that one is aborted.
-        let decision_covers_records =
-            transaction.producer.epoch != FENCED_EPOCH || transaction.previous == Some(writer);
-        let is_commit = decision_covers_records
-            && transaction.state == TransactionState::Ended { is_commit: true };
+        // Otherwise the transaction has ended, and only its markers are missing.
+        let is_commit = commits_records_of(transaction, writer);
         // As in `decide`, the markers have the next epoch if the producer's epoch was raised.
         let epoch = if is_current { writer.epoch } else { writer.epoch.saturating_add(1) };
         transaction.state = TransactionState::Ending { is_commit };
@@ -212,25 +223,24 @@ impl Transactions {
         let id = id.clone();
         let Some(transaction) = self.by_id.get_mut(&id) else { return };
 
-        let (since_ms, limit) = match transaction.state == TransactionState::Ongoing {
-            true => (
-                transaction.started_ms,
-                Duration::from_millis(transaction.timeout_ms.unsigned_abs().into()),
-            ),
-            false => (transaction.updated_ms, self.settings.duration(EXPIRATION)),
+        let (since_ms, limit) = if transaction.state == TransactionState::Ongoing {
+            let timeout = Duration::from_millis(transaction.timeout_ms.unsigned_abs().into());
+            (transaction.started_ms, timeout)
+        } else {
+            (transaction.updated_ms, self.settings.duration(EXPIRATION))
         };
         let elapsed =
             Duration::from_millis(now.unix_ms.saturating_sub(since_ms).max(0).unsigned_abs());
-        let at = now.instant + limit.saturating_sub(elapsed);
-        transaction.deadline = Some(at);
+        let deadline = now.instant + limit.saturating_sub(elapsed);
+        transaction.deadline = Some(deadline);
 
-        // `armed` is the time of the id's entry in `timers`. Replace the entry only if it would
-        // fire too late, because `on_timeout` postpones one that fires early.
-        if transaction.armed.is_none_or(|armed| armed > at) {
-            if let Some(armed) = transaction.armed.replace(at) {
-                self.timers.remove(&(armed, id.clone()));
+        // A timer that fires before the deadline can stay, because `on_timeout` sets it again.
+        let needs_earlier_timer = transaction.timer_at.is_none_or(|timer_at| timer_at > deadline);
+        if needs_earlier_timer {
+            if let Some(old_timer_at) = transaction.timer_at.replace(deadline) {
+                self.timers.remove(&(old_timer_at, id.clone()));
             }
-            self.timers.insert((at, id));
+            self.timers.insert((deadline, id));
         }
     }
 
@@ -244,8 +254,8 @@ impl Transactions {
             let Some(transaction) = self.by_id.get_mut(&id) else { continue };
 
             // If the deadline has moved into the future since the timer was set, set it again.
-            transaction.armed = transaction.deadline.filter(|at| *at > now.instant);
-            if let Some(postponed) = transaction.armed {
+            transaction.timer_at = transaction.deadline.filter(|at| *at > now.instant);
+            if let Some(postponed) = transaction.timer_at {
                 self.timers.insert((postponed, id));
                 continue;
             }
@@ -292,7 +302,7 @@ impl Transactions {
 
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         transaction.state = TransactionState::Empty;
-        transaction.reuses_epoch = false;
+        transaction.has_ended_in_epoch = false;
         transaction.timeout_ms = timeout_ms;
         transaction.updated_ms = now.unix_ms;
         out.rows.push(transaction.to_row(id));
@@ -301,42 +311,50 @@ impl Transactions {
         Ok(producer)
     }
 
-    /// Gives a known id its next producer epoch, which fences the current producer. If a
-    /// transaction is ongoing, this aborts it and fails with an error that makes the client retry.
-    /// `expected` is the producer ID and epoch that the client says it has, if it has sent them.
+    /// Executes InitProducerId for a known id: raises its epoch, which fences the current producer.
+    ///
+    /// `client_producer` is the producer ID and epoch that the client already has (KIP-360). It is
+    /// `None` for a newly started producer, which may always take over the id.
     fn replace_producer(
         &mut self,
         id: &Text,
-        expected: Option<ProducerEpoch>,
+        client_producer: Option<ProducerEpoch>,
         now: Now,
         out: &mut Effects,
     ) -> Result<(), ErrorCode> {
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::CoordinatorNotAvailable)?;
-        let is_outdated = expected.is_some_and(|producer| producer != transaction.producer);
-        let is_retry = expected.is_some() && expected == transaction.previous;
         let is_ongoing = transaction.state == TransactionState::Ongoing;
-        // The previous producer can retry only until the current one begins a transaction.
-        if is_outdated && (!is_retry || is_ongoing) {
+
+        // A client that has not learned of its raised epoch asks again with the previous one. That
+        // is accepted while no transaction is ongoing. Any other outdated client is fenced.
+        let is_retry = client_producer.is_some() && client_producer == transaction.previous;
+        let may_replace = match client_producer {
+            None => true,
+            Some(producer) if producer == transaction.producer => true,
+            Some(_) => is_retry && !is_ongoing,
+        };
+        if !may_replace {
             return Err(ErrorCode::ProducerFenced);
         }
 
-        // This error makes the client try again, until the markers are stored.
+        // An unfinished transaction must end first. Until its markers are stored, the error
+        // CONCURRENT_TRANSACTIONS makes the client ask again.
         if matches!(transaction.state, TransactionState::Ending { .. }) {
             return Err(ErrorCode::ConcurrentTransactions);
         }
         if is_ongoing {
-            let decision =
-                Decision { allows_retry: expected.is_some(), ..Decision::ABORT_AND_FENCE };
-            self.decide(id, decision, now, out);
+            let allows_retry = client_producer.is_some();
+            self.decide(id, Decision { allows_retry, ..Decision::ABORT_AND_FENCE }, now, out);
             return Err(ErrorCode::ConcurrentTransactions);
         }
 
-        // A retry gets the epoch that was already raised, unless a transaction has ended in it.
-        if !is_retry || transaction.reuses_epoch {
-            transaction.producer =
-                Self::next_producer(&mut self.random, Some(transaction.producer));
-            transaction.previous = expected;
+        // The first attempt has already raised the epoch. The retry gets that one if it is unused.
+        if is_retry && !transaction.has_ended_in_epoch {
+            return Ok(());
         }
+
+        transaction.producer = Self::next_producer(&mut self.random, Some(transaction.producer));
+        transaction.previous = client_producer;
         Ok(())
     }
 
@@ -417,7 +435,7 @@ impl Transactions {
     ) -> Result<&Transaction, ErrorCode> {
         let transaction = self.check_current_producer(id, producer)?;
         // After a crash, its records could not be told from those of the previous transaction.
-        let may_begin = may_begin && !transaction.reuses_epoch;
+        let may_begin = may_begin && !transaction.has_ended_in_epoch;
         match may_begin || transaction.state == TransactionState::Ongoing {
             true => Ok(transaction),
             false => Err(ErrorCode::InvalidTxnState),
@@ -433,20 +451,23 @@ impl Transactions {
         now: Now,
     ) -> Result<(), ErrorCode> {
         if self.open_at_startup.is_some() {
-            // The transactions that were open before the restart are not sorted out yet.
+            // The transactions from before the restart are not resumed yet. This code is one
+            // that makes a producer send the batch again.
             return Err(ErrorCode::NotEnoughReplicas);
         }
 
         let producer = ProducerEpoch::new(part.producer_id, part.epoch);
         let key = (text(part.stream), part.partition.cast_signed());
-        if self.check_ongoing(id, producer, may_join)?.partitions.contains(&key) {
+        let transaction = self.check_ongoing(id, producer, may_join)?;
+        if transaction.partitions.contains(&key) {
             return Ok(());
-        } else if !may_join {
+        }
+        if !may_join {
             return Err(ErrorCode::InvalidTxnState);
         }
 
-        // Raise the memory budget so that it cannot reject the batch, because the client would
-        // resend it after later ones. The size limit of one transaction still applies.
+        // If the batch were rejected for lack of memory, the client would resend it after later
+        // ones. So raise the budget until it fits. The size limit of one transaction still applies.
         let (topic, partition) = key;
         let bytes = ENTRY_BYTES + topic.len();
         self.available_bytes = self.available_bytes.max(bytes);
@@ -456,7 +477,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Executes EndTxn. The response follows the markers.
+    /// Executes EndTxn. With `Ok`, the caller sends no response: `waiter` gets it once the commit
+    /// or abort markers are stored.
     pub(super) fn end(
         &mut self,
         waiter: ReplyTo,
@@ -469,7 +491,8 @@ impl Transactions {
         let raises_epoch = waiter.version >= FIRST_WITH_NEW_EPOCH;
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
 
-        // A repeated request has the producer from before the decision.
+        // A client that has missed the response repeats its request. If the first attempt has
+        // raised the epoch, the repeated one still has the previous epoch.
         let producer_before_decision =
             if raises_epoch { transaction.previous } else { Some(transaction.producer) };
         let is_retry = producer_before_decision == Some(producer);
@@ -528,7 +551,8 @@ impl Transactions {
         }
     }
 
-    /// Decides a transaction. Its offsets are stored in the same write as the decision.
+    /// Starts to commit or abort a transaction: asks the broker to store the decision, together
+    /// with the offsets of a commit, and to write the markers. `complete` follows.
     fn decide(&mut self, id: &Text, decision: Decision, now: Now, out: &mut Effects) {
         let Some(transaction) = self.by_id.get_mut(id) else { return };
         let Decision { is_commit, raises_epoch, allows_retry, is_timeout } = decision;
@@ -540,7 +564,7 @@ impl Transactions {
                 Self::next_producer(&mut self.random, Some(transaction.producer));
         }
         transaction.state = TransactionState::Ending { is_commit };
-        transaction.reuses_epoch = !raises_epoch;
+        transaction.has_ended_in_epoch = !raises_epoch;
         transaction.updated_ms = now.unix_ms;
 
         let mut rows = vec![transaction.to_row(id)];
@@ -560,7 +584,8 @@ impl Transactions {
         });
     }
 
-    /// Completes a transaction whose markers are stored, and returns the offsets that it commits.
+    /// Completes a transaction whose markers are stored, and answers the requests that wait for
+    /// that. Returns the offsets that it commits.
     pub(super) fn complete(
         &mut self,
         producer_id: i64,
@@ -582,7 +607,7 @@ impl Transactions {
 
         let offsets = std::mem::take(&mut transaction.offsets);
         for key in offsets.keys() {
-            // The key stays unstable while another transaction has an offset for it.
+            // `unstable` counts the transactions that have a pending offset for each key.
             if let Some(count) = self.unstable.remove(key)
                 && count > 1
             {
@@ -618,6 +643,7 @@ impl TransactionalIds for Transactions {
         true
     }
 
+    /// Returns the topics and groups that the commit of this id's transaction would affect.
     fn uncommitted(&self, id: &Bytes) -> Uncommitted {
         let transaction = self.by_id.get(&text(id));
         // Report nothing unless the transaction is ongoing. A commit that is repeated after its

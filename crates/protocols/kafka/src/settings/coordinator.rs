@@ -192,10 +192,11 @@ fn check_combination(stored: &StoredSettings, kind: i8, name: &str) -> Result<()
             if kind == GROUP { stored.of_group(name, key) } else { stored.inherited(key) };
         value.parse::<i64>().ok()
     };
-    match LOWER_AND_HIGHER
+    let contradiction = LOWER_AND_HIGHER
         .into_iter()
-        .find(|(lower, higher)| effective_value(lower) > effective_value(higher))
-    {
+        .find(|(lower, higher)| effective_value(lower) > effective_value(higher));
+    match contradiction {
+        // The configs of a client id do not affect these pairs.
         Some((lower, higher)) if kind != CLIENT => {
             Err((ErrorCode::InvalidConfig, format!("{lower} must not exceed {higher}")))
         }

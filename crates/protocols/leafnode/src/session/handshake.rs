@@ -9,6 +9,9 @@
 //! INFO, LS+..., PING, PONG     ->
 //!                              <-     LS+..., PONG
 //! ```
+//!
+//! The leaf node is the side that has *dialed*. After the login, each side *opens* the link in its
+//! own broker, which replies with the interest to announce.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -104,6 +107,7 @@ impl LeafLinkSession {
         self.decompressed = Some(BytesMut::new());
     }
 
+    /// Handles the peer's INFO, whose meaning depends on the side and the stage of the link.
     pub(super) fn on_info(
         &mut self,
         now: Now,
@@ -115,18 +119,20 @@ impl LeafLinkSession {
         let peer_compresses = info.compression.starts_with("s2_");
 
         match self.stage {
-            // This is the hub, whose second INFO is already compressed.
+            // On the hub: the leaf node asks for compression, and gets a compressed second INFO.
             Stage::Connect if is_plain && peer_compresses => {
                 self.start_compression(out);
                 let info = self.info(COMPRESSION);
                 leaf::info(&mut self.sender.control, &info);
             }
             Stage::Info => self.on_hub_greeting(now, info, out)?,
+            // On the leaf node: the hub has accepted the CONNECT.
             Stage::Acceptance if info.connect_info => {
                 self.set_peer_rules(info.import.as_ref(), info.export.as_ref())?;
                 self.open_outgoing(out);
             }
-            // The hub has reloaded its configuration. A new link starts with exact interest.
+            // On the leaf node: the hub has reloaded its permissions. Close the link, so that the
+            // next one exchanges all interest under the new rules.
             Stage::Open if is_leaf_node && (info.import.is_some() || info.export.is_some()) => {
                 return Err(Close::Rejected("the hub has changed its permissions".to_owned()));
             }
@@ -167,6 +173,8 @@ impl LeafLinkSession {
         Ok(())
     }
 
+    /// Answers the hub's `info` with CONNECT and PING, and applies the negotiated settings to the
+    /// link.
     fn send_connect(&mut self, now: Now, info: &LeafInfo, out: &mut Outbox) {
         let Some(dialed) = &self.dialed else { return };
         let node = &self.peer.node;
@@ -192,8 +200,9 @@ impl LeafLinkSession {
         };
 
         self.details.is_isolated = options.isolate;
-        self.describe_peer(&info.server_name, &info.domain, &info.version, info.max_payload);
-        self.set_metered(connect.keepalive_ms, Duration::ZERO);
+        self.store_peer_details(&info.server_name, &info.domain, &info.version, info.max_payload);
+        let keepalive_grace = Duration::ZERO;
+        self.set_metered(connect.keepalive_ms, keepalive_grace);
 
         leaf::connect(&mut self.sender.control, &connect);
         self.sender.ping(now.instant, out);
@@ -234,7 +243,7 @@ impl LeafLinkSession {
     }
 
     /// Stores the peer's details. A peer without a `max_payload` gets the limit of this server.
-    fn describe_peer(&mut self, name: &str, domain: &str, version: &str, max_payload: u64) {
+    fn store_peer_details(&mut self, name: &str, domain: &str, version: &str, max_payload: u64) {
         let truncated = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].to_owned();
         let details = &mut self.details;
         details.name = truncated(name);
@@ -278,26 +287,20 @@ impl LeafLinkSession {
         }
 
         let name = if connect.name.is_empty() { &connect.server_id } else { &connect.name };
-        self.describe_peer(name, &connect.domain, &connect.version, connect.max_payload);
+        self.store_peer_details(name, &connect.domain, &connect.version, connect.max_payload);
         self.details.is_isolated = connect.isolate || self.links.settings().isolate;
         // The hub waits longer than the leaf node, so that only one of them pings.
         self.set_metered(connect.keepalive_ms, 2 * self.links.settings().ping_interval);
 
-        // Include the account in the link's keys, because a server has one link per account.
-        let key = |name: &str| {
-            let mut account = DefaultHasher::new();
-            connect.remote_account.hash(&mut account);
-            format!("{} {name} {:x}", name.len(), account.finish())
-        };
-        let name = &self.details.name;
-        let cluster = if connect.cluster.is_empty() { name } else { &connect.cluster };
         // Keep the request that opens the link until the login has succeeded.
-        self.open_request = Some(self.open_request(key(name), key(cluster)));
+        self.open_request = Some(self.open_request_for_leaf_node(&connect));
 
-        let client = Bytes::from(name.clone());
+        let client = Bytes::from(self.details.name.clone());
         let LeafConnect { allow_pub, deny_pub, user, pass, auth_token, nkey, jwt, sig, .. } =
             connect;
-        self.set_peer_rules(None, Some(&LeafPermissions { allow: allow_pub, deny: deny_pub }))?;
+        let exports = LeafPermissions { allow: allow_pub, deny: deny_pub };
+        self.set_peer_rules(None, Some(&exports))?;
+
         let text = ConnectText { user, pass, auth_token, nkey, jwt, sig, ..ConnectText::default() };
         let Some(credentials) = nats::leaf_link::credentials(&text, &self.peer, self.is_websocket)
         else {
@@ -309,6 +312,20 @@ impl LeafLinkSession {
             Request::Access(AccessRequest::Authenticate(Authenticate::new(credentials, client)));
         out.send_request(AUTHENTICATE, request);
         Ok(())
+    }
+
+    /// Returns the request that opens a link on the hub.
+    fn open_request_for_leaf_node(&self, connect: &LeafConnect) -> Box<LeafLinkRequest> {
+        let server = &self.details.name;
+        let cluster = if connect.cluster.is_empty() { server } else { &connect.cluster };
+
+        // The broker identifies a link by these two names. A server has one link per account, so
+        // both get a hash of the account.
+        let mut hasher = DefaultHasher::new();
+        connect.remote_account.hash(&mut hasher);
+        let account_hash = hasher.finish();
+        let with_account = |name: &str| format!("{} {name} {account_hash:x}", name.len());
+        self.open_request(with_account(server), with_account(cluster))
     }
 
     pub(super) fn on_authenticated(

@@ -1,4 +1,8 @@
 //! The subscriptions and messages of the other server.
+//!
+//! A link *imports* the subjects that its rules let this server receive, and *exports* those that
+//! they let it send. A `message` is in the form of the NATS protocol, and a `publish` is the
+//! request to the broker that is made from it.
 
 use std::collections::HashMap;
 
@@ -13,7 +17,7 @@ use jetstream::{
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Forwarded};
-use model::subject::Subject;
+use nats::leaf_link::to_publish;
 use nats_codec::Publish;
 use nats_codec::leaf::LeafInterest;
 
@@ -36,6 +40,7 @@ impl PendingAck {
 }
 
 impl LeafLinkSession {
+    /// Handles LS+: subscribes in the broker for the peer, if the link exports the subject.
     pub(super) fn on_subscribe(
         &mut self,
         interest: &LeafInterest,
@@ -47,12 +52,12 @@ impl LeafLinkSession {
             return Ok(());
         };
 
-        let is_marker = interest.subject.starts_with(LOOP_PREFIX.as_bytes());
-        let everywhere = filter.clone().with_scope(WildcardScope::All);
+        let is_loop_marker = interest.subject.starts_with(LOOP_PREFIX.as_bytes());
+        let widest_filter = filter.clone().with_scope(WildcardScope::All);
         let is_exported = !is_local_only(&interest.subject)
-            && self.exports().all(|rules| rules.allows_some(&everywhere));
+            && self.exports().all(|rules| rules.allows_some(&widest_filter));
         // The markers that detect loops cross a link regardless of its rules.
-        if !is_marker && !is_exported {
+        if !is_loop_marker && !is_exported {
             return Ok(());
         }
 
@@ -102,53 +107,64 @@ impl LeafLinkSession {
         }
 
         let node = self.peer.node.clone();
-        let convert = |publish: &Publish| {
-            nats::leaf_link::to_publish(publish, &self.private, &node.limits, now)
-        };
-        let Some(mut publish) = convert(&message) else {
+        let Some(mut publish) = to_publish(&message, &self.private, &node.limits, now) else {
             self.count_dropped("its subject is not valid");
             return;
         };
-        let is_imported = |subject: &Subject| self.imports().all(|rules| rules.allows(subject));
-        if is_local_only(&message.subject)
-            || !matches!(&publish.to, Address::Subject(_, subject) if is_imported(subject))
-        {
-            self.reject(format_args!("a message: its subject is not imported"));
+        if let Err(reason) = self.authorize_message(now, &message.subject, &mut publish) {
+            self.reject(format_args!("{reason}"));
             return;
         }
 
-        // Apply the peer's user JWT, which can permit responses and forbid JetStream requests.
-        if let Some(limits) = &mut self.user_limits {
-            if !JetStream::handles_subject(&message.subject, &node) {
-                publish.is_response = limits.take_response(now, &message.subject);
-            } else if let Address::Subject(_, subject) = &publish.to
-                && limits.forbids_leaf_request(now, &message.subject, subject)
-            {
-                self.reject(format_args!("a JetStream request: permission denied"));
-                return;
-            }
-        }
-
-        // The checks above apply to the subject as it was sent. An alias now gets its local name.
+        // The checks above apply to the subject as it was sent. That can be an alias of a reply
+        // address, or of a store's subject in this server's JetStream domain. In that case,
+        // continue with the subject that it stands for.
         let alias = self.announcements.import_alias(&message.subject);
         if let Some(subject) = alias.or_else(|| jetstream::domain_alias(&message.subject, &node)) {
             message.subject = subject;
-            let Some(renamed) = convert(&message) else {
+            let Some(renamed) = to_publish(&message, &self.private, &node.limits, now) else {
                 self.count_dropped("its subject is not valid");
                 return;
             };
             publish = broker_api::Publish { is_response: publish.is_response, ..renamed };
-        } else if JetStream::handles_subject(&message.subject, &node) {
-            // An answer to a consumer that this link has not announced is an ordinary message.
-            let answers_other_consumer =
-                self.announcements.answers_own_consumer(&message.subject) == Some(false);
-            if !answers_other_consumer {
-                self.with_jetstream(now, out, |api, cx| api.on_request(cx, &message));
-                return;
-            }
+        } else if self.is_for_own_jetstream(&message.subject) {
+            self.with_jetstream(now, out, |api, cx| api.on_request(cx, &message));
+            return;
         }
 
         self.publish_forwarded(now, publish, message, groups, out);
+    }
+
+    /// Checks a message against the link's imports and the peer's user JWT, and marks `publish` if
+    /// the JWT permits it as a response. The error says what is rejected, and why.
+    #[inline]
+    fn authorize_message(
+        &mut self,
+        now: Now,
+        sent_subject: &[u8],
+        publish: &mut broker_api::Publish,
+    ) -> Result<(), &'static str> {
+        const NOT_IMPORTED: &str = "a message: its subject is not imported";
+        let Address::Subject(_, subject) = &publish.to else { return Err(NOT_IMPORTED) };
+        if is_local_only(sent_subject) || !self.imports().all(|rules| rules.allows(subject)) {
+            return Err(NOT_IMPORTED);
+        }
+
+        let Some(jwt_limits) = &mut self.user_limits else { return Ok(()) };
+        if !JetStream::handles_subject(sent_subject, &self.peer.node) {
+            publish.is_response = jwt_limits.take_response(now, sent_subject);
+        } else if jwt_limits.forbids_leaf_request(now, sent_subject, subject) {
+            return Err("a JetStream request: permission denied");
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if this server's JetStream API must handle a message. An answer to a consumer
+    /// that this link has not announced is an ordinary message instead.
+    #[inline]
+    fn is_for_own_jetstream(&self, subject: &[u8]) -> bool {
+        JetStream::handles_subject(subject, &self.peer.node)
+            && self.announcements.answers_own_consumer(subject) != Some(false)
     }
 
     /// Checks the size of an imported message, records the link as its origin, and publishes it.
@@ -182,7 +198,8 @@ impl LeafLinkSession {
         self.publish(now, publish, message, out);
     }
 
-    /// Publishes a message whose headers and reply subject a capturing stream acts on.
+    /// Publishes a message. If a stream stores it, the stream applies its JetStream headers and
+    /// sends an acknowledgement to its reply subject.
     fn publish(
         &mut self,
         now: Now,

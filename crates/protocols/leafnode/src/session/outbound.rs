@@ -68,6 +68,8 @@ impl LeafLinkSession {
     /// Sends each message once, with the queue groups that it was chosen for.
     pub(super) fn deliver(&mut self, now: Now, deliveries: &[Delivery], out: &mut Outbox) {
         self.last_activity_ms = now.unix_ms;
+        // A stream's publish acknowledgement can be waiting for a subscriber's reply to the same
+        // message. These deliveries can include that reply.
         self.held_acks.on_deliveries(deliveries, !self.acks.is_empty());
 
         for copies in deliveries.chunk_by(|first, next| Arc::ptr_eq(&first.message, &next.message))

@@ -81,6 +81,7 @@ impl LeafLinkSession {
             return true;
         }
 
+        // On the site, the response reaches the sync service through that service's own exchange.
         if let Some(id) = id_after(RESPONSE_PREFIX, &message.subject)
             && self.is_uplink()
             && let Ok(subject) = Subject::from_tokens([SYNC_RESPONSE, &id.to_string()])

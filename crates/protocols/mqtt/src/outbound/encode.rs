@@ -78,7 +78,7 @@ fn send(
     };
 
     let payload = message.record.value.as_ref();
-    let bare = || PublishParts {
+    let without_properties = || PublishParts {
         dup: transmission.dup,
         qos: transmission.qos,
         retain: options.retain,
@@ -91,8 +91,8 @@ fn send(
             || options.stream_offset.is_some()
             || !message.record.has_only_payload());
     match has_properties {
-        true => send_with_properties(message, options, &bare(), aliases, writer, cx),
-        false => writer.publish(&bare(), payload, cx),
+        true => send_with_properties(message, options, &without_properties(), aliases, writer, cx),
+        false => writer.publish(&without_properties(), payload, cx),
     }
 }
 

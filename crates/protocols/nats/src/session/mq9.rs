@@ -75,7 +75,8 @@ pub(super) struct Mq9Calls {
     requests: usize,
     request_bytes: usize,
     barriers: usize,
-    subscriptions: BTreeMap<u32, MailboxSubscription>,
+    /// The poll state of each mailbox subscription, by its number in the session's subscriptions.
+    mailboxes: BTreeMap<u32, MailboxSubscription>,
     /// The subscriptions that wait for a PONG.
     paused: Vec<u32>,
     unconfirmed_bytes: usize,
@@ -96,7 +97,7 @@ impl Mq9Calls {
 
     /// Returns the approximate memory use in bytes. The service accounts for the calls' contents.
     pub(super) fn memory(&self) -> usize {
-        size_of::<Self>() + (self.calls.len() + self.subscriptions.len()) * 2 * SUBJECT_BYTES_MAX
+        size_of::<Self>() + (self.calls.len() + self.mailboxes.len()) * 2 * SUBJECT_BYTES_MAX
     }
 
     fn submit(&mut self, call: Call, operation: Bytes, record: Record, out: &mut Outbox) {
@@ -128,7 +129,7 @@ impl Mq9Calls {
     }
 
     fn poll(&mut self, number: u32, out: &mut Outbox) {
-        let Some(MailboxSubscription { rest, queue, position }) = self.subscriptions.get(&number)
+        let Some(MailboxSubscription { rest, queue, position }) = self.mailboxes.get(&number)
         else {
             return;
         };
@@ -151,6 +152,19 @@ impl Mq9Calls {
         self.paused.push(number);
     }
 
+    /// Repeats a poll that has failed because the service has not started again after a failover.
+    /// Returns `false` for any other error, and if no retry is left.
+    fn retry_poll(&mut self, number: u32, error: &RequestError, out: &mut Outbox) -> bool {
+        let is_retryable =
+            matches!(error, RequestError::UnknownOutcome | RequestError::StorageUnavailable);
+        if !is_retryable || self.poll_retries == 0 {
+            return false;
+        }
+        self.poll_retries -= 1;
+        self.poll(number, out);
+        true
+    }
+
     /// Lets the subscriptions continue after a failover.
     pub(super) fn on_interrupted(&mut self) {
         self.poll_retries = POLL_RETRIES_MAX;
@@ -166,7 +180,7 @@ impl Mq9Calls {
 
     /// Forgets a subscription that has ended, and ends its poll.
     pub(super) fn on_unsubscribed(&mut self, number: u32, out: &mut Outbox) {
-        let Some(subscription) = self.subscriptions.remove(&number) else { return };
+        let Some(subscription) = self.mailboxes.remove(&number) else { return };
         self.paused.retain(|paused| *paused != number);
         let operation = [&b"end-poll "[..], &subscription.rest[..]].concat().into();
         let call = Call::Request { reply: None, bytes: 0, is_barrier: false };
@@ -198,7 +212,8 @@ impl NatsSession {
         self.mq9.get_or_insert_default().submit(call, operation, record, out);
     }
 
-    /// Starts a mailbox subscription. The broker does not know it.
+    /// Starts a mailbox subscription with its first poll of the mq9 service. No subscription is
+    /// created in the broker.
     pub(super) fn subscribe_mailbox(
         &mut self,
         op: &nats_codec::Subscribe,
@@ -206,7 +221,7 @@ impl NatsSession {
         out: &mut Outbox,
     ) {
         let state = self.mq9.get_or_insert_default();
-        let count = state.subscriptions.len() + 1;
+        let count = state.mailboxes.len() + 1;
         if exceeds("mailbox subscriptions per connection", count, SUBSCRIPTIONS_MAX) {
             encode::err(out.buffer(), "maximum subscriptions exceeded");
             return;
@@ -224,7 +239,7 @@ impl NatsSession {
         if let Some(ids) = self.subscriptions.add(&op.sid, filter, is_grouped, Exchanges::One) {
             let queue = op.queue.as_deref().map(Bytes::copy_from_slice);
             state
-                .subscriptions
+                .mailboxes
                 .insert(ids.first(), MailboxSubscription { rest, queue, position: None });
             state.poll(ids.first(), out);
         }
@@ -259,7 +274,8 @@ impl NatsSession {
                 };
                 self.respond(now, Response { to, payload, ..Response::default() }, out);
             }
-            // The service has not seen the message, and there is no other way to tell the client.
+            // A barrier is a message without a reply subject, which only the next PONG confirms.
+            // The service has not seen it, and closing is the only way to tell the client.
             (Call::Request { is_barrier: true, .. }, Err(error)) => {
                 return Err(Close::Rejected(format!(
                     "cannot accept a message for a mailbox: {error}"
@@ -278,29 +294,28 @@ impl NatsSession {
     /// and the payload. After an error it has no key, and its value is the reason.
     fn on_polled(&mut self, number: u32, result: Result<Record, RequestError>, out: &mut Outbox) {
         let Some(state) = self.mq9.as_deref_mut() else { return };
-        let is_retryable =
-            matches!(result, Err(RequestError::UnknownOutcome | RequestError::StorageUnavailable));
-        if is_retryable && state.poll_retries > 0 {
-            state.poll_retries -= 1;
-            state.poll(number, out);
-            return;
+        if let Err(error) = &result {
+            let is_repeated = state.retry_poll(number, error, out);
+            if is_repeated {
+                return;
+            }
         }
 
         // The entry is missing if the client has unsubscribed during the poll. It is put back only
         // if the subscription continues.
-        let Some(mut polled) = state.subscriptions.remove(&number) else { return };
+        let Some(mut mailbox) = state.mailboxes.remove(&number) else { return };
         let record = match Self::poll_response(result) {
             Ok(record) => record,
             Err(reason) => {
                 let was_subscribed = self.subscriptions.remove(number).is_some();
                 if was_subscribed {
-                    subscription_error(&polled.rest, &reason, out);
+                    subscription_error(&mailbox.rest, &reason, out);
                 }
                 return;
             }
         };
 
-        for Header { name, value } in record.headers {
+        for Header { name: subject, value } in record.headers {
             let Some(subscription) = self.subscriptions.get_mut(number) else { break };
             let has_reached_max = subscription.count();
             let payload = value.unwrap_or_default();
@@ -308,8 +323,8 @@ impl NatsSession {
             if !admit_single(subscription.sid().len(), payload.len(), out) {
                 return;
             }
-            encode::message(out.buffer(), &name, subscription.sid(), None, b"", &payload);
-            state.unconfirmed_bytes += name.len() + payload.len();
+            encode::message(out.buffer(), &subject, subscription.sid(), None, b"", &payload);
+            state.unconfirmed_bytes += subject.len() + payload.len();
             if has_reached_max {
                 self.subscriptions.remove(number);
             }
@@ -317,8 +332,8 @@ impl NatsSession {
 
         let is_subscribed = self.subscriptions.get_mut(number).is_some();
         if is_subscribed {
-            polled.position = record.key;
-            state.subscriptions.insert(number, polled);
+            mailbox.position = record.key;
+            state.mailboxes.insert(number, mailbox);
             state.poll_or_pause(number, out);
         }
     }

@@ -17,7 +17,8 @@ impl NatsSession {
         }
 
         // As in nats-server, a request must not give its responder the right to acknowledge.
-        if self.user_limits.is_some()
+        let has_user_jwt = self.user_limits.is_some();
+        if has_user_jwt
             && let Some(reply) = &op.reply
             && reply.starts_with(b"$JS.ACK.")
         {
@@ -84,9 +85,10 @@ impl NatsSession {
     #[inline(always)]
     fn publish_to_broker(&mut self, now: Now, op: Publish, out: &mut Outbox) {
         let mut subject = self.subjects.read(&op.subject);
-        // As in nats-server, `*` and `>` are ordinary tokens unless the publisher is pedantic.
-        let unescaped_wildcards = subject.is_none() && !self.options.pedantic;
-        if unescaped_wildcards {
+        // `read` rejects the tokens `*` and `>`. As in nats-server, these are ordinary
+        // tokens unless the publisher is pedantic, so escape them and try again.
+        let needs_escaping = subject.is_none() && !self.options.pedantic;
+        if needs_escaping {
             subject = render::nats::parse(&publish::escape_wildcards(&op.subject)).ok();
         }
         let Some(subject) = subject else {
@@ -103,7 +105,8 @@ impl NatsSession {
         let reply = op.reply.as_ref().and_then(|name| publish::reply_address(name, &self.private));
         let limits = &self.peer.node.limits;
         let mut record = publish::record(op.headers.as_ref(), op.payload, reply, limits, now);
-        if unescaped_wildcards {
+        if needs_escaping {
+            // Record that the publisher's own spelling had no escapes.
             record.properties_mut().unescaped_wildcards = true;
         }
         if let Some(properties) = &mut record.properties {

@@ -48,8 +48,8 @@ impl NatsSession {
         true
     }
 
-    /// Starts the trace of a message that asks for one (NATS ADR-41). Returns `true` if the message
-    /// is only traced.
+    /// Starts the trace of a message that asks for one (NATS ADR-41). `block` has its headers.
+    /// Returns `true` if the message is only to be traced, and must not be published.
     fn trace(&mut self, now: Now, op: &Publish, block: &Bytes, out: &mut Outbox) -> bool {
         let destination = header(block, b"Nats-Trace-Dest:").filter(|to| *to != TRACE_DISABLED);
         let Some(destination) = destination else { return false };

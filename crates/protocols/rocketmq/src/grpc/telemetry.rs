@@ -87,7 +87,7 @@ pub(super) async fn serve(caller: &Caller, call: &mut Call) -> Result<()> {
             command = call.next::<TelemetryCommand>() => match command {
                 Ok(Some(command)) => {
                     let Some(settings) = command.settings else { continue };
-                    match complete(caller, settings).await {
+                    match register_and_complete(caller, settings).await {
                         Ok(settings) => TelemetryCommand {
                             status: status(OK),
                             settings: Some(settings),
@@ -140,8 +140,9 @@ fn details(caller: &Caller, subscriptions: &[SubscriptionEntry]) -> ClientDetail
     }
 }
 
-/// Adds the server's part to the settings of a client.
-async fn complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
+/// Registers a client as a producer of its topics or a member of its group, and returns its
+/// settings with the server's limits and retry policy added.
+async fn register_and_complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
     let client = &caller.client;
     settings.metric = Some(Metric { on: false });
 

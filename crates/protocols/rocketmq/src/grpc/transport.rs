@@ -133,7 +133,8 @@ impl Call {
         grpc::put_frame(&mut self.output, message);
     }
 
-    /// Sends the queued responses as the peer's window allows. Returns `None` if the call was cancelled.
+    /// Sends the response headers if necessary, and then the queued responses as the peer's window
+    /// allows. Returns the stream for the trailers, or `None` if the call was cancelled.
     pub(super) async fn flush(&mut self) -> Option<&mut SendStream<Bytes>> {
         // Only the trailers, which `finish` sends, end the stream.
         let end_of_stream = false;
@@ -145,6 +146,7 @@ impl Call {
         let response = self.response.as_mut()?;
 
         let output = std::mem::take(&mut self.output);
+        // Only a large response counts against the connection's limit of unread output.
         let is_small = output.len() <= SMALL_RESPONSE_BYTES;
         let mut rest = if is_small { output.freeze() } else { self.client.track_output(output) };
         let _charge = self.client.charge(rest.len());

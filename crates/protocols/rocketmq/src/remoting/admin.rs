@@ -221,7 +221,9 @@ pub(super) async fn put_topic(client: &Client, request: &Command) -> Result<Comm
     topic::put(client, request.text("topic"), queues, settings).await.map(|()| success())
 }
 
-/// Returns the options of a request that have no effect and differ from their defaults.
+/// Returns the text to store for the options that have no effect here, but that tools read back. It
+/// has the request's options that differ from their defaults, and the topic's stored attributes
+/// with the request's changes.
 async fn stored_topic_options(
     client: &Client,
     request: &Command,
@@ -312,6 +314,8 @@ struct Delays {
     next: Vec<u64>,
 }
 
+/// Creates or changes a consumer group. Options without an effect here are only stored as text, so
+/// that tools can read them back.
 pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Command> {
     stored_options::check_size(request.body.len(), OPTIONS_BYTES_MAX)?;
     let config: GroupConfig = request.json()?;
@@ -323,7 +327,7 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
 
-    let mut fields = config.others;
+    let mut unused_options = config.others;
     let mut retry_delays_ms = None;
     if let Some(policy) = policy
         && let Some(Delays { next: mut delays }) = policy.customized_retry_policy
@@ -332,7 +336,7 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
         // remains as a retry delay.
         let skipped_count = delays.len().saturating_sub(1).min(2);
         retry_delays_ms = Some(delays.split_off(skipped_count));
-        fields.insert(SKIPPED_DELAYS.to_owned(), json!(delays));
+        unused_options.insert(SKIPPED_DELAYS.to_owned(), json!(delays));
     }
 
     let old_state = visible(group_state(client, &config.group_name).await)?.flatten();
@@ -340,7 +344,7 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
     let attributes = config.attributes.unwrap_or_default();
     let changes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let stored = stored_options::encode(fields, &old_options, &changes)?;
+    let stored = stored_options::encode(unused_options, &old_options, &changes)?;
 
     let spec = RocketMqGroupSpec {
         fifo: config.consume_message_orderly,

@@ -1,4 +1,7 @@
 //! The requests of consumers. They divide the queues among themselves and pull from them.
+//!
+//! A *reset* is an operator's change of a group's offsets, of which the next pull tells the
+//! consumer. A [`Charge`] counts memory toward the connection until it is dropped.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -408,11 +411,11 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     // An operator can reset the group's offset. Listen for the next reset before checking for an
     // earlier one, so that none is missed between the two.
     let next_reset = caller.resets.notified();
-    let reset =
+    let reset_offset =
         take_reset(caller, GroupQueue { client: &**client, group, topic: &topic, queue }).await?;
     // Commit the offset that the pull carries, unless a reset has made it outdated.
     if flags & COMMITS != 0
-        && reset.is_none()
+        && reset_offset.is_none()
         && let Some(offset) = request.optional("commitOffset")
     {
         commit_occasionally(caller, group, topic.clone(), queue, offset);
@@ -426,16 +429,10 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     };
 
     let requested = request.required::<i64>("queueOffset")?;
-    if let Some(position) = reset
-        && u64::try_from(requested) != Ok(position)
-    {
-        return Ok(respond(PULL_OFFSET_MOVED, position));
+    if let Some(corrected) = corrected_offset(requested, reset_offset, first, end) {
+        return Ok(respond(PULL_OFFSET_MOVED, corrected));
     }
-    let offset = requested.max(0).cast_unsigned();
-    if requested < 0 || !(first..=end).contains(&offset) {
-        let nearest = offset.clamp(first, end.max(first));
-        return Ok(respond(PULL_OFFSET_MOVED, nearest));
-    }
+    let offset = requested.cast_unsigned();
 
     let wait = suspend_time(request, flags);
     // Messages that exist need time to be read, even if the pull does not wait for new ones.
@@ -450,8 +447,10 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     };
 
     if found.is_empty() {
-        let has_more = offset < next || next < end;
-        return Ok(respond(if has_more { PULL_RETRY_IMMEDIATELY } else { PULL_NOT_FOUND }, next));
+        let has_skipped = offset < next;
+        let has_unread = next < end;
+        let code = if has_skipped || has_unread { PULL_RETRY_IMMEDIATELY } else { PULL_NOT_FOUND };
+        return Ok(respond(code, next));
     }
     // Have the client repeat the pull if the output is full. One message can end thousands of
     // waiting pulls, and each response has its own copy of it.
@@ -463,6 +462,28 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     convert::put_messages(&mut body, client, &topic, &found);
     deliveries::count(client, group, &topic, found.len());
     Ok(Command { body: client.track_output(body), ..respond(SUCCESS, next) })
+}
+
+/// Returns the offset at which a consumer must continue instead of the requested one: that of a
+/// reset, or else the nearest one from `first` to `end`. Returns `None` if the request is valid.
+#[inline]
+fn corrected_offset(
+    requested: i64,
+    reset_offset: Option<u64>,
+    first: u64,
+    end: u64,
+) -> Option<u64> {
+    let Ok(requested) = u64::try_from(requested) else {
+        return Some(reset_offset.unwrap_or(first));
+    };
+    if reset_offset.is_some_and(|reset_offset| reset_offset != requested) {
+        return reset_offset;
+    }
+    if (first..=end).contains(&requested) {
+        return None;
+    }
+    // The bounds are looked up separately, so `first` can have passed `end`.
+    Some(requested.clamp(first, end.max(first)))
 }
 
 /// Commits the offset that a pull carries, at most every few seconds. The client also commits it at
@@ -562,26 +583,30 @@ pub(super) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     let group = request.text("group");
     pull::authorize(client, group).await?;
 
+    // The client returns the "physical offset" of the delivery, in which this server has encoded
+    // the queue, the offset, and whether the message came from the retry topic.
     let MessagePosition { is_retried, queue, offset } =
         convert::position_of(request.required("offset")?);
     let retry_topic = [RETRY_PREFIX, group].concat();
-    let from_name = if is_retried { retry_topic.as_str() } else { request.text("originTopic") };
-    let from = topic::open(client, from_name, None).await?;
-    let mut message = pull::get(client, &from, queue, offset).await?.message;
+    let source_name = if is_retried { retry_topic.as_str() } else { request.text("originTopic") };
+    let source_topic = topic::open(client, source_name, None).await?;
+    let mut message = pull::get(client, &source_topic, queue, offset).await?.message;
 
     let retries = message.system.retries;
     // A negative level asks for no retry, and level 0 leaves the delay to the server.
     let level = request.required::<i32>("delayLevel")?;
     message.system.retries = retries.saturating_add(1);
     if level < 0 || retries >= request.optional("maxReconsumeTimes").unwrap_or(producer::RETRIES) {
-        return produce::dead_letter(client, group, &from.name, message).await.map(|()| success());
+        return produce::dead_letter(client, group, &source_topic.name, message)
+            .await
+            .map(|()| success());
     }
 
     let level =
         if level == 0 { retries.saturating_add(FIRST_RETRY_LEVEL) } else { level.cast_unsigned() };
     convert::delay_by_level(&mut message.system, client.now().unix_ms, level);
     if !is_retried {
-        message.system.original_topic = Some(from.name.clone());
+        message.system.original_topic = Some(source_topic.name.clone());
     }
 
     let retry_topic = topic::open(client, &retry_topic, Some(1)).await?;

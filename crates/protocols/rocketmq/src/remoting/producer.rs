@@ -1,4 +1,7 @@
 //! The requests of producers.
+//!
+//! A *physical offset* is the number by which a client refers to a message. This server encodes
+//! the queue and the offset in it, or uses the id of the message's transaction.
 
 use std::sync::Arc;
 
@@ -73,27 +76,26 @@ fn messages(
 /// Stores a batch of normal messages, or one retried, transactional or delayed message.
 pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
     let client = &caller.client;
+    // The later versions of the request abbreviate each field name to one letter.
     let field = |long: &'static str, short: &'static str| {
         if request.code == SEND_MESSAGE { long } else { short }
     };
     let name = request.text(field("topic", "b"));
     let topic = topic::open(client, name, topic::automatic(client, name, QUEUES_MIN)).await?;
     let queue = topic.queue(request.required::<i64>(field("queueId", "e"))?.max(0))?;
-    let (mut messages, check_after_ms) = messages(client, request, field)?;
+    let (messages, check_after_ms) = messages(client, request, field)?;
     let _charge = client.charge(messages.iter().map(prost::Message::encoded_len).sum());
 
-    let respond = |offset: u64, physical: &[u64]| {
-        let ids: Vec<_> =
-            physical.iter().map(|physical| offset_id(store_host(client), *physical)).collect();
-        success().with("msgId", ids.join(",")).with("queueId", queue).with("queueOffset", offset)
-    };
+    // A consumer sends a message that it has failed to process to the retry topic of its group.
+    if let Some(group) = name.strip_prefix(RETRY_PREFIX) {
+        let message = only_message(messages)?;
+        let retries_max = request.optional(field("maxReconsumeTimes", "l")).unwrap_or(RETRIES);
+        Box::pin(retry(client, group, &topic, message, retries_max)).await?;
+        return Ok(send_response(client, queue, 0, &[NO_POSITION]));
+    }
 
-    let retry_group = name.strip_prefix(RETRY_PREFIX);
-    // If the message is a request, route its reply to this connection. That does not apply to a
-    // retried message, because another client was its original sender.
-    if retry_group.is_none()
-        && let [message] = &messages[..]
-    {
+    // If the message is a request, route its reply to this connection.
+    if let [message] = &messages[..] {
         expect_reply(caller, &topic, message).await?;
     }
 
@@ -101,44 +103,64 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
     let is_deferred = |message: &Message| {
         message.system.producer_group.is_some() || produce::delay_ms(client, message) > 0
     };
-    if retry_group.is_none() && !messages.is_empty() && !messages.iter().any(is_deferred) {
+    if !messages.is_empty() && !messages.iter().any(is_deferred) {
         let offsets = produce::send_to_queue(client, &topic, queue, messages).await?;
         let physical: Vec<_> =
             offsets.iter().map(|offset| physical_offset(&topic, queue, *offset)).collect();
-        return Ok(respond(offsets.first().copied().unwrap_or_default(), &physical));
+        let first_offset = offsets.first().copied().unwrap_or_default();
+        return Ok(send_response(client, queue, first_offset, &physical));
     }
 
-    if messages.len() != 1 {
-        let message = "a batch cannot be empty, or have delayed, transactional or retried messages";
-        return Err(Error::invalid(Argument::Message, message));
-    }
-    let message = messages.remove(0);
+    let message = only_message(messages)?;
+    send_deferred(caller, &topic, queue, message, check_after_ms).await
+}
 
-    if let Some(group) = retry_group {
-        let retries_max = request.optional(field("maxReconsumeTimes", "l")).unwrap_or(RETRIES);
-        Box::pin(retry(client, group, &topic, message, retries_max)).await?;
-        return Ok(respond(0, &[NO_POSITION]));
-    }
-
+/// Stores a transactional or delayed message, which has no offset in its queue yet.
+#[inline]
+async fn send_deferred(
+    caller: &Arc<Caller>,
+    topic: &Topic,
+    queue: u32,
+    message: Message,
+    check_after_ms: Option<i64>,
+) -> Result<Command> {
+    let client = &caller.client;
     // Only a transactional message has a producer group.
-    if let Some(group) = message.system.producer_group.clone() {
-        let owner = Box::pin(register(caller, &group, None)).await?;
-        let message_id = message.id.clone();
-        let id = Box::pin(transaction::begin(
-            client,
-            &topic,
-            Some(queue),
-            owner,
-            check_after_ms,
-            message,
-        ))
-        .await?;
-        // The client sends this physical offset back to end the transaction.
-        return Ok(respond(0, &[id]).with("transactionId", message_id));
-    }
+    let Some(group) = message.system.producer_group.clone() else {
+        Box::pin(produce::send_delayed(client, topic, queue, message)).await?;
+        return Ok(send_response(client, queue, 0, &[NO_POSITION]));
+    };
 
-    Box::pin(produce::send_delayed(client, &topic, queue, message)).await?;
-    Ok(respond(0, &[NO_POSITION]))
+    let owner = Box::pin(register(caller, &group, None)).await?;
+    let message_id = message.id.clone();
+    let id =
+        Box::pin(transaction::begin(client, topic, Some(queue), owner, check_after_ms, message))
+            .await?;
+    // The client sends this physical offset back to end the transaction.
+    Ok(send_response(client, queue, 0, &[id]).with("transactionId", message_id))
+}
+
+/// Returns the response to a send. The id of each message consists of the server's address and its
+/// physical offset.
+#[inline]
+fn send_response(
+    client: &Client,
+    queue: u32,
+    first_offset: u64,
+    physical_offsets: &[u64],
+) -> Command {
+    let ids: Vec<_> =
+        physical_offsets.iter().map(|physical| offset_id(store_host(client), *physical)).collect();
+    success().with("msgId", ids.join(",")).with("queueId", queue).with("queueOffset", first_offset)
+}
+
+/// Returns the message of a request that must have exactly one.
+fn only_message(mut messages: Vec<Message>) -> Result<Message> {
+    if messages.len() != 1 {
+        let reason = "a batch cannot be empty, or have delayed, transactional or retried messages";
+        return Err(Error::invalid(Argument::Message, reason));
+    }
+    Ok(messages.remove(0))
 }
 
 /// Registers this connection as the receiver of the reply, if the message asks for one.

@@ -16,8 +16,9 @@ pub(super) fn parse(stored: &str) -> Map<String, Value> {
     serde_json::from_str(stored).unwrap_or_default()
 }
 
-/// Returns the text of `fields` and of the attributes of `old` after changes. As in Apache RocketMQ,
-/// `+NAME` sets an attribute and `-NAME` removes it.
+/// Returns the text to store: a JSON object with `fields` and with the attributes, which are those
+/// of the stored text `old` with `changes` applied. As in Apache RocketMQ, `+NAME` sets an
+/// attribute and `-NAME` removes it.
 pub(super) fn encode(
     mut fields: Map<String, Value>,
     old: &str,
@@ -27,6 +28,7 @@ pub(super) fn encode(
         parse(old).get(ATTRIBUTES).and_then(Value::as_object).cloned().unwrap_or_default();
     for &(name, value) in changes {
         let name = name.trim_start_matches('+');
+        // Stored attributes have no effect, so refuse one that would promise to keep messages.
         let promises_retention =
             RETENTION_ATTRIBUTES.iter().any(|&(known, neutral)| known == name && neutral != value);
         if promises_retention {

@@ -141,10 +141,11 @@ impl EventStream {
 
     /// Waits for a change. Returns its events, and whether they end the stream.
     async fn next(&mut self) -> (Vec<Result<RawJson>>, bool) {
-        let partial = tokio::select! {
+        // Wait for an event, or for a change of the state, which brings no output.
+        let partial_output = tokio::select! {
             biased;
             event = self.events.next() => match event {
-                Some(TaskEvent::Partial(partial)) => Some(partial),
+                Some(TaskEvent::Partial(partial_output)) => Some(partial_output),
                 Some(TaskEvent::InputRequired(_)) => return self.on_question(),
                 Some(TaskEvent::Finished(_)) | None => return (self.last_events(), true),
             },
@@ -156,12 +157,13 @@ impl EventStream {
         let view = View { version, task: &task };
         let mut events = Vec::new();
         // The end of the task and its questions are reported above, when their events arrive.
-        if !task.state.is_settled() && self.shown != (task.state, task.turn) {
+        let is_new_to_client = self.shown != (task.state, task.turn);
+        if !task.state.is_settled() && is_new_to_client {
             self.shown = (task.state, task.turn);
             events.push(Ok(view.status_event()));
         }
-        if let Some(partial) = partial {
-            events.push(Ok(view.partial_event(&partial, self.has_sent_partial)));
+        if let Some(partial_output) = partial_output {
+            events.push(Ok(view.partial_event(&partial_output, self.has_sent_partial)));
             self.has_sent_partial = true;
         }
         (events, false)

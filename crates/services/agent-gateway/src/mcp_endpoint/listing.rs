@@ -62,7 +62,8 @@ fn parse_cursor(cursor: &str) -> Result<Position, ErrorData> {
     position.ok_or_else(|| ErrorData::invalid_params("the cursor is invalid", None))
 }
 
-/// Returns the definitions that follow a cursor, and the cursor of the next page.
+/// Returns the definitions that follow a cursor, and the cursor of the next page. A cursor is the
+/// size and the name of the last listed tool. The first page also has the built-in tools.
 pub(super) fn page(
     handler: &Handler,
     cursor: Option<&str>,
@@ -75,12 +76,16 @@ pub(super) fn page(
         .collect();
     sizes.sort_unstable();
 
-    let mut bytes = 0;
-    let fits = |(_, size): &&(Position, usize)| {
-        bytes += size;
-        bytes <= PAGE_BYTES_MAX
-    };
-    let (chosen, rest) = sizes.split_at(sizes.iter().take_while(fits).count());
+    let mut page_bytes = 0;
+    let mut page_length = 0;
+    for (_, size) in &sizes {
+        page_bytes += *size;
+        if page_bytes > PAGE_BYTES_MAX {
+            break;
+        }
+        page_length += 1;
+    }
+    let (chosen, rest) = sizes.split_at(page_length);
     let next_cursor = match chosen.last() {
         Some(((size, name), _)) if !rest.is_empty() => Some(format!("{size}:{name}")),
         Some(_) | None => None,

@@ -59,6 +59,8 @@ impl ToolResult {
         // Remove null fields. SDKs write them for absent ones, but do not all accept them.
         result.content.iter_mut().for_each(|block| block.retain(|_, value| !value.is_null()));
         let content = RawJson::of(&result.content);
+        // Parse the content as typed blocks only to validate it. Refuse serde_json's reserved key
+        // first, with which a small text could overflow the stack.
         model::json_memory::check_keys(content.get().as_bytes()).ok()?;
         let blocks: Vec<ContentBlock> = content.parse()?;
         if blocks.is_empty() && result.structured_content.is_none() {

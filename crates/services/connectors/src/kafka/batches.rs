@@ -154,7 +154,9 @@ impl Cursor {
         runs.into_iter().map(Run::into_batch).collect()
     }
 
-    /// Calls `each` with the batch, the decoded form and the tail of each record of [`Self::read`].
+    /// Calls `each` for every committed record from the cursor on, until `budget` bytes are used
+    /// up. It gets the record's batch, the decoded record, and its encoded key, value and headers
+    /// (the tail).
     fn visit(
         &mut self,
         mut bytes: Bytes,
@@ -165,7 +167,7 @@ impl Cursor {
         aborted.sort_by_key(|transaction| transaction.first_offset);
         let mut aborted = aborted.into_iter().peekable();
         // The producers that are between the start of an aborted transaction and its marker.
-        let mut aborting = HashSet::new();
+        let mut aborted_producers = HashSet::new();
 
         while *budget > 0
             && let Some((header, batch)) = next_batch(&mut bytes)?
@@ -175,17 +177,18 @@ impl Cursor {
             while let Some(begun) =
                 aborted.next_if(|next| next.first_offset <= last_offset.cast_signed())
             {
-                aborting.insert(begun.producer_id);
+                aborted_producers.insert(begun.producer_id);
             }
             if header.is_control() {
-                aborting.remove(&header.producer_id);
+                aborted_producers.remove(&header.producer_id);
             }
             if last_offset < self.offset {
                 continue;
             }
 
             self.epoch = Some(header.leader_epoch).filter(|epoch| *epoch >= 0);
-            let is_aborted = header.is_transactional() && aborting.contains(&header.producer_id);
+            let is_aborted =
+                header.is_transactional() && aborted_producers.contains(&header.producer_id);
             let must_decode = has_records(&header) && !is_aborted;
             let tails =
                 if must_decode { batch::tails_within(&batch, DECODE_LIMITS)? } else { Vec::new() };
@@ -200,13 +203,13 @@ impl Cursor {
     fn visit_records(
         &mut self,
         header: &BatchHeader,
-        tails: Vec<EncodedRecord>,
+        records: Vec<EncodedRecord>,
         budget: &mut usize,
         mut each: impl FnMut(RecordView, Bytes),
     ) -> Result<(), BatchError> {
         let last_offset = header.last();
         let mut skipped_bytes = 0;
-        for EncodedRecord { offset, timestamp_ms, tail } in tails {
+        for EncodedRecord { offset, timestamp_ms, tail } in records {
             let size = RECORD_BYTES + tail.len();
             if offset < self.offset {
                 skipped_bytes += size;
@@ -220,6 +223,7 @@ impl Cursor {
             let record = batch::record(offset, timestamp_ms, tail.clone())?;
             *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
             self.offset = offset + 1;
+            // The source compares this record when it connects again, to notice a restored log.
             self.last = Some((offset, fingerprint(&record)));
             if !header.is_control() {
                 each(record, tail);

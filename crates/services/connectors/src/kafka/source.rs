@@ -165,10 +165,17 @@ pub(super) fn check_code(
     topic: &str,
     code: i16,
 ) -> Result<(), TaskError> {
+    if code == ErrorCode::None.number() {
+        Ok(())
+    } else {
+        Err(topic_error(connection, topic, code))
+    }
+}
+
+/// Describes an error code of a topic or partition.
+fn topic_error(connection: &Connection<'_>, topic: &str, code: i16) -> TaskError {
     let is = |known: ErrorCode| known.number() == code;
-    let cause = if is(ErrorCode::None) {
-        return Ok(());
-    } else if is(ErrorCode::UnknownTopicOrPartition) || is(ErrorCode::UnknownTopicId) {
+    let cause = if is(ErrorCode::UnknownTopicOrPartition) || is(ErrorCode::UnknownTopicId) {
         "does not exist"
     } else if is(ErrorCode::TopicAuthorizationFailed) {
         "is not accessible for this user"
@@ -177,7 +184,7 @@ pub(super) fn check_code(
     } else {
         "is not available"
     };
-    Err(connection.failed(format_args!("topic {topic} {cause} (error code {code})")))
+    connection.failed(format_args!("topic {topic} {cause} (error code {code})"))
 }
 
 /// A broker, with the partitions of the topic that it leads.
@@ -255,8 +262,9 @@ impl Leader<'_> {
         offset.ok_or_else(|| self.connection.failed("its response lacks an offset"))
     }
 
-    /// Returns `true` if a partition has another history than `cursor`. It notes the last record,
-    /// if the cursor has none.
+    /// Returns `true` if the partition no longer has the log that `cursor` has read: it now ends
+    /// earlier, or has another record at the last read offset. If that record is found, its
+    /// fingerprint is stored in the cursor for the next check.
     async fn has_diverged(&mut self, index: usize, cursor: &mut Cursor) -> Result<bool, TaskError> {
         let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(false) };
         // Fetch the last record that was read again, to compare it with its fingerprint.
@@ -272,8 +280,9 @@ impl Leader<'_> {
             if self.fetch_batch(index, cursor.offset).await?.error_code == OUT_OF_RANGE {
                 return Ok(true);
             }
-            // In the second case, the attempt fails as it does during any change of the leader.
-            check_code(&self.connection, self.topic, ErrorCode::LeaderNotAvailable.number())?;
+            // The offset exists, so the leader is new. Fail as during any change of the leader.
+            let code = ErrorCode::LeaderNotAvailable.number();
+            return Err(topic_error(&self.connection, self.topic, code));
         }
 
         let found = record_at(result.records.unwrap_or_default().into_bytes(), offset);
@@ -374,20 +383,28 @@ impl<'a> KafkaSource<'a> {
         source.cursors = stored.as_ref().map(SourcePosition::cursors).unwrap_or_default();
         source.connect_leaders().await?;
         if stored.is_none() {
-            let timestamp = if start == Start::New { LATEST } else { EARLIEST };
-            for leader in &mut source.leaders {
-                for index in leader.partitions.clone() {
-                    source.cursors[index].offset = leader.offset(index, timestamp).await?;
-                }
-            }
+            source.seek_all(start).await?;
         }
 
         source.check_history().await?;
         local.save(&source.bookmark()).await?;
+        // A source that seems new may only have lost its bookmark. Starting at the end has then
+        // skipped records, so report a possible gap.
         if stored.is_none() && start == Start::New && source.monitor.can_have_lost_bookmark() {
             source.monitor.count_lost_bookmark();
         }
         Ok(source)
+    }
+
+    /// Moves the cursors of a new source to the beginning or the end of their partitions.
+    async fn seek_all(&mut self, start: Start) -> Result<(), TaskError> {
+        let timestamp = if start == Start::New { LATEST } else { EARLIEST };
+        for leader in &mut self.leaders {
+            for index in leader.partitions.clone() {
+                self.cursors[index].offset = leader.offset(index, timestamp).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Connects a source whose records keep their offsets. A partition without a cursor begins at its
@@ -440,8 +457,9 @@ impl<'a> KafkaSource<'a> {
         Ok(())
     }
 
-    /// Connects to the leaders in the metadata. An added partition, and each partition of a topic that was
-    /// created again, begins at offset 0, so that records that are already removed are counted.
+    /// Connects to the leaders in the metadata, and gives each partition a cursor. An added
+    /// partition, and each partition of a topic that was created again, begins at offset 0, so that
+    /// records that are already removed are counted.
     async fn connect_leaders(&mut self) -> Result<(), TaskError> {
         let TopicMetadata { id, leaders } = &self.metadata;
         let mut partitions = BTreeMap::<_, Vec<_>>::new();
@@ -453,9 +471,9 @@ impl<'a> KafkaSource<'a> {
         for (address, partitions) in partitions {
             let connection = Connection::open(self.remote, address, &self.client_id).await?;
             // A broker without topic ids reports zero, so the topic must be fetched by name.
-            let highest = if *id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
+            let version_max = if *id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
             self.leaders.push(Leader {
-                fetch_version: connection.version(ApiKey::Fetch, highest)?,
+                fetch_version: connection.version(ApiKey::Fetch, version_max)?,
                 connection,
                 topic: self.name,
                 topic_id: *id,
@@ -464,8 +482,9 @@ impl<'a> KafkaSource<'a> {
             });
         }
 
-        let is_recreated =
-            self.topic_id.is_some_and(|known| known != *id && ![known, *id].contains(&Uuid::ZERO));
+        let known_id = self.topic_id.unwrap_or(Uuid::ZERO);
+        let has_both_ids = known_id != Uuid::ZERO && *id != Uuid::ZERO;
+        let is_recreated = has_both_ids && known_id != *id;
         if is_recreated {
             self.report_restart(&format!("topic {}", self.name))?;
             self.cursors.clear();
@@ -552,7 +571,8 @@ impl<'a> KafkaSource<'a> {
         Ok(batch)
     }
 
-    /// Fetches from the first leader.
+    /// Fetches from the first leader, and advances the cursors of its partitions. Returns the
+    /// results of `decode`, each with its partition. [`Self::poll`] rotates the leaders.
     async fn fetch<T>(
         &mut self,
         wait: Duration,
@@ -579,7 +599,7 @@ impl<'a> KafkaSource<'a> {
                 return Err(leader.connection.failed("its response has an unknown partition"));
             };
 
-            let offset = self.cursors[index].offset;
+            let offset_before = self.cursors[index].offset;
             let has_diverged = result.diverging_epoch.end_offset >= 0;
             if result.error_code == OUT_OF_RANGE || has_diverged {
                 *end = None;
@@ -595,11 +615,19 @@ impl<'a> KafkaSource<'a> {
                 };
                 batch.extend(records.into_iter().map(|record| (index, record)));
             }
-            if self.cursors[index].offset != offset {
+            if self.cursors[index].offset != offset_before {
                 first_advanced.get_or_insert(index);
             }
         }
 
+        self.record_progress(first_advanced);
+        Ok(batch)
+    }
+
+    /// Notes the first partition whose cursor a fetch has moved. It comes last in the next fetch,
+    /// so that the partitions take turns. A fetch without one counts as idle.
+    #[inline]
+    fn record_progress(&mut self, first_advanced: Option<usize>) {
         match first_advanced {
             Some(index) => {
                 self.idle_fetches = 0;
@@ -607,7 +635,6 @@ impl<'a> KafkaSource<'a> {
             }
             None => self.idle_fetches = self.idle_fetches.saturating_add(1),
         }
-        Ok(batch)
     }
 
     /// Moves a cursor that the first leader has rejected to the start of its partition.

@@ -139,25 +139,28 @@ impl Mapper {
         write: impl FnOnce(Row<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let payload = input.record.value.as_deref().unwrap_or_default();
+        // `paths` has the JSON paths that the columns read. Without any, the payload is not
+        // decoded.
         let json = match &self.schema {
             Some(schema) if !self.paths.is_empty() => schema.to_json(payload)?,
             Some(_) | None => Cow::Borrowed(payload),
         };
 
-        let mut parts = vec![None; self.columns.len()];
+        let mut json_by_column = vec![None; self.columns.len()];
         if !self.paths.is_empty() {
-            let found = self.paths.find(&json, &mut parts);
+            let found = self.paths.find(&json, &mut json_by_column);
             found.map_err(|error| format!("failed to read the payload as JSON: {error}"))?;
         }
         // Implied columns come from `"*"`. A payload that fills no column suggests a wrong path.
-        if parts.iter().all(Option::is_none) && self.columns.iter().any(|column| column.is_implied)
+        if json_by_column.iter().all(Option::is_none)
+            && self.columns.iter().any(|column| column.is_implied)
         {
             return Err("no field has the name of a column; check the path of \"*\"".to_owned());
         }
 
-        let mut cells = Vec::with_capacity(parts.len());
-        for (column, part) in self.columns.iter().zip(parts) {
-            let cell = match column.source.get(input, part) {
+        let mut cells = Vec::with_capacity(json_by_column.len());
+        for (column, column_json) in self.columns.iter().zip(json_by_column) {
+            let cell = match column.source.get(input, column_json) {
                 Some(field) => {
                     field.convert(column.kind).map_err(|reason| column.refuse(reason))?
                 }
@@ -188,24 +191,26 @@ fn unusable_schema(reason: &str) -> TaskError {
 }
 
 impl SchemaOrigin {
-    /// Returns the schema that the streams require, if any. Fails if they name different subjects.
+    /// Returns the schema that the streams require, if any. Fails if they name different subjects
+    /// of the schema registry, or if the connector may not describe that subject.
     async fn find(&self) -> Result<Option<PayloadSchema>, TaskError> {
         let streams = find_streams(&self.system, &self.input).await?;
-        let (mut subjects, registry) = self.system.with_handle(|handle, conn| {
-            let subjects = streams.iter().filter_map(|stream| {
+        let (mut schema_subjects, registry) = self.system.with_handle(|handle, conn| {
+            let schema_subjects = streams.iter().filter_map(|stream| {
                 handle.stream(conn, &stream.name)?.retention.rules?.schema.clone()
             });
-            (BTreeSet::from_iter(subjects), handle.schemas())
+            (BTreeSet::from_iter(schema_subjects), handle.schemas())
         });
         let registry = registry.and_then(|registry| {
             let registry: Arc<dyn Any + Send + Sync> = registry;
             registry.downcast::<Registry>().ok()
         });
         let Some(registry) = registry else { return Ok(None) };
-        let Some(subject) = subjects.pop_first() else { return Ok(None) };
+        let Some(subject) = schema_subjects.pop_first() else { return Ok(None) };
 
         let permissions = self.client.with_handle(|handle, conn| handle.caller(conn).permissions);
-        if !subjects.is_empty() {
+        let has_other_subjects = !schema_subjects.is_empty();
+        if has_other_subjects {
             return Err(unusable_schema("the streams of `from` differ; choose one with `stream`"));
         } else if !schema_registry::allows(&permissions, Action::Describe, &subject) {
             return Err(unusable_schema(&format!("the connector may not describe {subject}")));

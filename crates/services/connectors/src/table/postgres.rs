@@ -3,6 +3,10 @@
 //! One transaction copies the rows of a batch and replaces the connector's row in the table
 //! `robustmq_positions`. That row has the number of commits, and is replaced only if the number is the
 //! expected one, so two writers can never both continue from one position.
+//!
+//! A transaction can hold several batches, and has two savepoints. `batch` is the start of the
+//! current batch, to which `undo` returns. `accepted` follows the last accepted rows, and a refused
+//! insert returns to it.
 
 use std::error::Error as _;
 use std::fmt::Write as _;
@@ -113,7 +117,8 @@ impl<'a> PostgresSink<'a> {
             is_in_transaction: false,
         };
 
-        let types = database.types().await?;
+        database.begin().await?;
+        let types = database.column_types().await?;
         database.upsert = upsert::statement(
             &format!("{schema}{name}"),
             database.versions.as_deref(),
@@ -184,9 +189,8 @@ impl Database<'_> {
         self.create_table(name, "key text PRIMARY KEY, version bigint[] NOT NULL").await
     }
 
-    /// Begins a transaction, and returns the types of the columns.
-    async fn types(&mut self) -> Result<Vec<Type>, TaskError> {
-        self.begin().await?;
+    /// Returns the current types of the columns. Call it in a transaction, which has the timeouts.
+    async fn column_types(&self) -> Result<Vec<Type>, TaskError> {
         // A statement that is only prepared needs no permission to read.
         let prepare = self.client.prepare(&self.select);
         let statement = self.run(&format!("open table {}", self.table), prepare).await?;
@@ -222,6 +226,16 @@ impl Database<'_> {
         self.run("begin a transaction", self.client.batch_execute(&begin)).await
     }
 
+    /// Sets both savepoints for a new batch, after the rows of earlier batches. Begins a
+    /// transaction if none is open.
+    async fn begin_batch(&mut self) -> Result<(), TaskError> {
+        if !self.is_in_transaction {
+            return self.begin().await;
+        }
+        let move_savepoints = "RELEASE batch; SAVEPOINT batch; SAVEPOINT accepted";
+        self.run("set a savepoint", self.client.batch_execute(move_savepoints)).await
+    }
+
     async fn copy(&self, lines: Bytes) -> Result<(), Error> {
         if let Some(statement) = &self.upsert {
             let rows = upsert::parameter(&lines);
@@ -252,20 +266,16 @@ impl Insert for Database<'_> {
 impl Sink for PostgresSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let Self { database, mapper, types, arrays, fillable, .. } = self;
-        // `undo` returns to the savepoint `batch`, and a refused insert to `accepted`. Both must
-        // follow the rows that the open transaction already has.
-        if database.is_in_transaction {
-            let next = "RELEASE batch; SAVEPOINT batch; SAVEPOINT accepted";
-            database.run("set a savepoint", database.client.batch_execute(next)).await?;
-        }
+        database.begin_batch().await?;
 
-        let mut has_changed = database.types().await? != *types;
+        // Rows are formatted for the columns that the table had when the connection was opened.
+        let mut have_columns_changed = database.column_types().await? != *types;
         if let Some(names) = fillable {
             let current =
                 fillable_columns(database.remote, &database.client, database.table).await?;
-            has_changed |= current != *names;
+            have_columns_changed |= current != *names;
         }
-        if has_changed {
+        if have_columns_changed {
             let operation = format!("copy rows into table {}", database.table);
             return Err(database_error(database.remote, &operation, TYPES_CHANGED));
         }

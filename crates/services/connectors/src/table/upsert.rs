@@ -24,9 +24,13 @@ pub(super) fn append_version(line: &mut String, Outgoing { input, place, .. }: &
     _ = write!(line, "\t{{{},{}}}\t{is_replayed}", input.record.timestamp_ms, input.offset);
 }
 
-/// Returns the statement for a quoted table, which takes the result of [`parameter`] and the table's name.
-/// It keeps only the last row of each key, because one statement cannot change a row twice. Returns `None`
-/// if `COPY` suffices.
+/// Returns the SQL that inserts a batch into the quoted `table`, or `None` if `COPY` suffices
+/// because there is neither a key nor a default to apply. With a key, it is an upsert of only the
+/// last row of each key, because one statement cannot change a row twice.
+///
+/// `$1` is the result of [`parameter`], in which each row is a JSON array (`cells`). `$2` is the
+/// name of the table. `versions` names a second table with the last written version of each key,
+/// which keeps a replayed dead letter from overwriting a newer row.
 pub(super) fn statement(
     table: &str,
     versions: Option<&str>,
@@ -35,51 +39,37 @@ pub(super) fn statement(
     key: &[String],
     fillable: Option<&Fillable>,
 ) -> Option<String> {
-    let mut has_defaults = false;
-    let mut names = Vec::new();
     let mut values = Vec::new();
-    let mut updates = Vec::new();
     let mut key_values = Vec::new();
     for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
-        let name = quote(&column.name);
-        let kind = format!("{}.{}", quote(kind.schema()), quote(kind.name()));
-        let default = match fillable {
-            Some(defaults) if column.is_implied => {
-                defaults.get(&column.name).and_then(Option::as_ref)
-            }
-            Some(_) | None => None,
-        };
-        has_defaults |= default.is_some();
-        let value = match default {
-            Some(default) => format!("COALESCE((cells->>{index})::{kind}, ({default})::{kind})"),
-            None => format!("(cells->>{index})::{kind}"),
-        };
-
+        let value = cell_expression(index, kind, default_of(column, fillable));
         if key.contains(&column.name) {
             key_values.push(value.clone());
         }
         values.push(value);
-        updates.push(format!("{name} = EXCLUDED.{name}"));
-        names.push(name);
     }
 
-    let names = names.join(", ");
+    let quoted_names = Vec::from_iter(columns.iter().map(|column| quote(&column.name)));
+    let names = quoted_names.join(", ");
     let values = values.join(", ");
     let rows = "jsonb_array_elements($1::jsonb) WITH ORDINALITY AS batch (cells, line)";
     // Only a sink with a key has a table of versions.
     let Some(versions) = versions else {
+        let has_defaults = columns.iter().any(|column| default_of(column, fillable).is_some());
         if !has_defaults {
             return None;
         }
         return Some(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {rows}"));
     };
 
-    let updates = updates.join(", ");
+    let updates = quoted_names.iter().map(|name| format!("{name} = EXCLUDED.{name}"));
+    let updates = Vec::from_iter(updates).join(", ");
     let distinct = key_values.join(", ");
     let key = Vec::from_iter(key.iter().map(|name| quote(name))).join(", ");
-    // `keyed` gives each row its key and the two cells of `append_version`. `latest` drops the
-    // replayed rows that are older than the stored version, and keeps one row of each key. `noted`
-    // stores the versions of these rows.
+    // 1. `keyed` gives each row its key and the two cells of `append_version`.
+    // 2. `latest` drops the replayed rows that are older than the stored version. Of each key, it
+    //    keeps the last row that is not replayed, or else the newest replayed one.
+    // 3. `noted` stores the versions of these rows.
     Some(format!(
         "WITH keyed AS (SELECT *, ROW($2::text, {distinct})::text AS key, \
            (cells->>(-2))::bigint[] AS version, (cells->>(-1))::bool AS replayed FROM {rows}), \
@@ -91,6 +81,21 @@ pub(super) fn statement(
          INSERT INTO {table} ({names}) SELECT {values} FROM latest \
          ON CONFLICT ({key}) DO UPDATE SET {updates}"
     ))
+}
+
+/// Returns the SQL of the default that replaces a null in a column. Only the columns that `"*"` has
+/// added (implied ones) use their default.
+fn default_of<'a>(column: &Column, fillable: Option<&'a Fillable>) -> Option<&'a str> {
+    if column.is_implied { fillable?.get(&column.name)?.as_deref() } else { None }
+}
+
+/// Returns the SQL that reads the cell at `index` of a row as a value of its column's type.
+fn cell_expression(index: usize, kind: &Type, default: Option<&str>) -> String {
+    let kind = format!("{}.{}", quote(kind.schema()), quote(kind.name()));
+    match default {
+        Some(default) => format!("COALESCE((cells->>{index})::{kind}, ({default})::{kind})"),
+        None => format!("(cells->>{index})::{kind}"),
+    }
 }
 
 /// Converts lines for `COPY` to a JSON array with an array of texts for each. Their escape sequences

@@ -172,7 +172,9 @@ impl<'a, R: Reader> Consumer<'a, R> {
         self.reader.pull(&self.name, &self.inbox, self.credit).await
     }
 
-    /// Adds an event to a batch, and returns the size of its record.
+    /// Handles one event of the consumer: adds a record and any receipt to `batch`, or notes that
+    /// the pull request has expired. A receipt serves to acknowledge a record or to answer a
+    /// heartbeat later. Returns the size of the added record, or 0 if there is none.
     fn on_event(
         &mut self,
         event: LocalEvent,
@@ -191,6 +193,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 }
                 self.state = state;
                 self.credit = self.credit.saturating_sub(1);
+                // A temporary consumer takes no acknowledgements.
                 if self.kind != ConsumerKind::Temporary {
                     batch.receipts.push(receipt);
                 }
@@ -203,6 +206,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 batch.records.push(record);
                 return Ok(bytes);
             }
+            // A heartbeat has the number of the last delivery, and so reveals a lost one too.
             Output::Heartbeat(Some(sequence), _) if sequence != self.state.sequence => {
                 return Err(CopyError::Interrupted);
             }

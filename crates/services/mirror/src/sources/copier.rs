@@ -5,6 +5,10 @@
 //!         ^                                            ^------------------ acknowledge it <-'
 //!         '---- after any error or gap
 //! ```
+//!
+//! The origin is the stream that is copied. A gap in the delivered offsets consists of records that
+//! the filters did not select, or that the origin has removed. Only the latter can be losses.
+//! A restored origin uses offsets again, in a new epoch.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -176,8 +180,9 @@ impl Copier {
         std::future::pending().await
     }
 
-    /// Notes the subjects of the origin's records until an error. Returns at once if the filters
-    /// select every record.
+    /// Reads along in the origin until an error, and notes in `state.seen` which offsets the
+    /// filters select. If records are removed before they are copied, that tells which were losses.
+    /// Returns at once if the filters select every record.
     async fn follow_origin(&self) -> Result<(), CopyError> {
         let Plan { tenant, source, target, .. } = &self.plan;
         let client = self.context.connect_privileged(tenant, SOURCES_SERVICE);
@@ -192,6 +197,8 @@ impl Copier {
 
         let position = Position::read(&client, target, source).await?.value;
         let is_same_origin = position.origin == format!("{:032x}", u128::from_be_bytes(id));
+        // Start after the copied records that the origin's history still shares, or else at its
+        // end.
         let from = if is_same_origin {
             position.copied.common_end(&details.contents.into())
         } else {
@@ -234,16 +241,14 @@ struct Delivery<T> {
     is_idle: bool,
 }
 
-/// The conditions under which a delivery has arrived.
-struct ReceiveState {
-    /// `true` if the consumer had a backlog before.
-    was_behind: bool,
-    /// `true` if the source selects only some records, and can count its losses.
-    is_filtered: bool,
-    /// `true` if [`Writer::watch`] has observed the origin during the wait.
-    is_watched: bool,
-    /// `true` if the request of a temporary consumer has expired without records.
-    seems_idle: bool,
+/// Whether the gaps of a delivery can be losses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GapRule {
+    Count,
+    /// They count if the delivery begins with the origin's oldest record, which shows that
+    /// retention has overtaken the consumer.
+    CountIfOvertaken,
+    Ignore,
 }
 
 /// The first records of a delivery, which one commit stores. There can be none.
@@ -274,31 +279,22 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let is_new = writer.stored.value.origin.is_empty();
         let may_have_lost_position = is_new && copier.context.bookmarks_lost_at_ms().is_some();
         Box::pin(writer.resume(&origin, may_have_lost_position)).await?;
-        // After a failed attempt, count the records that the origin has removed ahead of the
-        // position. The position does not reach them while attempts fail.
+        // Losses are normally counted when the position passes them, but it does not move while
+        // attempts fail. The upload of a site (`counts_removals`) therefore counts them in advance.
         let has_failed = lock(&copier.state.progress).error.is_some();
         if has_failed && copier.plan.counts_removals() {
             Box::pin(writer.count_ahead(&origin)).await?;
         }
 
-        // In a work queue, delete the former consumers first, because it rejects overlapping ones.
-        // In an interest stream, delete them afterward, because it drops records that have no
-        // consumer.
-        if origin.is_work_queue {
-            writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
-        }
-        let consumer =
-            Consumer::open(reader, &copier.plan, &writer.stored.value, &mut origin).await?;
-        if origin.needs_acks {
-            writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
-        }
-
+        let consumer = Self::replace_consumers(reader, &mut writer, &mut origin).await?;
         lock(&copier.state.progress).lag = consumer.state.backlog;
-        // Without a backlog, count removals and clear the last error now, because no delivery is
-        // due that would do so.
+        // Normally a delivery counts the losses and clears the last error. Without a backlog none
+        // is due, so do both now.
         if consumer.state.backlog == 0 {
             if is_new {
-                writer.gaps.exclude(0..writer.stored.value.initial_end.unwrap_or(0));
+                // Records from before the source existed are not losses.
+                let initial_end = writer.stored.value.initial_end.unwrap_or(0);
+                writer.gaps.exclude(0..initial_end);
             }
             if copier.plan.counts_removals() {
                 Box::pin(writer.count_last_removals(&origin)).await?;
@@ -328,25 +324,40 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         })
     }
 
+    /// Opens the consumer, and deletes those that earlier filters of this source have left.
+    async fn replace_consumers(
+        reader: &'a R,
+        writer: &mut Writer<'a>,
+        origin: &mut Origin,
+    ) -> Result<Consumer<'a, R>, CopyError> {
+        // A work queue rejects overlapping consumers, so the old ones go first.
+        if origin.is_work_queue {
+            writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
+        }
+        let consumer = Consumer::open(reader, writer.plan, &writer.stored.value, origin).await?;
+        // An interest stream drops records that have no consumer, so there the old ones go last.
+        if origin.needs_acks {
+            writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
+        }
+        Ok(consumer)
+    }
+
     /// Waits for the next delivery, and decides whether the offsets that it skips count as losses.
     /// Leaves the result in `self.delivery`.
     async fn receive(&mut self) -> Result<(), CopyError> {
         let was_behind = self.consumer.state.backlog > 0;
-        let is_filtered =
-            !self.origin.is_selected_whole && self.writer.can_count_gaps(&self.origin);
-        let can_watch = is_filtered && self.writer.plan.source.is_local();
-        let watch_pause = if can_watch { self.origin.watch_pause } else { None };
+        let watch_pause = self.watch_pause();
         let Batch { mut records, receipts, has_expired } = self.next_batch(watch_pause).await?;
+        // `has_expired` means that the pull request has timed out.
         if has_expired {
             self.writer.check_target().await?;
         }
 
-        let from = self.writer.stored.value.copied.next;
+        let first_uncopied = self.writer.stored.value.copied.next;
         let seems_idle =
             has_expired && records.is_empty() && self.consumer.kind == ConsumerKind::Temporary;
-        let state =
-            ReceiveState { was_behind, is_filtered, is_watched: watch_pause.is_some(), seems_idle };
-        let counts_gaps = self.assess_gaps(&records, state).await?;
+        let rule = self.gap_rule(records.len(), was_behind);
+        let counts_gaps = self.assess_gaps(&records, rule, seems_idle).await?;
 
         // Confirm that nothing is pending, because a request also expires while the origin cannot
         // read its records.
@@ -357,7 +368,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
         // Drop the records that are already copied. They come again if their acknowledgement was
         // lost.
-        let repeated = records.iter().take_while(|record| record.offset < from).count();
+        let repeated = records.iter().take_while(|record| record.offset < first_uncopied).count();
         records.drain(..repeated);
         let chunk_records_max = usize::MAX;
         self.delivery =
@@ -365,44 +376,71 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         Ok(())
     }
 
+    /// Returns the pause between the polls with which [`Writer::watch`] tells other subjects from
+    /// losses. It watches only a filtered local origin whose size limit can remove unread records.
+    fn watch_pause(&self) -> Option<Duration> {
+        let can_watch = !self.origin.is_selected_whole
+            && self.writer.can_count_gaps(&self.origin)
+            && self.writer.plan.source.is_local();
+        if can_watch { self.origin.watch_pause } else { None }
+    }
+
+    /// Returns the rule for the delivery that has just arrived. `was_behind` is `true` if the
+    /// consumer had a backlog before it.
+    fn gap_rule(&self, record_count: usize, was_behind: bool) -> GapRule {
+        if !self.writer.can_count_gaps(&self.origin) {
+            return GapRule::Ignore;
+        }
+        // There are no other subjects, or the watch has noted their offsets.
+        if self.origin.is_selected_whole || self.watch_pause().is_some() {
+            return GapRule::Count;
+        }
+        if was_behind || self.consumer.state.backlog > 0 {
+            return GapRule::Count;
+        }
+
+        // Assume that a consumer that keeps up has skipped only other subjects, unless a burst of
+        // records can have exceeded the origin's size limit.
+        let has_size_limit = self.origin.watch_pause.is_some();
+        if has_size_limit && record_count > 1 { GapRule::CountIfOvertaken } else { GapRule::Ignore }
+    }
+
     /// Returns `true` if the offsets that `records` skip can be losses. Updates the state of the
     /// origin as far as storing the records needs it.
     async fn assess_gaps(
         &mut self,
         records: &[OriginRecord],
-        state: ReceiveState,
+        rule: GapRule,
+        seems_idle: bool,
     ) -> Result<bool, CopyError> {
-        let ReceiveState { was_behind, is_filtered, is_watched, seems_idle } = state;
+        let first_uncopied = self.writer.stored.value.copied.next;
+        let end = records.last().map_or(first_uncopied, |last| last.offset.saturating_add(1));
+        let has_gap = end.saturating_sub(first_uncopied) > records.len() as u64;
+        let can_have_losses = has_gap && rule != GapRule::Ignore;
 
-        // A gap in the offsets consists of records that the filters did not select, or that the
-        // origin has removed. Only the latter are losses. Unless `Writer::watch` observes the
-        // origin, assume that a filtered consumer that keeps up has lost none.
-        let keeps_up = !was_behind && self.consumer.state.backlog == 0;
-        let mut counts_gaps = self.writer.can_count_gaps(&self.origin)
-            && (self.origin.is_selected_whole || !keeps_up || is_watched);
-        // A burst is several records at once from a filtered origin whose retention can remove
-        // records before they are read.
-        let is_burst = is_filtered && self.origin.watch_pause.is_some() && records.len() > 1;
-
-        // The origin is described again only if this delivery depends on its current history.
-        let from = self.writer.stored.value.copied.next;
-        let end = records.last().map_or(from, |last| last.offset.saturating_add(1));
-        let has_gap = end.saturating_sub(from) > records.len() as u64;
-        let can_have_losses = has_gap && (counts_gaps || is_burst);
+        // Describe the origin only if necessary: the position needs the epochs of the records, an
+        // idle source needs the end to which it can skip, and losses depend on the oldest offset.
         if !self.knows_epochs_before(end) || seems_idle || can_have_losses {
-            self.describe().await?;
+            self.refresh_origin().await?;
         }
+        self.expect_every_offset_if_acknowledged();
 
-        // Expect every record since the source began, because an origin that needs acknowledgements
-        // removes records in any order.
-        if self.origin.is_selected_whole && self.origin.needs_acks && !self.origin.has_subject_limit
-        {
-            self.writer.gaps.expected = self.writer.stored.value.initial_end.unwrap_or(0)..u64::MAX;
+        Ok(match rule {
+            GapRule::Count => true,
+            GapRule::CountIfOvertaken => records[0].offset <= self.origin.history.first,
+            GapRule::Ignore => false,
+        })
+    }
+
+    /// Acknowledgements remove the records of a work queue or an interest stream in any order. If
+    /// the source wants all records of such an origin, this makes every missing offset since the
+    /// source began count as a loss, and not only those before the oldest record.
+    fn expect_every_offset_if_acknowledged(&mut self) {
+        let origin = &self.origin;
+        if origin.is_selected_whole && origin.needs_acks && !origin.has_subject_limit {
+            let began_at = self.writer.stored.value.initial_end.unwrap_or(0);
+            self.writer.gaps.expected = began_at..u64::MAX;
         }
-        // Also count the gap before a burst that begins with the oldest record of the origin,
-        // because retention has then overtaken the consumer.
-        counts_gaps |= is_burst && records[0].offset <= self.origin.history.first;
-        Ok(counts_gaps)
     }
 
     /// Waits for output of the consumer, and runs [`Writer::watch`] in the meantime.
@@ -429,7 +467,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
     }
 
     /// Brings the state of the origin up to date.
-    async fn describe(&mut self) -> Result<(), CopyError> {
+    async fn refresh_origin(&mut self) -> Result<(), CopyError> {
         let current = match self.copier.plan.source.is_local() {
             true => self.reader.describe().await?,
             false => self.copier.describe_remote().await?,
@@ -437,15 +475,18 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         self.origin.update(current)
     }
 
-    /// Completes a delivery whose records are all stored.
+    /// Completes a delivery whose records are all stored: reports the progress, acknowledges the
+    /// records to the origin, and looks for losses if the source has caught up.
     async fn finish_delivery(&mut self) -> Result<(), CopyError> {
         let plan = self.writer.plan;
         let lag = self.consumer.state.backlog;
         if self.delivery.is_idle {
-            // Advance to where the origin ended before the expired request, which has passed all
-            // records up to there. Otherwise their later removal would look like a loss.
-            let end = std::mem::replace(&mut self.idle_end, self.origin.history.end);
-            self.writer.skip_to(&self.origin, end, self.delivery.counts_gaps).await?;
+            // The pull request has expired without records, so none of those that existed before it
+            // is selected. Skip them, or their later removal would look like a loss.
+            let end_before_request = std::mem::replace(&mut self.idle_end, self.origin.history.end);
+            self.writer
+                .skip_to(&self.origin, end_before_request, self.delivery.counts_gaps)
+                .await?;
         }
 
         self.retries.reset();
@@ -457,7 +498,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
         let has_caught_up = self.delivery.is_idle || (self.delivery.was_behind && lag == 0);
         if plan.counts_removals() && has_caught_up {
-            self.describe().await?;
+            self.refresh_origin().await?;
             self.writer.count_last_removals(&self.origin).await?;
         }
 
@@ -494,6 +535,9 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         self.delivery.records.iter().map(|origin| origin.record.memory()).sum()
     }
 
+    /// Returns the commit that stores the copies of a chunk together with the position after it, or
+    /// `None` for an empty chunk. The new position and the number of lost records before it stay in
+    /// `chunk` until `acknowledge` applies them.
     async fn write(&mut self, chunk: &mut Chunk) -> Result<Option<Commit<'_>>, CopyError> {
         let plan = self.writer.plan;
         let origin = &self.origin;
@@ -535,6 +579,7 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         error: RequestError,
     ) -> Result<(), CopyError> {
         let first = self.delivery.records[0].offset;
+        // A mirror stores each record at its offset in the origin plus `shift`.
         let shift = &mut self.writer.stored.value.shift;
         let is_unstorable = matches!(error, RequestError::TooLarge(_)) || error == TOO_MANY_HEADERS;
 
@@ -557,6 +602,7 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         Ok(())
     }
 
+    /// Counts a committed chunk, adopts its position and removes its records from the delivery.
     async fn acknowledge(&mut self, chunk: Chunk) -> Result<(), CopyError> {
         let plan = self.writer.plan;
         let counters = &self.writer.state.counters;

@@ -1,4 +1,7 @@
 //! The settings and the stored position of one mirror or source.
+//!
+//! The origin is the stream that is copied. A restored origin uses offsets again, in a new epoch.
+//! An upload is a source of a buffer, the stream whose records an edge site sends to its hub.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -122,7 +125,9 @@ impl Plan {
         (hash >> 64) as u64 ^ hash as u64
     }
 
-    /// Builds the copy of the next record.
+    /// Builds the copy of the next record, with its transformed subject. A mirror keeps the offset,
+    /// and a source adds a header that names the origin. For an upload, this also updates
+    /// `position.record_ends`.
     pub(super) fn copy_of(
         &self,
         original: &OriginRecord,
@@ -142,21 +147,13 @@ impl Plan {
         }
 
         if !self.is_mirror {
-            let mut text = origin_text(&self.source, original);
-            // An upload names its range in the origin, which identifies it even if a restored site
-            // copies it again. The range starts after the previous record of its filter.
+            let mut origin_header = origin_text(&self.source, original);
             if self.is_upload()
-                && let Some(epoch) = origin.epoch_of(offset)
-                && let Some(filter) =
-                    self.source.filters.iter().find(|filter| filter.matches(&subject))
+                && let Some(range) = self.next_origin_range(&subject, offset, origin, position)
             {
-                let key = self.filter_key(filter);
-                let end = offset.saturating_add(1);
-                let previous_end = position.record_ends.insert(key, end);
-                let start = previous_end.unwrap_or(offset).min(offset);
-                text += &OriginRange(key ^ epoch, start..end).to_suffix();
+                origin_header += &range.to_suffix();
             }
-            set_origin(&mut record, text);
+            set_origin(&mut record, origin_header);
         }
 
         // Deduplicate by message id, except in a mirror or a site's stream. A site must upload
@@ -172,6 +169,29 @@ impl Plan {
             write: (write != StreamWrite::default()).then(|| Box::new(write)),
             ..NewRecord::new(Address::Subject(exchange, subject), record)
         }
+    }
+
+    /// Returns the offsets after the previous record of the same filter, up to and including this
+    /// record, and notes their end in `position`. The hub collects these ranges, so that a restored
+    /// site can recognize the records that it has already uploaded.
+    #[inline]
+    fn next_origin_range(
+        &self,
+        subject: &Subject,
+        offset: u64,
+        origin: &Origin,
+        position: &mut Position,
+    ) -> Option<OriginRange> {
+        let epoch = origin.epoch_of(offset)?;
+        let filter = self.source.filters.iter().find(|filter| filter.matches(subject))?;
+        let filter_key = self.filter_key(filter);
+
+        let end = offset.saturating_add(1);
+        let previous_end = position.record_ends.insert(filter_key, end);
+        // After a restore of the origin, the previous record can have a higher offset.
+        let start = previous_end.unwrap_or(offset).min(offset);
+        let filter_and_epoch_key = filter_key ^ epoch;
+        Some(OriginRange(filter_and_epoch_key, start..end))
     }
 }
 

@@ -87,10 +87,13 @@ impl RemoteReader<'_> {
         consumer: Option<&str>,
         body: &Value,
     ) -> Result<Value, CopyError> {
+        /// The number 0 is that of the subscription for the consumer's deliveries.
+        const RESPONSE_SUBSCRIPTION: u32 = 1;
+
         // All requests use the same inbox. That is safe because a failed request ends the attempt
         // or is repeated, so a late response cannot be taken for that of another request.
         let inbox = self.0.inbox("api")?;
-        self.0.subscribe(1, &inbox).await?;
+        self.0.subscribe(RESPONSE_SUBSCRIPTION, &inbox).await?;
         delivered(self.call(operation, consumer, body, &inbox)?).await?;
 
         let event = timeout(REQUEST_TIMEOUT, self.0.client.next()).await;
@@ -98,10 +101,12 @@ impl RemoteReader<'_> {
             return Err(CopyError::Interrupted);
         };
         let record = &delivery.message.record;
+        // A status, such as 503 (no responders), arrives in place of a response of the API.
         if status_of(record).is_some() {
             return Err(CopyError::Unreachable);
         }
 
+        // Refuse serde_json's reserved key, with which a small text could overflow the stack.
         model::json_memory::check_keys(&record.payload()).map_err(CopyError::other)?;
         let response: Value = serde_json::from_slice(&record.payload()).map_err(|error| {
             CopyError::other(format_args!("the response of the other server is invalid: {error}"))
@@ -145,7 +150,7 @@ fn state_of(info: &Value) -> Result<ConsumerState, CopyError> {
 /// Decodes a delivered record, whose reply subject has one of these forms:
 ///
 /// ```text
-/// $JS.ACK.<stream>.<consumer>.<deliveries>.<sequence>.<delivery>.<time>.<pending>@<subject>
+/// $JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>@<subject>
 /// $JS.ACK.<domain>.<account>.<stream>.<consumer>.<deliveries> ... <pending>[.<more>]@<subject>
 /// ```
 fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
@@ -159,10 +164,11 @@ fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     let is_short_form = tokens.len() == 9;
     let numbers = tokens.get(if is_short_form { 5..9 } else { 7..11 })?;
     let numbers: Vec<u64> = numbers.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
-    let [stream_sequence, sequence, nanos, backlog] = numbers[..] else { return None };
+    let [stream_sequence, consumer_sequence, nanos, backlog] = numbers[..] else { return None };
 
     let mut record = record.clone();
     record.timestamp_ms = i64::try_from(nanos / 1_000_000).ok()?;
+    // These properties belong to the delivery, and not to the stored record.
     let properties = record.properties_mut();
     properties.reply_to = None;
     properties.forwarded = None;
@@ -170,7 +176,8 @@ fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     let subject = render::nats::parse(subject.as_bytes()).ok()?;
     Some(Output::Record(
         OriginRecord { offset: offset(stream_sequence)?, subject, record },
-        ConsumerState { sequence, backlog, next: stream_sequence },
+        // Sequences start at 1 and offsets at 0, so a record's sequence is the next offset.
+        ConsumerState { sequence: consumer_sequence, backlog, next: stream_sequence },
         Receipt { to: render::nats::parse(ack.as_bytes()).ok()?, headers: Vec::new() },
     ))
 }

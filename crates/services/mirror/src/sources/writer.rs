@@ -2,6 +2,11 @@
 //!
 //! A drop is a wanted record that was certainly missed. A gap is a place where an unknown number of
 //! them can be missing. A former source is one that a buffer had before its filters changed.
+//!
+//! The origin is the stream that the source copies. Its first record ever had the offset
+//! `origin.start`, and all records below `origin.history.first` are removed. Its gap mark is a
+//! number that changes when the origin itself gets a gap. A restored origin uses offsets again, in
+//! a new epoch. A buffer is the stream in which an edge site collects the records that it uploads.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -94,23 +99,35 @@ impl SourceState {
     }
 }
 
+/// The records of an origin that a source wants. The removed ones among them are losses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WantedRecords {
+    /// All records after the stored position, which is still valid.
+    AfterPosition,
+    /// The records from this offset on, although the source has never read this origin.
+    FromOffset(u64),
+    /// Only the records that the origin still has.
+    Remaining,
+}
+
 /// The position of a source in the receiving stream.
 pub(super) struct Writer<'a> {
     pub(super) plan: &'a Plan,
     pub(super) state: &'a SourceState,
     client: LocalClient,
     pub(super) stored: Stored<Position>,
+    /// Tells which offsets without a record are losses.
     pub(super) gaps: Gaps,
     /// The former filters of a site, each with the offset below which the buffer has got its records.
     former: Vec<(Filter, u64)>,
-    /// The gaps of the origin that the sources with these filters have counted.
-    former_gaps: Option<u64>,
+    /// The highest gap mark of the origin that the sources with these filters have seen.
+    former_gap_mark: Option<u64>,
     /// The names of the stored consumers that the sources with these filters can have left.
     pub(super) former_consumers: Vec<String>,
 }
 
 impl<'a> Writer<'a> {
-    /// Reads the position.
+    /// Creates the writer at the stored position, and reports the drops and gaps of that position.
     pub(super) async fn open(
         plan: &'a Plan,
         state: &'a SourceState,
@@ -132,10 +149,11 @@ impl<'a> Writer<'a> {
             stored,
             gaps: Gaps::default(),
             former: Vec::new(),
-            former_gaps: None,
+            former_gap_mark: None,
             former_consumers: Vec::new(),
         };
-        writer.report_position(0);
+        let missed = 0;
+        writer.report_position(missed);
         Ok(writer)
     }
 
@@ -184,10 +202,10 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Loads the positions that a site's buffer has reached with former filters into `self.former`,
-    /// `self.former_gaps` and `self.former_consumers`. Adds their drops, which the hub may not know
-    /// yet, to `drops`. Returns the offset from which the origin's records were wanted before this
-    /// source existed, if they were.
+    /// Lets the buffer of a site continue where its former filters stopped. Returns the offset from
+    /// which the origin's records were wanted before this source existed, if they were.
+    ///
+    /// Adds the drops of the former sources to `drops`, because the hub may not know them yet.
     async fn load_former_sources(
         &mut self,
         origin: &Origin,
@@ -220,12 +238,10 @@ impl<'a> Writer<'a> {
                 drops.merge(&position.drops);
             }
             if position.origin == origin.identity {
-                let end = position.copied.common_end(&origin.history);
-                self.former_gaps = self.former_gaps.max(Some(position.copied.origin_gaps));
                 if buffer == target {
                     self.former_consumers.push(self.plan.stored_consumer(&former));
                 }
-                self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
+                self.inherit_progress(former.filters, &position.copied, origin);
             }
         }
 
@@ -237,6 +253,13 @@ impl<'a> Writer<'a> {
             return Ok(Some(origin.start));
         }
         Ok(lowest_end)
+    }
+
+    /// Notes how far the former source with these filters has copied the origin.
+    fn inherit_progress(&mut self, filters: Vec<Filter>, copied: &CopyPosition, origin: &Origin) {
+        let end = copied.common_end(&origin.history);
+        self.former.extend(filters.into_iter().map(|filter| (filter, end)));
+        self.former_gap_mark = self.former_gap_mark.max(Some(copied.origin_gaps));
     }
 
     /// Returns `true` if the source's partition was added after the first read of its stream.
@@ -266,7 +289,10 @@ impl<'a> Writer<'a> {
         self.plan.source.filters.iter().map(end_of).min().unwrap_or(0)
     }
 
-    /// Moves the position to the first record of the origin that is not copied yet.
+    /// Adapts the stored position to the current state of the origin, which can be the same as
+    /// before, restored, replaced by another stream, or new to this source. The position moves to
+    /// the first record to copy, and the wanted records that it passes count as losses.
+    ///
     /// `may_have_lost_position` is `true` if the source has no position, but a repair of the
     /// storage can have removed one.
     pub(super) async fn resume(
@@ -278,71 +304,108 @@ impl<'a> Writer<'a> {
         let history = &origin.history;
         let mut former_drops = DropCounts::default();
         let former_start = self.load_former_sources(origin, &mut former_drops).await?;
-        let is_same_origin = self.stored.value.origin == origin.identity;
-        let has_read_before = !self.stored.value.origin.is_empty();
-        let is_replaced = has_read_before && !is_same_origin;
+        let (mut position, wanted) = self.starting_position(origin, former_start).await?;
+        position.origin.clone_from(&origin.identity);
 
-        // For an origin that is new to this source, find the offset from which its records were
-        // wanted even before this first read, if any were.
-        let wanted_from = if is_same_origin {
-            None
-        } else if is_replaced {
-            self.drop_backlog().await?;
-            Some(origin.start)
-        } else {
-            former_start
-        };
-
-        let mut position = self.stored.value.clone();
+        // Take over the state of the former sources, but no more drop counts than the hub keeps.
         position.drops.merge(&former_drops);
         position.drops.shorten();
-
-        // Start again if the origin was replaced or restored. Without known epochs, the only sign
-        // of a restore is that the origin ends before the position.
-        let ends_before_position =
-            !(is_same_origin && origin.has_epochs) && position.copied.next > history.end;
-        if is_replaced || ends_before_position {
-            self.restart(&mut position);
-        }
-
         self.inherit_record_ends(&mut position);
-        position.origin.clone_from(&origin.identity);
-        position.copied.origin_gaps = self.counted_gaps(origin);
-        let new_gaps = position.copied.rewind(history, plan);
 
-        // Exclude from the losses the removed records that were never wanted, and the records that
-        // former sources have already copied or counted.
-        let was_wanted = wanted_from.is_some() || (is_same_origin && !ends_before_position);
-        let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
-        let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
-        self.gaps.exclude(0..excluded_end);
+        // After a restore of the origin, move back to where the two histories still agree. `rewind`
+        // also compares their gap marks, and reports a changed one as a gap.
+        position.copied.origin_gaps = self.known_gap_mark(origin);
+        let gaps_in_origin = position.copied.rewind(history, plan);
 
         // Count one more gap if a repair can have lost a position among the removed records.
-        let can_have_skipped =
-            may_have_lost_position && !was_wanted && history.first > origin.start;
-        let all_gaps = if can_have_skipped { new_gaps.saturating_add(1) } else { new_gaps };
-        position.gaps = position.gaps.saturating_add(all_gaps);
+        let can_have_skipped = may_have_lost_position
+            && wanted == WantedRecords::Remaining
+            && history.first > origin.start;
+        let new_gaps =
+            if can_have_skipped { gaps_in_origin.saturating_add(1) } else { gaps_in_origin };
+        position.gaps = position.gaps.saturating_add(new_gaps);
 
-        // Move past the records that the origin no longer has, and store the position.
-        position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
-        let counts_gaps = was_wanted && self.can_count_gaps(origin);
-        let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
-        if plan.is_upload() {
-            position.initial_partitions.get_or_insert(origin.partitions);
-            if !was_wanted {
-                position.initial_holes.get_or_insert(origin.holes);
-            }
-        }
+        let missed = self.skip_removed(&mut position, origin, wanted).await?;
         self.save(position, missed).await?;
 
-        if new_gaps > 0 {
+        if gaps_in_origin > 0 {
             log_origin_gap(plan);
         }
         if can_have_skipped {
             log_lost_position(plan);
         }
-        self.state.counters.count_gaps(plan, all_gaps);
+        self.state.counters.count_gaps(plan, new_gaps);
         Ok(())
+    }
+
+    /// Returns the stored position, reset if its offsets do not apply to this origin, and the
+    /// records that are wanted. `former_start` is the result of [`Self::load_former_sources`].
+    async fn starting_position(
+        &mut self,
+        origin: &Origin,
+        former_start: Option<u64>,
+    ) -> Result<(Position, WantedRecords), CopyError> {
+        let ends_before_position = origin.history.end < self.stored.value.copied.next;
+
+        if self.stored.value.origin == origin.identity {
+            // Without epochs, the only sign of a restore is that the origin ends too early.
+            if !origin.has_epochs && ends_before_position {
+                return Ok((self.restart(), WantedRecords::Remaining));
+            }
+            return Ok((self.stored.value.clone(), WantedRecords::AfterPosition));
+        }
+
+        let is_first_read = self.stored.value.origin.is_empty();
+        if is_first_read {
+            // A mirror that was restored from a snapshot has an offset before its first read.
+            let position =
+                if ends_before_position { self.restart() } else { self.stored.value.clone() };
+            return Ok((
+                position,
+                former_start.map_or(WantedRecords::Remaining, WantedRecords::FromOffset),
+            ));
+        }
+
+        // This stream has replaced another origin, or a missing one.
+        self.drop_backlog().await?;
+        Ok((self.restart(), WantedRecords::FromOffset(origin.start)))
+    }
+
+    /// Moves a position past the removed records at the start of the origin, and returns the number
+    /// of wanted ones. A new position also notes the origin's state, from which later losses count.
+    async fn skip_removed(
+        &mut self,
+        position: &mut Position,
+        origin: &Origin,
+        wanted: WantedRecords,
+    ) -> Result<u64, CopyError> {
+        let history = &origin.history;
+
+        // Exclude from the losses the removed records that were never wanted, and the records that
+        // former sources have already copied or counted.
+        let unwanted_end = match wanted {
+            WantedRecords::AfterPosition => 0,
+            WantedRecords::FromOffset(offset) => offset.min(history.first),
+            WantedRecords::Remaining => history.first,
+        };
+        let excluded_end = unwanted_end.max(self.inherited_end(origin));
+        self.gaps.exclude(0..excluded_end);
+
+        // A source that wants earlier records counts as having existed when they were written.
+        position.initial_end.get_or_insert(match wanted {
+            WantedRecords::FromOffset(offset) => offset,
+            WantedRecords::AfterPosition | WantedRecords::Remaining => history.end,
+        });
+        let counts_gaps = wanted != WantedRecords::Remaining && self.can_count_gaps(origin);
+        let missed = self.skip(position, origin, history.first, counts_gaps).await?;
+
+        if self.plan.is_upload() {
+            position.initial_partitions.get_or_insert(origin.partitions);
+            if wanted == WantedRecords::Remaining {
+                position.initial_holes.get_or_insert(origin.holes);
+            }
+        }
+        Ok(missed)
     }
 
     /// Raises the record end of each filter to the offset that its former source has reached. The
@@ -355,9 +418,11 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Forgets the offsets of an origin that was replaced or restored. The counted losses stay.
-    fn restart(&self, position: &mut Position) {
+    /// Forgets the offsets of an origin that was replaced or restored, and returns the stored
+    /// position without them. The counted losses stay.
+    fn restart(&self) -> Position {
         let plan = self.plan;
+        let mut position = self.stored.value.clone();
         if position.copied.next > 0 {
             tracing::warn!("{plan} starts again, because its origin was replaced");
             position.is_replacement = true;
@@ -369,12 +434,13 @@ impl<'a> Writer<'a> {
         position.origin_end = None;
         position.counted_ahead.clear();
         lock(&self.state.excluded).clear();
+        position
     }
 
     /// Returns the gap mark of the origin up to which its gaps are counted or are not losses.
-    fn counted_gaps(&self, origin: &Origin) -> u64 {
+    fn known_gap_mark(&self, origin: &Origin) -> u64 {
         let stored = &self.stored.value;
-        let own_gaps = if stored.origin == origin.identity {
+        let own_mark = if stored.origin == origin.identity {
             Some(stored.copied.origin_gaps)
         } else if stored.origin.is_empty() {
             None
@@ -384,27 +450,30 @@ impl<'a> Writer<'a> {
         };
 
         // A former position is never stored again, so it can be from before a restore.
-        let former_gaps = self.former_gaps.filter(|gaps| *gaps <= origin.history.gap_mark);
+        let former_mark = self.former_gap_mark.filter(|mark| *mark <= origin.history.gap_mark);
         // The gaps before the first read are not losses.
-        own_gaps.max(former_gaps).unwrap_or(origin.history.gap_mark)
+        own_mark.max(former_mark).unwrap_or(origin.history.gap_mark)
     }
 
-    /// Counts the records that a local origin has removed after the position. A full buffer does not reach
-    /// their offsets until the site is online, and the origin can be deleted before that.
-    /// Stores the count with the position. A hole is a removed record after the oldest remaining
-    /// one.
+    /// Counts the records that a local origin has removed ahead of the position, and stores the
+    /// count. This cannot wait until the position gets there: a full buffer stops it while the site
+    /// is offline, and the origin can be deleted meanwhile.
+    ///
+    /// A hole is a removed record after the oldest remaining one.
     pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
         let history = &origin.history;
         let mut missed = 0;
+        // A crash loses the records of an origin in memory, so remember how far they have reached.
         position.origin_end = origin.is_in_memory.then_some(history.end);
 
-        // Count only if the origin has holes and has removed records since the last call. The count
-        // works on a copy, because it uses up `initial_holes`, which the position still needs.
+        // Count only if the origin has holes and has removed records since the last call.
         let ahead = position.copied.next..history.end;
         let examined = (history.first, origin.holes);
         if origin.holes > 0 && *lock(&self.state.examined) != examined {
             self.note_excluded(ahead.clone()).await?;
+            // Holes from before the source began are no losses, and counting deducts them from
+            // `initial_holes`. Use a copy, because the position must deduct them when it gets here.
             let mut scratch_position = position.clone();
             for span in history.spans(ahead).collect::<Vec<_>>() {
                 let offsets = span.offsets.clone();
@@ -469,9 +538,8 @@ impl<'a> Writer<'a> {
         self.save(position, missed).await
     }
 
-    /// Counts the removed records at the end of a local origin, unless there are records to copy. No
-    /// delivery would reveal them.
-    /// If it finds losses, it moves the stored position past them.
+    /// Counts the losses at the end of a local origin, which no later delivery reveals, and moves
+    /// the stored position past them. Does nothing while the origin still has a record to copy.
     pub(super) async fn count_last_removals(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
         let PartitionRef { stream, partition } = self.plan.origin();
@@ -513,7 +581,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Advances a position to `next` over some records, and returns the number of missed ones.
-    /// `counts_gaps` is `true` if the source can have wanted the oldest records that were removed.
+    /// `records` are those that were received on the way. With `counts_gaps`, the offsets before
+    /// the origin's oldest remaining record can count as missed.
     pub(super) async fn pass(
         &self,
         position: &mut Position,
@@ -530,38 +599,55 @@ impl<'a> Writer<'a> {
         // A source that has not reached its configured start has missed nothing, so its range is
         // empty.
         let start = if position.has_started(&plan.source) { position.copied.next } else { next };
+        // Drops are counted per epoch of the origin, and a span has the offsets of one epoch.
         let spans: Vec<Span> = history.spans(start..next).collect();
         for span in spans {
             let epoch = span.epoch;
             let offsets = span.offsets.clone();
-            let mut dropped = 0;
-            if plan.counts_removals() {
+            let dropped = if plan.counts_removals() {
+                // For an upload, every removed record is a loss, unless `count_ahead` has already
+                // counted it.
                 let missed =
                     self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
                 let missed = position.without_counted(&span, missed);
                 if missed.uncertain > 0 {
                     position.gaps += 1;
                 }
-                dropped = missed.dropped;
+                missed.dropped
             } else {
-                // Add the offsets that the origin has lost, unless some are expected.
-                // `Gaps::missed` counts every expected offset without a record, which includes the
-                // lost ones.
-                if self.gaps.expected.is_empty() {
-                    dropped += history.lost_in(offsets.clone());
-                }
-                if counts_gaps {
-                    dropped += self.gaps.missed(history, offsets, received.iter().copied());
-                }
-            }
+                self.drops_from_history(origin, offsets, &received, counts_gaps)
+            };
             position.count_drops(plan, epoch, dropped);
         }
 
-        position.copied.advance(history, next, 1);
+        let partitions = 1;
+        position.copied.advance(history, next, partitions);
         Ok(position.dropped - dropped_before)
     }
 
-    /// Builds the copies of some records, without those that a former filter has copied.
+    /// Returns the number of drops among `offsets` that the origin's history shows: the records
+    /// that its storage has lost and, with `counts_gaps`, the wanted ones that it has removed.
+    fn drops_from_history(
+        &self,
+        origin: &Origin,
+        offsets: Range<u64>,
+        received: &[u64],
+        counts_gaps: bool,
+    ) -> u64 {
+        let mut dropped = 0;
+        // `Gaps::missed` counts every `expected` offset without a record. That includes the lost
+        // ones, which must not count twice.
+        if self.gaps.expected.is_empty() {
+            dropped += origin.history.lost_in(offsets.clone());
+        }
+        if counts_gaps {
+            dropped += self.gaps.missed(&origin.history, offsets, received.iter().copied());
+        }
+        dropped
+    }
+
+    /// Builds the copies of the selected records, without those that a former source has copied.
+    /// For a buffer, this also updates `position.record_ends`.
     pub(super) fn copies_of(
         &self,
         records: &[OriginRecord],
@@ -576,17 +662,19 @@ impl<'a> Writer<'a> {
             }
             let mut copy = self.plan.copy_of(record, origin, position);
 
-            // For a mirror, attach the ranges that the origin has skipped before this record. A
-            // mirror keeps the offsets of its origin, so its own copiers must know those ranges.
-            let passed = previous_offset..=record.offset;
-            let shifted = |offset: u64| offset.saturating_add(position.shift);
-            copy.skipped = origin
-                .history
-                .skipped
-                .iter()
-                .filter(|range| self.plan.is_mirror && passed.contains(&range.end))
-                .map(|range| shifted(range.start)..shifted(range.end))
-                .collect();
+            // An origin can skip offsets, which never get a record. A mirror has the same offsets,
+            // so it notes these ranges too. A reader of the mirror would otherwise see losses.
+            if self.plan.is_mirror {
+                let since_previous = previous_offset..=record.offset;
+                let mirror_offset = |offset: u64| offset.saturating_add(position.shift);
+                copy.skipped = origin
+                    .history
+                    .skipped
+                    .iter()
+                    .filter(|range| since_previous.contains(&range.end))
+                    .map(|range| mirror_offset(range.start)..mirror_offset(range.end))
+                    .collect();
+            }
 
             previous_offset = record.offset;
             copies.push(copy);

@@ -1,4 +1,7 @@
 //! Receives the records of one filter from the hub, and publishes them at the site.
+//!
+//! The bookmark is the stored position of a download. A former filter is one that the site
+//! downloaded before its settings changed. A gap is a loss of an unknown number of records.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -159,6 +162,55 @@ impl DownloadTask<'_> {
         }
     }
 
+    /// Removes the records that the receiving stream cannot store, and returns them as losses. For
+    /// example, a stream for `a.>` is accepted for the filter `a/#`, but cannot store `a`.
+    fn remove_uncaptured(&self, entries: &mut Vec<Entry>) -> Losses {
+        let received = entries.len();
+        entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
+        Losses { records: (received - entries.len()) as u64, gaps: 0 }
+    }
+
+    /// Builds the batch for the records, the position and the losses of one response.
+    fn batch_of(
+        &mut self,
+        entries: Vec<Entry>,
+        mut position: DownloadPosition,
+        mut losses: Losses,
+    ) -> DownloadBatch {
+        let is_new = self.stored.value.position.stream.is_empty();
+        // A new download continues where the site's former filters stopped in the same stream.
+        self.former.retain(|former| former.stream == position.stream);
+        if is_new {
+            self.rewind_to_former(&mut position);
+        }
+
+        // A download that seems new may only have lost its position. It can then have missed the
+        // records that the hub has removed.
+        let hub_has_removed_records =
+            position.histories.iter().any(|(_, history)| history.first > history.start());
+        let can_have_skipped = is_new && self.may_have_lost_position && hub_has_removed_records;
+        let (bookmark, new_gaps) = self.stored.value.after(position);
+
+        // Of the gaps that the hub's stream reports, a new download takes over
+        // only those that its former filters have not counted. All others precede its start.
+        let origin_gaps = if is_new { self.former_gaps } else { new_gaps };
+        losses.add(Losses { records: 0, gaps: origin_gaps });
+        if can_have_skipped {
+            losses.add(Losses { records: 0, gaps: 1 });
+        }
+        let earlier_losses = bookmark.losses;
+        losses.add(earlier_losses);
+
+        DownloadBatch {
+            entries,
+            limits: RecordLimits::NONE,
+            bookmark,
+            losses,
+            origin_gaps,
+            can_have_skipped,
+        }
+    }
+
     /// Moves the first position of a download back to that of its former filters. The records that
     /// were removed since their last download then count as losses.
     fn rewind_to_former(&self, position: &mut DownloadPosition) {
@@ -188,13 +240,14 @@ impl CopyTask for DownloadTask<'_> {
     type Batch = DownloadBatch;
     type Error = CopyError;
 
+    /// Requests the next records from the hub. Returns them with the bookmark after them, and with
+    /// the total of the losses so far.
     async fn read(&mut self) -> Result<DownloadBatch, CopyError> {
         let uplink = self.uplink;
         let filter = self.filter;
-        let is_new = self.stored.value.position.stream.is_empty();
         let request = uplink.encode(Operation::Download(self.next_request()), []);
         let response = uplink.request(request, 2 * DOWNLOAD_WAIT).await?;
-        let (ResponseHead::Records(mut position, mut losses), records) = response else {
+        let (ResponseHead::Records(position, mut losses), records) = response else {
             return Err(CopyError::unexpected_response());
         };
 
@@ -203,38 +256,9 @@ impl CopyTask for DownloadTask<'_> {
         if !entries.iter().all(|(subject, _)| filter.matches(subject)) {
             return Err(CopyError::other("the hub sent a subject that the site did not request"));
         }
-        // Count the records that the stream cannot store as losses. For example, a stream for `a.>`
-        // is accepted for the filter `a/#`, but cannot store the subject `a`.
-        let received = entries.len();
-        entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
-        losses.add(Losses { records: (received - entries.len()) as u64, gaps: 0 });
 
-        self.former.retain(|former| former.stream == position.stream);
-        if is_new {
-            self.rewind_to_former(&mut position);
-        }
-        let has_removed =
-            position.histories.iter().any(|(_, history)| history.first > history.start());
-        let can_have_skipped = is_new && self.may_have_lost_position && has_removed;
-        let (bookmark, gaps) = self.stored.value.after(position);
-
-        // A new download counts only the gaps that its former filters have left uncounted. The
-        // other gaps precede its start and are not losses.
-        let origin_gaps = if is_new { self.former_gaps } else { gaps };
-        losses.add(Losses { records: 0, gaps: origin_gaps });
-        if can_have_skipped {
-            losses.add(Losses { records: 0, gaps: 1 });
-        }
-        losses.add(bookmark.losses);
-
-        Ok(DownloadBatch {
-            entries,
-            limits: RecordLimits::NONE,
-            bookmark,
-            losses,
-            origin_gaps,
-            can_have_skipped,
-        })
+        losses.add(self.remove_uncaptured(&mut entries));
+        Ok(self.batch_of(entries, position, losses))
     }
 
     fn batch_bytes(&self, batch: &DownloadBatch) -> usize {
@@ -285,9 +309,9 @@ impl CopyTask for DownloadTask<'_> {
     }
 }
 
-/// Returns the positions that the site has reached with filters that overlap this one, newest first.
-/// The hub translates each into its own history. The number is that of the gaps of unknown size that none
-/// of them has counted.
+/// Returns the positions that the site has reached with earlier filters that overlap this one,
+/// newest first, as the hub translates them into its current history. Also returns how many of the
+/// hub's gaps (losses of unknown size) none of these filters has counted.
 async fn find_former(
     uplink: &Uplink,
     partition: &PartitionRef,
@@ -296,10 +320,10 @@ async fn find_former(
     let client = &uplink.client;
     let mut positions = Vec::new();
     let mut offset_count = 0;
-    let mut gaps = Vec::new();
+    let mut uncounted_gaps = Vec::new();
     let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
-    for other in former.iter().rev().take(FORMER_MAX) {
-        let stored = DownloadBookmark::read(client, partition, other).await?.value;
+    for former_filter in former.iter().rev().take(FORMER_MAX) {
+        let stored = DownloadBookmark::read(client, partition, former_filter).await?.value;
         let DownloadBookmark { position: from, copied, .. } = stored.clone();
         offset_count += from.offsets.len();
         if from.offsets.is_empty() || offset_count > FORMER_OFFSETS_MAX {
@@ -323,10 +347,11 @@ async fn find_former(
         };
 
         let (resumed, new_gaps) = stored.after(position);
-        gaps.push(new_gaps);
+        uncounted_gaps.push(new_gaps);
         let DownloadPosition { stream, mut offsets, .. } = resumed.position;
         offsets.sort_unstable();
-        positions.push(FormerFilter { filter: other.to_bytes().to_vec(), stream, offsets });
+        positions.push(FormerFilter { filter: former_filter.to_bytes().to_vec(), stream, offsets });
     }
-    Ok((positions, gaps.into_iter().min().unwrap_or(0)))
+    // Take the minimum, because a gap is already counted if any former filter has seen it.
+    Ok((positions, uncounted_gaps.into_iter().min().unwrap_or(0)))
 }

@@ -68,8 +68,7 @@ impl Feed {
 
         self.selections = Some(selections.clone());
         if (0..self.partitions).any(|partition| self.selection(partition).is_none()) {
-            // Read as the site and discard the records, only to check its permissions.
-            self.tail(StartPosition::First).await?;
+            self.check_site_may_read().await?;
             for partition in 0..self.partitions {
                 let end = self.history(partition).await?.end;
                 let empty = Selection { compared: end..end, selected: Vec::new() };
@@ -120,8 +119,9 @@ impl Feed {
         }
     }
 
-    /// Answers with the position of the site in the history of the stream. `is_replaced` is `true`
-    /// if the site has a position in another stream.
+    /// Answers without records, with the offsets at which the site's download must continue.
+    /// `copied` has the epochs that the site has seen. `is_replaced` is `true` if its position
+    /// belongs to another stream.
     async fn resume(
         &self,
         site: &str,
@@ -130,11 +130,11 @@ impl Feed {
         is_replaced: bool,
     ) -> Result<Bytes, CopyError> {
         // This request also checks the permissions of the site.
-        let first = offsets_of(&self.tail(StartPosition::First).await?);
+        let first_offsets = offsets_of(&self.tail(StartPosition::First).await?);
         let is_new = position.offsets.is_empty();
         if is_new {
             position.initial_ends = vec![0; self.partitions as usize];
-            position.offsets = first;
+            position.offsets = first_offsets;
             copied = BTreeMap::new();
         }
 
@@ -148,68 +148,81 @@ impl Feed {
                 *end = history.end;
             }
 
+            // After a restore of the hub, move back to where the site's epochs still agree with it.
             let mut resumed =
                 CopyPosition { next: *next, ..copied.remove(partition).unwrap_or_default() };
             resumed
                 .rewind(&history, format_args!("the download of {} by site {site}", self.filter));
             *next = resumed.next;
 
-            let mut passed = history.excerpt(0..resumed.next);
-            passed.shorten(self.partitions as usize);
-            position.histories.push((*partition, passed));
+            // Send the epochs before the offset, as many as the site stores. It returns them in
+            // `copied` when it resumes again.
+            let mut passed_history = history.excerpt(0..resumed.next);
+            passed_history.shorten(self.partitions as usize);
+            position.histories.push((*partition, passed_history));
         }
         Ok(frame::encode(&ResponseHead::Records(position, Losses::default()), []))
     }
 
-    /// Waits for the records after a position.
+    /// Waits for the records after a position, and returns the response: those that fit in
+    /// `frame_bytes`, the position after them, and the losses in between. Records that the site has
+    /// already got through a `former` filter are left out.
     async fn read(
         &self,
-        mut position: DownloadPosition,
+        from: DownloadPosition,
         former: &[FormerFilter],
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
-        let from: BTreeMap<u32, u64> = position.offsets.iter().copied().collect();
-        let batch = &mut self.next_batch(&position).await?;
-        position.offsets = offsets_of(batch);
-        let read_offsets: Vec<_> = batch.messages.iter().map(|(offset, _)| *offset).collect();
-        for &(partition, next) in &position.offsets {
-            if let Some(&start) = from.get(&partition).filter(|start| **start < next) {
+        let start_offsets: BTreeMap<u32, u64> = from.offsets.iter().copied().collect();
+        let batch = &mut self.next_batch(&from).await?;
+        let mut reached = DownloadPosition { offsets: offsets_of(batch), ..from };
+
+        // Send the epochs of the passed offsets. The site returns them on its next link, so that
+        // `resume` can tell whether the hub was restored meanwhile.
+        for &(partition, next) in &reached.offsets {
+            if let Some(&start) = start_offsets.get(&partition).filter(|start| **start < next) {
                 let history = self.history(partition).await?.excerpt(start..next);
-                position.histories.push((partition, history));
+                reached.histories.push((partition, history));
             }
         }
+
+        // List the found records first, because those that the site already has are no losses.
+        let found_records: Vec<_> = batch.messages.iter().map(|(offset, _)| *offset).collect();
         remove_downloaded(batch, former)?;
 
-        // The losses are not known yet, so the head is measured with the largest numbers.
-        let largest = Losses { records: u64::MAX, gaps: u64::MAX };
-        let head = frame::encode(&ResponseHead::Records(position.clone(), largest), []);
-        let record_bytes_max = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
-        let (records, oversized) = fitting_records(batch, &mut position.offsets, record_bytes_max);
+        // If not all records fit, this moves `reached` back to the first ones that are left out.
+        let room = room_for_records(&reached, frame_bytes);
+        let (records, oversized) = fitting_records(batch, &mut reached.offsets, room);
 
-        // Count the losses only now, because `fitting_records` can have moved the offsets back.
         let mut losses = Losses { records: oversized, gaps: 0 };
-        for &(partition, next) in &position.offsets {
-            let passed = from.get(&partition).map_or(next, |start| *start)..next;
-            losses.add(self.losses(&position, partition, passed, &read_offsets).await?);
+        for &(partition, next) in &reached.offsets {
+            let passed = start_offsets.get(&partition).map_or(next, |start| *start)..next;
+            losses.add(self.losses(&reached, partition, passed, &found_records).await?);
         }
-        Ok(frame::encode(&ResponseHead::Records(position, losses), records))
+        Ok(frame::encode(&ResponseHead::Records(reached, losses), records))
+    }
+
+    /// Fails unless the site has the permission to read its filter. A trial read shows that.
+    async fn check_site_may_read(&self) -> Result<(), CopyError> {
+        self.tail(StartPosition::First).await.map(drop)
     }
 
     /// Returns the next records, or only an advanced position if there are none in time.
     async fn next_batch(&self, from: &DownloadPosition) -> Result<TailBatch, CopyError> {
         let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
         let offsets: Vec<_> = from.offsets.iter().map(offset).collect();
-        // Read as the site and discard the records, only to check its permissions.
-        self.tail(StartPosition::First).await?;
+        self.check_site_may_read().await?;
 
-        // Answer at once if skipping the other subjects passes losses, or records that the hub has
-        // not compared with the filter. The later removal of those would count as a gap.
+        // A partition without a selected record can skip to its end. Report that without waiting if
+        // the skipped range has losses. Do so too if the hub has not noted which of its records the
+        // filter selects, because their later removal would count as a gap.
         let advanced = self.skip_unselected(offsets.clone()).await?;
         for (&(partition, next), (_, end)) in from.offsets.iter().zip(offsets_of(&advanced)) {
             let compared_from =
                 self.selection(partition).map_or(0, |selection| selection.compared.start);
             let losses = self.losses(from, partition, next..end, &[]).await?;
-            if next < compared_from.min(end) || losses != Losses::default() {
+            let skips_uncompared = next < compared_from.min(end);
+            if skips_uncompared || losses != Losses::default() {
                 return Ok(advanced);
             }
         }
@@ -221,7 +234,9 @@ impl Feed {
         }
     }
 
-    /// Returns the losses among offsets that the site passes. `read` has those with a record.
+    /// Counts the records in the range `passed` that the site wanted, but that the hub no longer
+    /// has. `read` has the offsets at which a record was found. Missing records that the filter may
+    /// or may not have selected count as one gap together.
     async fn losses(
         &self,
         position: &DownloadPosition,
@@ -234,14 +249,18 @@ impl Feed {
         }
 
         let history = self.history(partition).await?;
+        // For the offsets in `compared`, the hub has noted which ones the filter selects.
         let Selection { compared, selected } = self.selection(partition).unwrap_or_default();
         let seen = SeenOffsets::new(selected, &compared);
         let mut rules = RemovalRules {
             gaps: &Gaps::default(),
+            // The records that the history lists as lost are added separately below.
             excluded: &ranges::from(&history.lost, history.first),
             seen_end: 0,
             seen: (!self.is_selected_whole).then_some(&seen),
+            // Retention can remove the oldest records while a site is behind.
             can_be_overtaken: true,
+            // Deletions below the end that the site first saw do not count.
             initial_end: position.initial_end(partition),
             initial_holes: &mut None,
         };
@@ -294,6 +313,15 @@ fn offsets_of(batch: &TailBatch) -> Vec<(u32, u64)> {
     batch.next_offsets.iter().map(|position| (position.partition, position.offset)).collect()
 }
 
+/// Returns the bytes that remain for records in a response whose head has `position`.
+fn room_for_records(position: &DownloadPosition, frame_bytes: usize) -> usize {
+    // The losses are not known yet, so the head is measured with the largest numbers.
+    let largest = Losses { records: u64::MAX, gaps: u64::MAX };
+    let head = frame::encode(&ResponseHead::Records(position.clone(), largest), []);
+    // `frame::room` subtracts a fixed size, which a head with many partitions or epochs exceeds.
+    frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()))
+}
+
 /// Removes the records that the site has downloaded with its former filters.
 fn remove_downloaded(
     batch: &mut TailBatch,
@@ -317,36 +345,43 @@ fn fitting_records<'a>(
     room: usize,
 ) -> (Vec<(&'a Subject, &'a Record)>, u64) {
     let mut records = Vec::new();
-    let mut skipped = 0;
+    let mut oversized = 0;
     let mut bytes = 0;
     let mut headers = 0;
-    let mut is_full = false;
     let mut receipts = 0;
+    let mut first_left_out = batch.messages.len();
 
-    for (position, message) in &batch.messages {
+    for (index, (_, message)) in batch.messages.iter().enumerate() {
         let Some(subject) = message.subject() else { continue };
         let record = &message.record;
         let size = frame::size_bound(subject, record);
         let exceeds_any_frame = size > room || record.headers.len() > frame::HEADERS_MAX;
-        if !is_full && exceeds_any_frame {
-            skipped += 1;
+        if exceeds_any_frame {
+            oversized += 1;
             continue;
         }
 
         bytes += size;
         headers += record.headers.len();
+        // The site confirms such a record in its next request, which has a limit of receipts.
         if frame::receipt_id(record).is_some() {
             receipts += 1;
         }
-        is_full |= receipts > frame::RECEIPTS_MAX || bytes > room || headers > frame::HEADERS_MAX;
+        if receipts > frame::RECEIPTS_MAX || bytes > room || headers > frame::HEADERS_MAX {
+            first_left_out = index;
+            break;
+        }
+        records.push((subject, record));
+    }
 
-        if !is_full {
-            records.push((subject, record));
-        } else if let Some((_, next)) =
-            offsets.iter_mut().find(|(partition, _)| *partition == position.partition)
+    // The next download must read the remaining records again.
+    for (position, message) in &batch.messages[first_left_out..] {
+        if message.subject().is_some()
+            && let Some((_, next)) =
+                offsets.iter_mut().find(|(partition, _)| *partition == position.partition)
         {
             *next = position.offset.min(*next);
         }
     }
-    (records, skipped)
+    (records, oversized)
 }

@@ -95,6 +95,21 @@ impl SiteBookmark {
             as u64
     }
 
+    /// Returns `true` if the hub can once have had a position for an installation that has none.
+    /// Either an operator has deleted it, or other servers with the same site name have displaced
+    /// it from this bookmark, which keeps only the recent installations.
+    fn can_have_forgotten(
+        &self,
+        installation: &str,
+        was_deleted: bool,
+        is_name_shared: bool,
+    ) -> bool {
+        let remembered = self.count_with_same_priority(installation);
+        let is_displaced = is_name_shared && self.installations > remembered;
+        let is_deleted = was_deleted && remembered == 0;
+        is_displaced || is_deleted
+    }
+
     /// Returns the bookmark after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
         let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
@@ -393,6 +408,7 @@ impl Hub {
         let unlinked_at = member.offline_since().unwrap_or_else(Instant::now);
         member.join(tenant.directory.groups.borrow().of_site(site));
 
+        // The first site of a tenant starts the task that announces changes of the sites' states.
         tenant.directory.watcher.get_or_init(|| {
             let directory = Arc::downgrade(&tenant.directory);
             self.context.spawn(Directory::watch(
@@ -426,6 +442,8 @@ impl Hub {
     /// link is a ping.
     async fn serve(&self, caller: &Caller, call: ServiceCall) -> Result<Bytes, CopyError> {
         let request = call.record.payload();
+        // For this service, the `operation` of a call identifies the link. The actual operation is
+        // in the frame.
         let link = call.operation;
         if request.is_empty()
             && let Some((directory, site)) = lock(&self.attached).get(&link)
@@ -455,12 +473,14 @@ impl Hub {
             site_lock = listed.busy.clone();
         });
         let guard = site_lock.lock().await;
-        Box::pin(tenant.index(&site)).await;
+        Box::pin(tenant.store_name_if_new(&site)).await;
 
         match operation {
             Operation::Health(health) => {
                 Box::pin(tenant.set_health(&site, health)).await;
-                Ok(frame::encode(&ResponseHead::Progress(Progress::default(), 0), []))
+                // The protocol has no plain acknowledgement. The site ignores these values.
+                let acknowledgement = ResponseHead::Progress(Progress::default(), 0);
+                Ok(frame::encode(&acknowledgement, []))
             }
             // A download has returned above, so only `Attach` gets here.
             Operation::Attach {} | Operation::Download(_) => {
@@ -524,7 +544,8 @@ impl Hub {
         )))
     }
 
-    /// Stores a batch if it follows the previous one, and returns the progress.
+    /// Stores an uploaded batch together with the site's bookmark, and returns the progress at
+    /// which the site continues. A batch that does not begin at the stored position is ignored.
     async fn upload(
         &self,
         caller: &Caller,
@@ -553,7 +574,10 @@ impl Hub {
         let caller_client =
             if must_publish_as(caller, &entries) { Some(self.connect(caller)?) } else { None };
         let publisher = caller_client.as_ref().unwrap_or(&tenant.client);
-        let bookmark = |left_out| before.after(&upload, total, skipped + left_out);
+
+        // Try to store the records and the new bookmark in one write. `publish_fitting` leaves out
+        // the records that exceed a limit, and returns their number.
+        let bookmark = |oversized| before.after(&upload, total, skipped + oversized);
         let mut outcome = publish_fitting(publisher, &mut stored, &entries, bookmark).await;
 
         // The write fails if other streams capture some records. Then split the batch by partition,
@@ -569,7 +593,7 @@ impl Hub {
                 skipped += writer.write(partition, part).await?;
             }
 
-            let bookmark = |left_out| before.after(&upload, total, skipped + left_out);
+            let bookmark = |oversized| before.after(&upload, total, skipped + oversized);
             let client = if last_part.is_empty() { reader } else { publisher };
             outcome = publish_fitting(client, &mut stored, &last_part, bookmark).await;
         }
@@ -585,8 +609,9 @@ impl Hub {
         Ok(stored.value.received(&upload.installation).progress)
     }
 
-    /// Moves records below the prefix of their site, authorizes them, and marks those of the backlog.
-    /// A record whose subject becomes too long is removed. Returns the offsets of the others.
+    /// Moves records below the prefix of their site, authorizes them, marks those of the backlog
+    /// and corrects future timestamps. A record whose subject becomes too long is removed. Returns
+    /// the offsets that the others have in the site's buffer, as far as the upload lists them.
     fn prefix_entries(
         &self,
         caller: &Caller,
@@ -595,8 +620,9 @@ impl Hub {
         upload: &Upload,
     ) -> Result<Vec<Option<u64>>, CopyError> {
         let mut sent_offsets = upload.lineage.offsets.iter().cloned().flatten();
-        let mut offsets = Vec::with_capacity(entries.len());
+        let mut kept_offsets = Vec::with_capacity(entries.len());
         let now_ms = now_ms();
+        // The older records, whose upload the site has deferred, are at the end.
         let backlog_start = entries.len().saturating_sub(upload.from_backlog);
         let mut prefixed = Vec::with_capacity(entries.len());
 
@@ -617,11 +643,11 @@ impl Hub {
                 record.headers.push(header(TIMESTAMP_HEADER, site_ms.to_string()));
             }
 
-            offsets.push(offset);
+            kept_offsets.push(offset);
             prefixed.push((subject, record));
         }
         *entries = prefixed;
-        Ok(offsets)
+        Ok(kept_offsets)
     }
 
     fn connect(&self, caller: &Caller) -> Result<LocalClient, CopyError> {
@@ -650,7 +676,7 @@ impl Tenant {
     }
 
     /// Stores the name of a new site. The sites that arrive during one write share the next one.
-    async fn index(&self, site: &str) {
+    async fn store_name_if_new(&self, site: &str) {
         let is_due = || lock(&self.directory.sites).get(site).is_some_and(|own| !own.is_indexed);
         if !is_due() {
             return;
@@ -667,7 +693,11 @@ impl Tenant {
         }
     }
 
-    /// Records the report of a site, and returns the progress of its installation.
+    /// Records the report of a site, and returns the progress at which its installation continues.
+    /// `history` has the epochs of the site's buffer, and `former` has the site's earlier names.
+    ///
+    /// An installation identifies one upload buffer of the site. The ledger in the result lists the
+    /// drops that the hub has counted, and the offsets of the site's streams that it has received.
     async fn status(
         &self,
         site: &str,
@@ -680,33 +710,24 @@ impl Tenant {
         let (mut slot, was_deleted) = self.bookmark_of(site).await?;
         let stored = self.apply_report(site, &mut slot, report, new_gaps).await?;
 
-        let mut is_duplicated = false;
+        let mut is_name_shared = false;
         self.update(site, |listed| {
             listed.summary = summary_of(&stored);
-            is_duplicated = is_recent(listed.duplicated_at);
+            is_name_shared = is_recent(listed.duplicated_at);
         });
 
+        // Find the position for this history. After a restore, the buffer shares only a part of its
+        // history with the last upload, so the position can differ from the stored one.
         let received = stored.received(installation);
-        let progress = received.progress_in(&history, 0);
-        let before = received.progress.position.live;
-        let live = progress.position.live;
-        if live != before && WARNINGS.admit(now_ms()).is_some() {
-            tracing::warn!(
-                "site {site} continues at offset {live} instead of {before}, because it was \
-                 restored or cloned"
-            );
-        }
+        let backlog_floor = 0;
+        let progress = received.progress_in(&history, backlog_floor);
+        warn_if_moved(site, received.progress.position.live, progress.position.live);
 
         let knows_position = progress.uploads > 0;
         if !knows_position {
-            // Do not make the site send its whole buffer again if its position was deleted, or
-            // was displaced by other servers with the same name, which would repeat without end.
-            let known = stored.count_with_same_priority(installation);
-            // The bookmark keeps only the recent installations, so a higher total means that it can
-            // have forgotten this one.
-            let is_displaced = is_duplicated && stored.installations > known;
-            if is_displaced || (was_deleted && known == 0) {
-                // Without a ledger, the site continues at its own copy of the position.
+            // A site that gets a ledger but no position sends its whole buffer again. Omit the
+            // ledger if the hub once had the position, so that the site uses its own copy of it.
+            if stored.can_have_forgotten(installation, was_deleted, is_name_shared) {
                 return Ok(progress);
             }
 
@@ -813,6 +834,16 @@ impl Tenant {
         };
         let mut location = Location::read(&self.client, site).await?;
         Ok((location.move_to(&target, counters).await?, location.was_deleted()))
+    }
+}
+
+/// Warns if a site continues at the offset `live` of its buffer, and not at the stored one.
+fn warn_if_moved(site: &str, before: u64, live: u64) {
+    if live != before && WARNINGS.admit(now_ms()).is_some() {
+        tracing::warn!(
+            "site {site} continues at offset {live} instead of {before}, because it was \
+             restored or cloned"
+        );
     }
 }
 

@@ -65,12 +65,17 @@ impl<'a> Location<'a> {
             return Ok(stored);
         }
 
+        // If the bookmark was in another partition, copy its value from there.
         let mut old = None;
         let mut was_deleted = self.was_deleted();
         if self.entry.value.partition.is_some() {
             old = self.find::<T>(target).await?;
-            was_deleted |= old.is_none();
-            let value = old.as_ref().map_or_else(replacement, |old| old.value.clone());
+            let value = if let Some(old) = &old {
+                old.value.clone()
+            } else {
+                was_deleted = true;
+                replacement()
+            };
             stored.save(client, value).await?;
         }
 

@@ -83,9 +83,11 @@ impl PartWriter<'_> {
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let mut stored = PartBookmark::read(self.reader, partition, self.site).await?;
-        let PartBookmark { mut spans, skipped: (skipped_records, skipped_after) } =
+        let PartBookmark { mut spans, skipped: (stored_skipped, stored_after) } =
             std::mem::take(&mut stored.value);
-        // Forget the spans that the site's bookmark covers, because no site sends them again.
+
+        // A span is a range of offsets in one epoch of the site's buffer. Forget the spans that the
+        // site's bookmark covers, because no site sends them again.
         let is_complete = self.received.completeness();
         spans.retain(|(id, span)| id != installation || !is_complete(span));
 
@@ -97,14 +99,15 @@ impl PartWriter<'_> {
         part.retain(|(offset, _)| !offset.is_some_and(is_known));
         let repeated_records = (sent_records - part.len()) as u64;
 
+        // Remember the offsets of this upload, in case the site must repeat it.
         let new_spans = lineage.offsets.iter().flat_map(|run| lineage.history.spans(run.clone()));
         spans.extend(new_spans.map(|span| (installation.clone(), span)));
         spans.drain(..spans.len().saturating_sub(SPANS_MAX));
 
-        // Include the records that a failed attempt of this upload has skipped, because the
-        // bookmark of the site has not counted them.
-        let skipped_earlier =
-            if skipped_after == *after { skipped_records.min(repeated_records) } else { 0 };
+        // An earlier attempt of this upload can have skipped records and then failed, so the site's
+        // bookmark has not counted them. `after` numbers the uploads, which reveals a retry.
+        let is_retry = stored_after == *after;
+        let skipped_earlier = if is_retry { stored_skipped.min(repeated_records) } else { 0 };
         if part.is_empty() {
             return Ok(skipped_earlier);
         }

@@ -73,12 +73,35 @@ impl Received {
 
     /// Returns the state after an upload that has stored `records` records.
     pub(super) fn after(&self, upload: &Upload, records: u64) -> Self {
-        let Lineage { from, history, drops, origins, .. } = &upload.lineage;
+        let Lineage { history, drops, origins, .. } = &upload.lineage;
         let position = &upload.position;
         let mut passed = self.passed.clone();
-        passed.advance(history, position.live, 1);
+        let partitions = 1;
+        passed.advance(history, position.live, partitions);
+        let deferred = self.deferred_after(upload);
 
-        // The upload replaces the backlog of its own history, and leaves that of the clones.
+        let progress = Progress {
+            uploads: self.progress.uploads + 1,
+            records: self.progress.records + records,
+            position: position.clone(),
+            ledger: None,
+            inherited: None,
+        };
+
+        // Add the drops that the upload reports, and the source offsets of its records.
+        let mut sourced = self.sourced.clone();
+        sourced.drops.merge(drops);
+        sourced.drops.shorten();
+        origins.0.iter().for_each(|range| sourced.origins.add(range.clone()));
+        Self { progress, sourced, passed, deferred }
+    }
+
+    /// Returns the backlog after an upload: the offsets that the site or one of its clones has
+    /// passed over in favor of newer records, and will send later.
+    fn deferred_after(&self, upload: &Upload) -> Vec<Span> {
+        let Lineage { from, history, .. } = &upload.lineage;
+
+        // Cut out the old backlog of the sender. Offsets outside its history belong to clones.
         let mut deferred = Vec::new();
         for span in self.deferred.iter().cloned() {
             let replaced = own_part(history, &span, from.lowest()..from.live);
@@ -91,22 +114,12 @@ impl Received {
             }
         }
         deferred.retain(|span| !span.offsets.is_empty());
-        deferred.extend(position.backlog.iter().flat_map(|range| history.spans(range.clone())));
+
+        // Add its new backlog, and forget the oldest spans beyond the limit.
+        let backlog = &upload.position.backlog;
+        deferred.extend(backlog.iter().flat_map(|range| history.spans(range.clone())));
         deferred.drain(..deferred.len().saturating_sub(DEFERRED_MAX));
-
-        let progress = Progress {
-            uploads: self.progress.uploads + 1,
-            records: self.progress.records + records,
-            position: position.clone(),
-            ledger: None,
-            inherited: None,
-        };
-
-        let mut sourced = self.sourced.clone();
-        sourced.drops.merge(drops);
-        sourced.drops.shorten();
-        origins.0.iter().for_each(|range| sourced.origins.add(range.clone()));
-        Self { progress, sourced, passed, deferred }
+        deferred
     }
 }
 

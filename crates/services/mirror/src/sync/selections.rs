@@ -93,7 +93,8 @@ impl Selections {
         lock(&self.partitions).get(&key)?.filters.get(filter).cloned()
     }
 
-    /// Continues a selection at its end, unless a limit is reached.
+    /// Starts to note which new records of a partition match `filter`. `selection` has the matches
+    /// that are already known. Does nothing if the filter is present or a limit is reached.
     pub(super) fn add(
         self: &Arc<Self>,
         context: &ServiceContext,
@@ -105,6 +106,7 @@ impl Selections {
         let client = context.connect_privileged(tenant, SYNC_SERVICE);
         let Some((client, memory)) = client.zip(context.memory(tenant)) else { return };
 
+        // The first filter of a partition starts the task that compares its new records.
         let mut partitions = lock(&self.partitions);
         let end = selection.compared.end;
         let PartitionSelections { next, filters, memory } =
@@ -124,7 +126,8 @@ impl Selections {
         }
         let Ok(()) = memory.try_add(bytes) else { return };
 
-        // The compared offsets must be contiguous, so they start again if the task is elsewhere.
+        // The task can be at another offset than the end of this selection. The compared range
+        // must have no hole, so it then starts again at the task's offset.
         if end != *next {
             selection.compared = *next..*next;
         }

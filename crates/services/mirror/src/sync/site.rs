@@ -191,26 +191,30 @@ impl Site {
         self.start_tasks(settings, buffers)
     }
 
-    /// Returns settings that also keep the running uploads which these remove or narrow.
+    /// Adds the running upload filters to new settings that would remove or narrow them, so that
+    /// every subject that is uploaded now stays uploaded. Conflicting new filters are removed.
     pub fn with_running_uploads(&self, mut settings: SiteSettings) -> SiteSettings {
-        let [mut up, mut urgent, _] = lock(&self.tasks).filters.clone().unwrap_or_default();
-        let uploads = || settings.up.iter().chain(&settings.urgent);
-        let is_covered = |old: &Filter| uploads().any(|new| new == old || new.covers(old));
+        let [mut kept_up, mut kept_urgent, _down] =
+            lock(&self.tasks).filters.clone().unwrap_or_default();
+        let new_filters = || settings.up.iter().chain(&settings.urgent);
+        let is_covered = |old: &Filter| new_filters().any(|new| new == old || new.covers(old));
         let overlaps_partly = |old: &Filter| {
-            !is_covered(old) && uploads().any(|new| old.overlaps(new) && !old.covers(new))
+            !is_covered(old) && new_filters().any(|new| old.overlaps(new) && !old.covers(new))
         };
 
-        // Keep only the running filters that no new one covers. After a partial overlap, keep all:
-        // the overlapping new filter is removed below, and it can be the one that covers others.
-        if !up.iter().chain(&urgent).any(overlaps_partly) {
-            up.retain(|old| !is_covered(old));
-            urgent.retain(|old| !is_covered(old));
+        // A running filter need not be kept if a new one covers it. But a new filter that partly
+        // overlaps a running one is removed below, and then covers nothing. Keep all in that case.
+        if !kept_up.iter().chain(&kept_urgent).any(overlaps_partly) {
+            kept_up.retain(|old| !is_covered(old));
+            kept_urgent.retain(|old| !is_covered(old));
         }
 
         // The kept filters replace all new ones that overlap them.
-        let overlaps_kept = |new: &Filter| up.iter().chain(&urgent).any(|old| old.overlaps(new));
+        let overlaps_kept =
+            |new: &Filter| kept_up.iter().chain(&kept_urgent).any(|old| old.overlaps(new));
         settings.down.retain(|new| !overlaps_kept(new));
-        for (filters, kept) in [(&mut settings.up, &up), (&mut settings.urgent, &urgent)] {
+        for (filters, kept) in [(&mut settings.up, &kept_up), (&mut settings.urgent, &kept_urgent)]
+        {
             filters.retain(|new| !overlaps_kept(new));
             filters.extend_from_slice(kept);
         }
@@ -368,7 +372,10 @@ impl SourceWatcher {
         }
     }
 
-    /// Follows added partitions and replaced streams, and captures the subjects of deleted streams.
+    /// Reconfigures the upload buffer after streams were created, deleted or given more partitions.
+    ///
+    /// The buffer gets a subject in one of two ways. If another stream stores it, a source copies
+    /// it from there. Otherwise the buffer captures it, which means that it stores it directly.
     async fn adapt(&mut self) -> Result<(), CopyError> {
         let client = &self.uplink.client;
         let filters = self.settings.filters(self.priority);
@@ -387,6 +394,7 @@ impl SourceWatcher {
             return Ok(());
         }
 
+        // A new stream can remove records before its source starts. Make those count as dropped.
         for source in &sources {
             if self.sources.iter().all(|known| known.stream != source.stream) {
                 expect_all_records(client, self.priority.buffer(), source).await?;
@@ -397,8 +405,16 @@ impl SourceWatcher {
                 prepare_buffer(client, &self.settings, self.priority, &self.unfinished).await?;
         }
 
-        // If a source stream was deleted or replaced, count the messages that went to the default
-        // stream meanwhile, because they are not uploaded.
+        self.report_uncaptured(ends).await?;
+        self.was_missing = false;
+        Ok(())
+    }
+
+    /// If a source stream was deleted or replaced since the previous check, counts the messages
+    /// that went to the default stream meanwhile. The next count starts at the offsets `ends`.
+    async fn report_uncaptured(&mut self, ends: Vec<u64>) -> Result<(), CopyError> {
+        let client = &self.uplink.client;
+        let filters = self.settings.filters(self.priority);
         let ids = source_stream_ids(client, filters).await?;
         let uncaptured = if ids == self.ids {
             0
@@ -415,11 +431,11 @@ impl SourceWatcher {
 
         self.ids = ids;
         self.default_ends = ends;
-        self.was_missing = false;
         Ok(())
     }
 
-    /// Starts and stops the copiers. Returns their lag, and the error of one that has stopped.
+    /// Makes the sources service start and stop copying to match the sources of this buffer, and
+    /// notes the unfinished ones. Returns their total lag, and the error of one that has stopped.
     async fn refresh(&mut self) -> Result<(u64, Option<String>), CopyError> {
         let value = Some(serde_json::json!([self.priority.stream()]).to_string().into());
         let refresh = ServiceCall {
@@ -429,6 +445,7 @@ impl SourceWatcher {
         };
         let reply = self.uplink.client.send(Call::service(refresh));
         let record = reply.await.map_err(CopyError::of("start the sources"))?;
+        // The reply has one list for each requested stream, with the state of each of its sources.
         let [states]: [Vec<Value>; 1] =
             serde_json::from_slice(&record.payload()).map_err(CopyError::other)?;
 
@@ -547,10 +564,11 @@ async fn previous_sources(
     Ok(sources)
 }
 
-/// Returns the filters that the buffer captures itself, and its sources for the other subjects that
-/// go up and for those of `unfinished`. One source has all filters of a partition, so that their records
-/// keep their order and a removed one counts once.
-/// `unfinished` has the earlier sources that may still have a backlog or uncollected drops.
+/// Decides how the buffer gets the subjects of `filters`. Returns the filters that it must store
+/// directly, because no other stream covers them, and the sources that copy from other streams.
+///
+/// The earlier sources in `unfinished` stay, because they may have a backlog or uncollected drops.
+/// Each partition gets one source, so that its records keep their order and a drop counts once.
 async fn find_uploads(
     client: &LocalClient,
     filters: &[Filter],
@@ -654,6 +672,7 @@ async fn prepare_streams(
     client: &LocalClient,
     settings: &SiteSettings,
 ) -> Result<Vec<(Priority, Vec<StreamSource>)>, CopyError> {
+    // The download stream gets only the filters whose subjects no other stream stores.
     let mut down = Vec::new();
     for filter in &settings.down {
         match capturing_stream(client, filter, &OWN_STREAMS).await? {
@@ -676,6 +695,7 @@ async fn prepare_streams(
     let has_download_stream =
         find_partition(client, StreamRef::Name(DOWNLOAD_STREAM.into()), 0).await?.is_some();
     let buffers = Box::pin(prepare_buffers(client, settings)).await?;
+    // An existing stream is updated even without filters, so that it gives up its old ones.
     if has_download_stream || !down.is_empty() {
         put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), set_initial_limits).await?;
     }
@@ -730,8 +750,9 @@ async fn put_stream(
         }))
     };
 
-    // Do not await the reply, because the workers of a single node are not running yet to commit
-    // the change. Await a read instead: a rejection arrives before it, so no reply means success.
+    // At startup, a single node cannot commit the change yet, so waiting for the reply would hang.
+    // Wait for a later read instead. A rejection arrives before the reply to that read, so the
+    // change is accepted if it still has no reply.
     let reply = client.send(Request::Stream(request));
     find_partition(client, StreamRef::Name(name.into()), 0).await?;
     match reply.now_or_never() {

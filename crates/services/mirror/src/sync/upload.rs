@@ -5,6 +5,12 @@
 //!
 //! A batch is sized to occupy the link for less than a second. A live record therefore waits for at
 //! most one such batch, however slow the link is.
+//!
+//! The buffer is the stream in which records wait for their upload. Its backlog consists of older
+//! ranges that were deferred so that the newer (live) records go first. A drop is a record that was
+//! certainly lost, and a gap is a loss of unknown size.
+
+mod batch;
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -12,27 +18,27 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broker_api::{
-    Call, FoundRecord, FoundRecords, GetRecords, PartitionRef, PurgeSelector, PurgeStream,
-    RecordBound, RecordSelector, Request, RequestError, SOURCE_HEADER, StreamDetails, StreamRef,
-    WriteRequest,
+    Call, FoundRecords, GetRecords, PartitionRef, PurgeSelector, PurgeStream, RecordBound,
+    RecordSelector, Request, RequestError, StreamDetails, StreamRef, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use model::log_throttle::LogThrottle;
 use serde::{Deserialize, Serialize};
 use service::task::{BATCH_BYTES_MAX, Commit, CopyPosition, CopyTask, History, copy};
-use service::{Backoff, ServiceContext, calls, now_ms, ranges};
+use service::{Backoff, ServiceContext, calls, now_ms};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::batch::{Batch, RECORD_OVERHEAD, Sourced};
 use super::frame::{
-    self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, HEADERS_MAX, Lineage, Operation, Progress,
-    RECORDS_MAX, RUNS_MAX, Report, ResponseHead, Upload, size_bound,
+    self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, Lineage, Operation, Progress, RECORDS_MAX,
+    Report, ResponseHead, Upload,
 };
 use super::position::{Drops, Position};
 use super::retained::unmark_superseded;
 use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
-use crate::ledger::{DropCounts, ENTRY_BYTES, OriginRange, OriginRanges, RANGES_MAX};
+use crate::ledger::DropCounts;
 use crate::priority::Priority;
 use crate::requests::{Stored, find_partition, lock, stream_id};
 use crate::sources::dropped_by;
@@ -40,8 +46,6 @@ use crate::sources::dropped_by;
 /// The size of the first batch on a link, and the lower bound of later ones, in bytes.
 const BATCH_BYTES_FIRST: usize = 8 << 10;
 const BATCH_BYTES_MIN: usize = 512;
-/// The approximate encoded size of a record without its subject and content, in bytes.
-const RECORD_OVERHEAD: usize = 16;
 /// The time for which a batch should occupy the link, beyond the round-trip time.
 const TRANSFER_TIME: Duration = Duration::from_millis(750);
 /// The time for which live records can be behind before they become a part of the backlog.
@@ -126,37 +130,44 @@ impl Totals {
         DropCounts(grown.take(DROP_COUNTS_MAX).collect())
     }
 
-    /// Continues with the progress of the hub.
-    /// With `uploads == 0`, the hub knows no position. The ledger has the drops that the hub has
-    /// counted, and only the response to a status can have one.
+    /// Adopts the position and the counts that the hub has answered with. Only the answer to a
+    /// status can have a ledger, which lists the drops that the hub has counted.
     fn follow(&mut self, progress: &Progress) {
-        if progress.uploads > 0 {
+        let hub_has_position = progress.uploads > 0;
+        if hub_has_position {
             self.position = progress.position.clone();
             self.uploaded = progress.records;
         }
 
         let Some(ledger) = &progress.ledger else { return };
-        // The ledger changes which drops count as reported, but not their total.
-        let total = self.dropped.records.saturating_add(self.unreported());
-        // A renamed site inherits the position of its former name. That becomes the baseline, at
-        // which the upload starts whenever the hub knows no position.
-        if let Some(inherited) = &progress.inherited {
-            let live = inherited.live.max(self.baseline.start);
-            self.baseline.position = Position { live, ..inherited.clone() };
-            self.baseline.reported = ledger.drops.clone();
-        }
-        if !ledger.drops.is_full() {
-            self.reported = self.baseline.reported.clone();
-        }
-        self.reported.merge(&ledger.drops);
-        self.dropped.records = total.saturating_sub(self.unreported());
+        self.adopt_ledger(&ledger.drops, progress.inherited.as_ref());
 
-        if progress.uploads == 0 {
+        if !hub_has_position {
             // The hub is new or restored, so the upload begins again and finds all drops again.
             self.position = self.baseline.position.clone();
             self.uploaded = 0;
             self.dropped = Drops::default();
         }
+    }
+
+    /// Marks the drops that the hub has counted as reported. The total of all drops stays the same.
+    fn adopt_ledger(&mut self, counted: &DropCounts, inherited: Option<&Position>) {
+        let total = self.dropped.records.saturating_add(self.unreported());
+
+        // A renamed site inherits the position of its former name. That becomes the baseline, at
+        // which the upload starts whenever the hub knows no position.
+        if let Some(inherited) = inherited {
+            let live = inherited.live.max(self.baseline.start);
+            self.baseline.position = Position { live, ..inherited.clone() };
+            self.baseline.reported = counted.clone();
+        }
+
+        // The hub's counts replace the site's, unless its list is full and may have lost some.
+        if !counted.is_full() {
+            self.reported = self.baseline.reported.clone();
+        }
+        self.reported.merge(counted);
+        self.dropped.records = total.saturating_sub(self.unreported());
     }
 }
 
@@ -244,111 +255,6 @@ impl BatchSizer {
             let fitting = usize::try_from(fitting).unwrap_or(usize::MAX).min(2 * self.bytes);
             self.bytes = fitting.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         }
-    }
-}
-
-/// The records that the hub has from the sources of the buffer. A restored site copies some again.
-#[derive(Clone, Debug, Default)]
-struct Sourced {
-    /// The subjects of current and former sources. On others, [`SOURCE_HEADER`] comes from a publisher.
-    filters: Vec<Filter>,
-    received: OriginRanges,
-}
-
-impl Sourced {
-    /// Returns the place of a record in the stream from which the buffer has copied it, if any.
-    #[inline]
-    fn origin_of(&self, found: &FoundRecord) -> Option<OriginRange> {
-        let origin = OriginRange::of(&found.record)?;
-        self.filters.iter().any(|filter| filter.matches(&found.subject)).then_some(origin)
-    }
-}
-
-/// The records of one upload, and the position after them.
-#[derive(Debug, Default)]
-struct Batch {
-    records: Vec<FoundRecord>,
-    /// See [`Lineage::offsets`].
-    offsets: Vec<Range<u64>>,
-    origins: OriginRanges,
-    sourced: Arc<Sourced>,
-    from_backlog: usize,
-    bytes: usize,
-    headers: usize,
-    /// The bytes that a frame has for the records.
-    encoded_bytes_max: usize,
-    /// The sum of [`size_bound`] over the records.
-    encoded_bytes: usize,
-    position: Position,
-    dropped: Drops,
-    /// See [`History::skipped`].
-    skipped: Vec<Range<u64>>,
-}
-
-impl Batch {
-    /// Counts offsets that the batch passes without a record. The range can be empty.
-    fn add_dropped(&mut self, range: Range<u64>) {
-        if !range.is_empty() {
-            ranges::gaps(&range, &self.skipped).into_iter().for_each(|lost| self.dropped.add(lost));
-        }
-    }
-
-    /// Adds the records that were read from the start of `range`, up to its end and up to a total
-    /// of `bytes_max`. Returns the offset at which to continue.
-    fn extend(&mut self, read: FoundRecords, range: Range<u64>, bytes_max: usize) -> u64 {
-        let mut next = range.start;
-        let mut records = read.records.into_iter().peekable();
-        while let Some(mut found) = records.next_if(|found| found.offset < range.end) {
-            let origin = self.sourced.origin_of(&found);
-            if origin.as_ref().is_some_and(|origin| self.sourced.received.has_record(origin)) {
-                // The hub already has this record.
-                self.add_dropped(next..found.offset);
-                next = found.offset + 1;
-                continue;
-            }
-
-            found.record.headers.retain(|header| header.name != SOURCE_HEADER);
-            let bytes = found.record.size() + found.subject.as_bytes().len() + RECORD_OVERHEAD;
-            let encoded_bytes = size_bound(&found.subject, &found.record);
-            if encoded_bytes > self.encoded_bytes_max || found.record.headers.len() > HEADERS_MAX {
-                // No frame can hold this record.
-                self.add_dropped(next..found.offset + 1);
-                next = found.offset + 1;
-                continue;
-            }
-
-            let headers = self.headers + found.record.headers.len();
-            let is_full = self.bytes + bytes > bytes_max
-                || self.encoded_bytes + encoded_bytes + self.origins.0.len() * ENTRY_BYTES
-                    > self.encoded_bytes_max
-                || self.origins.0.len() == RANGES_MAX
-                || self.records.len() == RECORDS_MAX
-                || self.offsets.len() == RUNS_MAX
-                || headers > HEADERS_MAX;
-            if is_full && !self.records.is_empty() {
-                return next;
-            }
-
-            self.add_dropped(next..found.offset);
-            next = found.offset + 1;
-            self.bytes += bytes;
-            self.headers = headers;
-            self.encoded_bytes += encoded_bytes;
-            if let Some(origin) = origin {
-                self.origins.add(origin);
-            }
-            match self.offsets.last_mut() {
-                Some(run) if run.end == found.offset => run.end = next,
-                Some(_) | None => self.offsets.push(found.offset..next),
-            }
-            self.records.push(found);
-        }
-
-        // The rest of the range has no records, unless the read has stopped at its size limit.
-        let is_truncated = read.remaining > 0 && records.peek().is_none();
-        let covered = if is_truncated { next } else { read.end.min(range.end) };
-        self.add_dropped(next..covered);
-        next.max(covered)
     }
 }
 
@@ -481,15 +387,17 @@ impl Uploader {
     async fn next_upload(&mut self, session: &mut Session) -> Result<PendingUpload, CopyError> {
         loop {
             let closed_for = self.settings.schedule.closed_for(now_ms());
-            let delay = self.remaining_delay(session).await?;
+            let batching_delay = self.remaining_delay(session).await?;
             if closed_for.is_some() {
+                // Records pile up meanwhile, so the next upload may defer them to the backlog.
                 session.caught_up = None;
-            } else if delay.is_none()
+            } else if batching_delay.is_none()
                 && let Some(pending) = self.prepare_upload(session).await?
             {
                 return Ok(pending);
             }
 
+            // Nothing is to be uploaded now, so only update the status and wait.
             lock(&self.status).error = None;
             let state =
                 if closed_for.is_some() { UploadState::Stopped } else { UploadState::Running };
@@ -498,7 +406,7 @@ impl Uploader {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
             }
-            self.wait(closed_for.or(delay)).await?;
+            self.wait(closed_for.or(batching_delay)).await?;
         }
     }
 
@@ -549,9 +457,20 @@ impl Uploader {
         Ok(id)
     }
 
-    /// Asks the hub for its position.
-    async fn open(&mut self, id: [u8; 16]) -> Result<Session, CopyError> {
-        let installation = self.settings.priority.installation(id);
+    /// Moves the position back if a restored buffer lacks offsets that it has passed. The hub does
+    /// that for the position that it stores, but the upload can also continue at the site's copy.
+    fn rewind_position(&mut self, history: &History) {
+        let Position { live, mut backlog } = std::mem::take(&mut self.totals.position);
+        let mut checked = CopyPosition::at(live);
+        checked.rewind(history, "the upload");
+        backlog.iter_mut().for_each(|range| range.end = range.end.min(checked.next));
+        backlog.retain(|range| !range.is_empty());
+        self.totals.position = Position { live: checked.next, backlog };
+    }
+
+    /// Starts the uploads over a link: asks the hub for its position, and continues from there.
+    async fn open(&mut self, buffer_id: [u8; 16]) -> Result<Session, CopyError> {
+        let installation = self.settings.priority.installation(buffer_id);
         let report = lock(&self.status).report;
         let started = Instant::now();
         let (progress, frame_bytes) = self.send_status(&installation, report).await?;
@@ -561,6 +480,7 @@ impl Uploader {
         let filters = buffer.declaration.options.copied_filters;
         let received = progress.ledger.unwrap_or_default().origins;
         let history = History::from(buffer.contents);
+        // The head of an upload can list every epoch of the buffer, so leave room for them.
         let encoded_bytes_max = frame::room(frame_bytes.min(self.uplink.frame_bytes))
             .saturating_sub(history.epochs.len() * EPOCH_BYTES);
         let sizer =
@@ -579,14 +499,7 @@ impl Uploader {
             reported,
         };
 
-        // Move the position back if the buffer was restored. The hub does that only for a position
-        // that it knows.
-        let Position { live, mut backlog } = std::mem::take(&mut self.totals.position);
-        let mut checked = CopyPosition::at(live);
-        checked.rewind(&history, "the upload");
-        backlog.iter_mut().for_each(|range| range.end = range.end.min(checked.next));
-        backlog.retain(|range| !range.is_empty());
-        self.totals.position = Position { live: checked.next, backlog };
+        self.rewind_position(&history);
 
         // Report again if less is pending, because the first report used the site's own position.
         let current = self.report(&self.totals.position).await?;
@@ -607,16 +520,17 @@ impl Uploader {
             }
         }
 
-        // Count one gap, keyed by its mark, if a repair has damaged the buffer itself. The mark is
-        // 0 otherwise.
+        // If a storage repair has lost records of the buffer, it has left a nonzero mark. The mark
+        // is the key of the count, so that it adds one gap however often it is seen.
         let gap_mark = buffer.contents.gap_mark;
-        let gap_count = gap_mark.min(1);
+        let gap_count = u64::from(gap_mark != 0);
         self.totals.gaps.merge(&DropCounts(vec![(gap_mark, gap_count)]));
         if self.settings.priority == Priority::Normal && self.context.take_sync_gap() {
             tracing::warn!("a crash can have lost the messages of the last sync.flush_interval");
             self.totals.gaps.add(CRASHES_KEY, 1);
         }
 
+        // The broker has one counter for the whole site, which the normal uploader reports.
         let rejected = match self.settings.priority {
             Priority::Normal => self.context.take_sync_rejections(),
             Priority::Urgent => 0,
@@ -685,34 +599,26 @@ impl Uploader {
         &mut self,
         session: &mut Session,
     ) -> Result<Option<PendingUpload>, CopyError> {
-        let (batch, buffer) = loop {
-            let batch = self.next_batch(session).await?;
-            let buffer = self.buffer().await?;
-            let mut new_filters = buffer.declaration.options.copied_filters.clone();
-            new_filters.retain(|filter| !session.sourced.filters.contains(filter));
-            if new_filters.is_empty() {
-                break (batch, buffer);
-            }
-            // Build the batch again with the new filters, because it has ignored the origins of any
-            // records from a new source.
-            Arc::make_mut(&mut session.sourced).filters.extend(new_filters);
-        };
-
+        let (batch, buffer) = self.next_batch_with_current_sources(session).await?;
         self.collect_drops(&buffer).await?;
         let drops = self.totals.next_report();
-        // Send even an empty batch to a hub whose position was deleted, so that its backups have
-        // one.
-        let hub_has_position = session.uploads > 0 || batch.position.live == 0;
-        if batch.position == self.totals.position && drops.is_empty() && hub_has_position {
+        // If the hub's position was deleted, send even an empty batch to store it again, so that
+        // the hub's backups have one.
+        let hub_has_lost_position = session.uploads == 0 && batch.position.live > 0;
+        let has_news = batch.position != self.totals.position || !drops.is_empty();
+        if !has_news && !hub_has_lost_position {
             return Ok(None);
         }
 
         let Batch { records, offsets, origins, from_backlog, position, mut dropped, bytes, .. } =
             batch;
+        // Add the records that were lost before the buffer, unless the hub has counted them.
         dropped.records = dropped.records.saturating_add(drops.beyond(&self.totals.reported));
         let from = self.totals.position.clone();
-        let lowest = if session.has_sent_history { from.lowest() } else { 0 };
-        let history = History::from(buffer.contents).excerpt(lowest..position.live);
+
+        // The first upload over a link has all epochs of the buffer, and later ones only their own.
+        let history_start = if session.has_sent_history { from.lowest() } else { 0 };
+        let history = History::from(buffer.contents).excerpt(history_start..position.live);
         let report = self.report(&position).await?;
         // Send a status first if there are new gaps, because the hub does not count those of an
         // upload.
@@ -734,7 +640,28 @@ impl Uploader {
         Ok(Some(PendingUpload { frame, bytes, position, report, dropped, drops, uploaded: 0 }))
     }
 
+    /// Returns the next batch, and the state of the buffer after the batch was read.
+    async fn next_batch_with_current_sources(
+        &self,
+        session: &mut Session,
+    ) -> Result<(Batch, StreamDetails), CopyError> {
+        loop {
+            let batch = self.next_batch(session).await?;
+            let buffer = self.buffer().await?;
+            let mut new_filters = buffer.declaration.options.copied_filters.clone();
+            new_filters.retain(|filter| !session.sourced.filters.contains(filter));
+            if new_filters.is_empty() {
+                return Ok((batch, buffer));
+            }
+
+            // A source was added. The batch has not checked whether the hub already has the records
+            // from it, so build the batch again with the source's filters.
+            Arc::make_mut(&mut session.sourced).filters.extend(new_filters);
+        }
+    }
+
     /// Fills a batch with live records, and then with the backlog.
+    /// The backlog has the older ranges that were deferred so that new records go first.
     async fn next_batch(&self, session: &mut Session) -> Result<Batch, CopyError> {
         session.sizer.set_bandwidth(lock(&self.status).bandwidth);
         let before = &self.totals.position;
@@ -768,6 +695,7 @@ impl Uploader {
             let next = batch.extend(found, range, bytes_max);
             batch.position.advance_backlog(next);
         }
+        // An old retained message must not replace a newer one that the hub already has.
         let backlog = &mut batch.records[live_count..];
         unmark_superseded(&self.uplink.client, &self.buffer_ref(), backlog).await?;
 
@@ -830,8 +758,7 @@ impl Uploader {
     async fn maintain(&mut self, state: UploadState) -> Result<Report, CopyError> {
         let buffer = self.buffer().await?;
         self.collect_drops(&buffer).await?;
-        let mut report = self.report(&self.totals.position).await?;
-        let unreported = self.totals.unreported();
+        let report = self.report(&self.totals.position).await?;
 
         let retention = buffer.declaration.retention;
         let lowest = self.totals.position.lowest();
@@ -840,16 +767,7 @@ impl Uploader {
         // Purge the uploaded records early if the buffer would reject new ones when it is full.
         let needs_room = retention.discard_new && is_half_full && history.first < lowest;
 
-        {
-            let mut status = lock(&self.status);
-            status.unreported = unreported.saturating_add(self.totals.position.missed(&history));
-            if report.is_paused || status.error.is_some() {
-                report.unreported = status.unreported;
-            }
-            status.report = report;
-            status.totals = self.totals.clone();
-        }
-
+        let report = self.update_status(report, &history);
         self.save_totals_if_due(state, needs_room).await;
 
         if needs_room {
@@ -862,6 +780,22 @@ impl Uploader {
             }
         }
         Ok(report)
+    }
+
+    /// Updates the status that the admin API shows, and returns the completed report for the hub.
+    fn update_status(&self, mut report: Report, history: &History) -> Report {
+        let lost_before_buffer = self.totals.unreported();
+        let removed_from_buffer = self.totals.position.missed(history);
+
+        let mut status = lock(&self.status);
+        status.unreported = lost_before_buffer.saturating_add(removed_from_buffer);
+        // The hub normally learns of drops from an upload. Without uploads, the report has them.
+        if report.is_paused || status.error.is_some() {
+            report.unreported = status.unreported;
+        }
+        status.report = report;
+        status.totals = self.totals.clone();
+        report
     }
 
     /// Stores changed totals after an interval. They are stored at once if the upload has stopped,

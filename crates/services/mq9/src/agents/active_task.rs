@@ -3,6 +3,8 @@
 //! A task that crashes its worker also costs the worker's other tasks a delivery. In the second half
 //! of its deliveries, a task is therefore a suspect. A connection gets one suspect at a time, and
 //! nothing more from that mailbox during the suspect's last delivery.
+//!
+//! The holder of a task records which worker has its current message, which a tag identifies.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -201,7 +203,8 @@ impl TaskTable {
         });
     }
 
-    /// Changes the holder and the visible state, unless the message with this tag is obsolete.
+    /// Applies `change` to the record of which worker has the task, and then shows the task as
+    /// working or queued. Returns `None` if `tag` is not that of the task's current message.
     pub(super) fn update_holder<R>(
         &self,
         task: &ActiveTask,
@@ -240,26 +243,22 @@ impl TaskTable {
 
     /// Records a fetch of a task's message. Returns `false` if the reader must not get it.
     pub(super) fn on_fetched(&self, id: &str, reader: Reader<'_>, message: &mut Message) -> bool {
+        // Only fetches by the task's own agent are tracked. Any other reader gets the message.
         let task = lock(&self.active).get(id).cloned();
         let Some(task) = task.filter(|task| task.is_worker(reader)) else { return true };
+
+        // A task gets a new message when it is sent again, so add the deliveries of the old ones.
         let earlier = lock(&task.delivery).earlier_deliveries;
         message.deliveries = message.deliveries.map(|count| count.saturating_add(earlier));
 
-        // Give the task back if this connection already has a suspect. That happens when each of
-        // its concurrent fetches was allowed one.
+        // Concurrent fetches can get a worker a second suspect, which is given back. The lock is
+        // held until the holder is updated, so that the later fetch sees the earlier one's lease.
         let suspects = lock(&self.suspects);
-        let is_suspect = reader.lease.is_some() && suspects.contains_key(id);
-        let is_second_suspect =
-            is_suspect && suspects.values().any(|other| other.is_leased_by(reader));
-        if is_suspect && !is_second_suspect {
-            for suspect in suspects.values() {
-                suspect.on_suspect_leased(reader.address);
-            }
-        }
+        let is_admitted = Self::admit_lease(&suspects, id, reader);
 
         let Some(tag) = message.tags.first() else { return false };
         let may_deliver = self.update_holder(&task, tag, |holder| {
-            if is_second_suspect && !holder.has_worker() {
+            if !is_admitted && !holder.has_worker() {
                 holder.release = Some((now_ms(), Release::Returned));
                 return false;
             }
@@ -267,6 +266,23 @@ impl TaskTable {
         });
         // `None` means that the message is obsolete, so it is withheld.
         may_deliver.unwrap_or(false)
+    }
+
+    /// Returns `false` if the reader is leasing the suspect `id` while it already has a suspect.
+    #[inline]
+    fn admit_lease(suspects: &HashMap<String, Suspect>, id: &str, reader: Reader<'_>) -> bool {
+        if reader.lease.is_none() || !suspects.contains_key(id) {
+            return true;
+        }
+        if suspects.values().any(|other| other.is_leased_by(reader)) {
+            return false;
+        }
+
+        // The other suspects of this mailbox must wait for this one, so their timeouts restart.
+        for suspect in suspects.values() {
+            suspect.on_suspect_leased(reader.address);
+        }
+        true
     }
 
     pub(super) fn on_settled(&self, id: &str, reader: Reader<'_>, tag: &str, outcome: Outcome) {

@@ -140,6 +140,7 @@ impl Discovery {
         spawn_blocking(search).await.map_err(|_| closed())
     }
 
+    /// Ranks the agents by the similarity of their embeddings to that of the query.
     async fn by_meaning(self: &Arc<Self>, query: String) -> Embedded<Vec<Match>> {
         let Some(embedder) = &self.env.options.embedder else {
             return Err(EmbedError("no embedding model is configured (agents.embeddings)".into()));
@@ -196,10 +197,10 @@ impl Discovery {
         let this = self.clone();
         self.env.spawn(async move {
             let result = loop {
-                let before = this.registry.documents();
+                let documents = this.registry.documents();
+                let is_registry_unchanged = || Arc::ptr_eq(&documents, &this.registry.documents());
                 match this.index_batch(&embedder).await {
-                    Ok(true) if Arc::ptr_eq(&before, &this.registry.documents()) => break Ok(()),
-                    // Some agents remain, or have changed during the batch.
+                    Ok(is_complete) if is_complete && is_registry_unchanged() => break Ok(()),
                     Ok(_) => {}
                     Err(error) => break Err(error),
                 }

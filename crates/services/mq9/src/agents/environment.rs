@@ -127,6 +127,12 @@ impl Environment {
         })
     }
 
+    /// Schedules a stored value for removal, without the retention time of a result.
+    pub(super) fn expire_now(&self, key: &str, user: &str) {
+        let finished_ms = 0;
+        self.retain_result(key, user, finished_ms);
+    }
+
     /// Schedules the removal of a user's result that was produced at `finished_ms`.
     pub(super) fn retain_result(&self, key: &str, user: &str, finished_ms: i64) {
         self.retain_with_memory(key, user, finished_ms, 0);
@@ -223,11 +229,17 @@ pub(super) fn check_depth(field: &str, value: &RawJson) -> Result<()> {
     }
 }
 
-/// Returns the Unix time in milliseconds at which a timeout that starts now ends.
-pub(super) fn deadline(timeout: Duration) -> Result<i64> {
+/// Fails unless a timeout is in the permitted range.
+pub(super) fn check_timeout(timeout: Duration) -> Result<()> {
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(invalid("timeout_ms must be between 1 millisecond and 7 days"));
     }
+    Ok(())
+}
+
+/// Returns the Unix time in milliseconds at which a timeout that starts now ends.
+pub(super) fn deadline(timeout: Duration) -> Result<i64> {
+    check_timeout(timeout)?;
     Ok(now_ms() + millis(timeout))
 }
 

@@ -211,6 +211,8 @@ impl Execution {
         }
     }
 
+    /// Waits for a request, a timer, the task's turn in its conversation, a free agent, or a change
+    /// of the worker that has the task.
     async fn next_event(&mut self) -> Event {
         let (worker, release_ms) = {
             let delivery = lock(&self.active.delivery);
@@ -279,6 +281,8 @@ impl Execution {
         }
     }
 
+    /// Executes a worker's reply, a caller's answer or cancellation, or a notice about the mailbox.
+    /// The field that a reply has set determines its kind.
     async fn execute(&mut self, command: Command) -> Result<()> {
         let is_assigned = self.stored.progress.is_assigned;
         match command {
@@ -389,10 +393,12 @@ impl Execution {
         Ok(())
     }
 
-    /// Builds the message for the agent's mailbox.
+    /// Builds the message for the agent's mailbox. A suspect is a task that has lost several
+    /// workers. Fetches recognize it by its critical priority, and deliver such tasks one by one.
     fn new_message(&self, payload: String, is_suspect: bool) -> NewMessage {
-        // The message must last until the deadline, which can still move in these cases.
-        let ttl = if is_suspect || self.stored.timeouts.extend_on_progress {
+        // The message must last until the deadline. That of a suspect moves while it waits.
+        let can_deadline_move = is_suspect || self.stored.timeouts.extend_on_progress;
+        let ttl = if can_deadline_move {
             TIMEOUT_MAX
         } else {
             until(self.stored.deadline_ms) + Duration::from_millis(1)
@@ -561,7 +567,8 @@ impl Execution {
             && last_seen_ms.is_some_and(|seen| !holder.is_present(seen, now_ms()))
     }
 
-    /// Notices a missing message, and looks for another agent if the task is stranded.
+    /// Runs the periodic check of an assigned task. Schedules another delivery if its message is
+    /// missing from the mailbox, and looks for another agent if the current one is absent.
     async fn check_message_and_agent(&mut self) -> Result<()> {
         if self.is_unverified {
             let tag = self.stored.token.tag();
@@ -578,6 +585,9 @@ impl Execution {
         }
 
         self.schedule_check();
+
+        // A task for a capability can leave an offline or silent agent. It queues for another one
+        // with a second ticket, the standby, and keeps its current agent until then.
         if !self.can_move() || !self.is_stranded() {
             self.standby = None;
         } else if self.standby.is_none() {
@@ -696,6 +706,8 @@ impl Execution {
             return Err(Error::new(ErrorKind::Conflict, message));
         }
 
+        // Queue for an agent first, so that one write stores both the answer and the assignment. If
+        // that write fails, the task leaves the queue again.
         self.enter_conversation();
         let assignee = self.enqueue();
         let TaskAnswer { text, input: content, message_id, metadata, .. } = answer;

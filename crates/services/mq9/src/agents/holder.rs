@@ -68,14 +68,17 @@ impl Holder {
             return true;
         }
 
+        // A reader outside the worker's group does not compete for the task. Neither does the
+        // worker itself, which gets the same message again if it fetches without a lease.
         let is_other_group = group.is_none() || (worker_group.is_some() && worker_group != group);
         let is_repeated_read = lease.is_none() && self.is_client(caller);
         if is_other_group || is_repeated_read {
             return true;
         }
 
-        // The group delivers the message again, so treat its worker as lost. A worker with a claim
-        // must also have been silent, because a failover can end the lease of a live worker.
+        // The group is redelivering the message, which suggests that the worker is lost. But a
+        // failover can also end the lease of a live worker. A worker that has claimed the task
+        // sends heartbeats, so it counts as lost only if those have stopped too.
         let silence_ms = lease.map_or(RECONNECT_MS, |lease| millis(lease) / 2);
         if !self.is_claimed {
             self.release = Some((now, Release::Lost));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use admin_api::{DataSource, StepCondition, Workflow, WorkflowStep};
 
 use super::conditions;
-use super::environment::{deadline, invalid};
+use super::environment::{check_timeout, invalid};
 use super::registry::Target;
 use crate::error::Result;
 
@@ -86,8 +86,7 @@ impl Plan {
             self.check_step_name(&name)?;
         }
         if let Some(timeout_ms) = step.timeout_ms {
-            // This only checks the range of the timeout.
-            deadline(Duration::from_millis(timeout_ms))?;
+            check_timeout(Duration::from_millis(timeout_ms))?;
         }
         if step.retries > RETRIES_MAX {
             return Err(invalid(format!("retries must be at most {RETRIES_MAX}")));
@@ -95,20 +94,14 @@ impl Plan {
 
         let after: BTreeSet<usize> = match &step.after {
             // By default, a step follows the previous one, if there is one.
-            None => self.steps.len().checked_sub(1).into_iter().collect(),
+            None if self.steps.is_empty() => BTreeSet::new(),
+            None => BTreeSet::from([self.steps.len() - 1]),
             Some(names) => names.iter().map(|name| self.position(name)).collect::<Result<_>>()?,
         };
         let mut waits_for = after.clone();
         let after: Vec<usize> = after.into_iter().collect();
 
-        // By default, a step gets the outputs of `after`, or else the input of the run.
-        let field = |&index: &usize| (self.steps[index].name.clone(), Source::output_of(index));
-        let input = match (&step.input_from, after.as_slice()) {
-            (Some(from), _) => self.selection(from)?,
-            (None, []) => Selection::One(Source::default()),
-            (None, [only]) => Selection::One(Source::output_of(*only)),
-            (None, several) => Selection::Fields(several.iter().map(field).collect()),
-        };
+        let input = self.input_of(step, &after)?;
 
         let conditions = self.conditions(step.when.as_deref().unwrap_or_default())?;
         // A step also waits for the steps whose outputs it reads.
@@ -120,6 +113,21 @@ impl Plan {
             }
         }
         Ok(PlannedStep { name, target: target_of(step)?, after, waits_for, conditions, input })
+    }
+
+    /// Returns where a step gets its input. By default, that is the outputs of the steps `after`,
+    /// or the input of the run if there are none.
+    fn input_of(&self, step: &WorkflowStep, after: &[usize]) -> Result<Selection> {
+        if let Some(from) = &step.input_from {
+            return self.selection(from);
+        }
+
+        let field = |&index: &usize| (self.steps[index].name.clone(), Source::output_of(index));
+        Ok(match after {
+            [] => Selection::One(Source::default()),
+            [only] => Selection::One(Source::output_of(*only)),
+            several => Selection::Fields(several.iter().map(field).collect()),
+        })
     }
 
     fn check_step_name(&self, name: &str) -> Result<()> {

@@ -211,13 +211,14 @@ impl TaskHandle {
             return None;
         }
 
-        let next = self.next;
-        let asked = self.asked;
+        let next_partial = self.next;
+        let reported_turn = self.asked;
         let is_new_question = |progress: &Progress| {
-            progress.task.state == TaskState::InputRequired && asked != Some(progress.task.turn)
+            progress.task.state == TaskState::InputRequired
+                && reported_turn != Some(progress.task.turn)
         };
         let is_ready = |progress: &Progress| {
-            progress.has_partial(next)
+            progress.has_partial(next_partial)
                 || is_new_question(progress)
                 || progress.task.state.is_finished()
         };
@@ -225,7 +226,7 @@ impl TaskHandle {
         let _ = self.progress.wait_for(is_ready).await.is_ok();
 
         if let Some((number, partial)) =
-            self.inspect(|progress| progress.partials.since(next).next())
+            self.inspect(|progress| progress.partials.since(next_partial).next())
         {
             self.next = number + 1;
             return Some(TaskEvent::Partial(partial));

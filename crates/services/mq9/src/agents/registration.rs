@@ -6,7 +6,7 @@ use model::json_memory::check_keys;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::environment::{check_length, deadline, invalid};
+use super::environment::{check_length, check_timeout, invalid};
 use super::tool_schema::check_tool_schema;
 use crate::error::Result;
 use crate::mailbox::has_address_syntax;
@@ -97,8 +97,7 @@ impl CommonFields {
             return Err(invalid("max_deliveries must be at least 1"));
         }
         if let Some(timeout_ms) = fields.timeout_ms {
-            // This only checks the range of the timeout.
-            deadline(std::time::Duration::from_millis(timeout_ms))?;
+            check_timeout(std::time::Duration::from_millis(timeout_ms))?;
         }
         Ok((fields, document))
     }
@@ -113,6 +112,7 @@ impl Registration {
         check_keys(card.get().as_bytes()).map_err(|error| invalid(error.to_string()))?;
         let card: Value = card.parse().unwrap_or_default();
 
+        // A missing name comes from the card, or else from the mailbox.
         let mailbox = fields.mailbox.filter(|mailbox| !mailbox.is_empty());
         let name = fields.name.filter(|name| !name.is_empty());
         let name = name.as_deref().or(card["name"].as_str()).or(mailbox.as_deref());
@@ -132,6 +132,7 @@ impl Registration {
             return Err(invalid("capabilities must be an array of strings"));
         }
 
+        // The ids and tags of the card's skills are capabilities too. `text` feeds the search.
         let mut capabilities: Vec<&str> = strings(declared).collect();
         let mut text = vec![name.as_str(), description];
         for skill in card["skills"].as_array().into_iter().flatten() {

@@ -343,6 +343,7 @@ impl State {
     /// Gives the oldest suitable waiting tasks to an agent, as far as it has capacity.
     fn dispatch(&mut self, resource: &str) {
         let now = now_ms();
+        // Tickets number the waiting tasks by age. The search continues after each assignment.
         let mut from = 0;
         while let Some(entry) = self.entries.get(resource)
             && self.has_capacity(entry)

@@ -187,6 +187,7 @@ impl Execution {
     }
 
     /// Finds or starts the task of a step's current attempt, and copies its state to the step.
+    /// With `cancels`, an unfinished task is canceled. Returns when to look at the step again.
     async fn advance_task(&mut self, index: usize, target: &Target, cancels: bool) -> Result<Wake> {
         let retries = self.stored.retries[index];
         let attempt = retries.failures + 1;
@@ -210,6 +211,7 @@ impl Execution {
                 }
                 match self.start_attempt(index, attempt, target).await? {
                     Some(task) => task,
+                    // A limit of unfinished tasks is reached, so try again later.
                     None => return Ok(Some((now_ms() + TASK_LIMIT_DELAY_MS).min(deadline_ms))),
                 }
             }
@@ -369,14 +371,16 @@ impl Execution {
         let reason = format!("step {}: {error}", self.step(index).name);
         self.step(index).last_error = Some(error);
 
-        let is_over = state == TaskState::Canceled || self.is_ending() || self.is_past_deadline();
+        let forbids_retry =
+            state == TaskState::Canceled || self.is_ending() || self.is_past_deadline();
         let step = &self.stored.definition.steps[index];
         let retries = self.stored.retries[index];
-        if is_over || retries.failures >= step.retries {
+        if forbids_retry || retries.failures >= step.retries {
             self.end(state, reason);
             return self.close(index, state.into());
         }
 
+        // The delay doubles with each failure. Its limit never shortens the configured first delay.
         let first_delay_ms = step.retry_delay_ms.unwrap_or(RETRY_DELAY_DEFAULT_MS);
         let doubled_ms =
             first_delay_ms.saturating_mul(1 << retries.failures.min(RETRY_DOUBLINGS_MAX));
@@ -427,6 +431,7 @@ impl Execution {
         match self.accept(step, input, turn, &user).await {
             Ok(()) => {
                 self.step(step).answered_by = Some(user);
+                // The requester is answered once the published state shows the effect.
                 self.unconfirmed = Some(done);
                 self.has_unsaved_changes = true;
             }

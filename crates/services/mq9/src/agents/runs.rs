@@ -148,6 +148,7 @@ impl Runs {
     }
 
     /// Checks the targets and the limits, stores a new run, and starts its execution.
+    /// For a retry, `original` is the unsuccessful run, whose completed outputs are copied.
     async fn launch(
         self: &Arc<Self>,
         caller: &Caller,
@@ -191,10 +192,12 @@ impl Runs {
                 self.env.spawn(self.clone().execute(execution, charge));
                 Ok(view)
             }
-            // Keep the run and repeat the write, because the failed one can still take effect. A
-            // repeated request would otherwise start a second run, and a restart would continue
-            // both.
-            Err(error) if error.kind == ErrorKind::Unavailable && key_id(&view).is_some() => {
+            // The write can still take effect, and the client can repeat a request that has an
+            // idempotency key. Keep the run and retry the write, so that such a request finds this
+            // run. Otherwise it would start a second one, and a restart would continue both.
+            Err(error)
+                if error.kind == ErrorKind::Unavailable && view.idempotency_key.is_some() =>
+            {
                 let runs = self.clone();
                 self.env.spawn(async move {
                     execution.save().await;
@@ -223,7 +226,7 @@ impl Runs {
     /// Removes a run that could not be stored.
     fn discard(&self, run: &WorkflowRun) {
         for index in 0..run.steps.len() {
-            self.env.retain_result(&output_key(&run.run_id, index), &run.owner, 0);
+            self.env.expire_now(&output_key(&run.run_id, index), &run.owner);
         }
         self.forget(&run.run_id);
     }

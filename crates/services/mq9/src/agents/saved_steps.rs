@@ -62,6 +62,6 @@ impl SavedSteps {
 
     /// Schedules the deletion of the steps of a task that has ended.
     pub(super) fn discard(&self, env: &Environment) {
-        self.0.keys().for_each(|key| env.retain_result(key, "", 0));
+        self.0.keys().for_each(|key| env.expire_now(key, ""));
     }
 }

@@ -9,8 +9,8 @@ use service::{Caller, now_ms};
 use subtle::ConstantTimeEq;
 
 use super::environment::{
-    StoredCaller, check_depth, check_length, check_traceparent, deadline, encode_caller, invalid,
-    millis, random_id,
+    StoredCaller, check_depth, check_length, check_timeout, check_traceparent, deadline,
+    encode_caller, invalid, millis, random_id,
 };
 use super::idempotency::derive_id;
 use super::progress::{Partials, Progress};
@@ -334,7 +334,7 @@ impl StoredTask {
         let timeout = new.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let input_timeout = new.input_timeout.unwrap_or(INPUT_TIMEOUT_DEFAULT);
         // The error starts with `timeout_ms`, which the prefix turns into the name of this field.
-        deadline(input_timeout).map_err(|error| invalid(format!("input_{error}")))?;
+        check_timeout(input_timeout).map_err(|error| invalid(format!("input_{error}")))?;
 
         let invoker = caller.user().as_ref().to_owned();
         let now = now_ms().unsigned_abs();

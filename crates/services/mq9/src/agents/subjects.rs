@@ -414,6 +414,7 @@ impl Call<'_> {
         match (verb, ChunkId::parse(id.as_bytes())) {
             ("PUT", None) if id.is_empty() => {
                 let PutChunk { data, reply_to } = self.body()?;
+                // A worker names its task by the reply subject that it got with the task.
                 let task = match &reply_to {
                     Some(reply_to) => Some(agents.values.task_of_worker(caller, reply_to)?),
                     None => None,
@@ -426,6 +427,7 @@ impl Call<'_> {
                 Ok(object(serde_json::json!({ "id": id, "receipt": receipt.to_string() })))
             }
             ("GET", Some(id)) => {
+                // Reserve memory for the response, which has the chunk in base64, before the read.
                 lock(&self.charge).try_add(2 * CHUNK_BYTES)?;
                 let request: GetChunk = self.body()?;
                 let data = agents.values.get_in_scope(caller, request.scope()?, id).await?;

@@ -102,13 +102,16 @@ impl TaskIndex {
         let after = query.after.as_deref().filter(|after| !after.is_empty());
         let after = after.map(parse_cursor).transpose()?;
 
+        // A summary has only the hashes of these ids.
         let hash_of = |id: &Option<String>| id.is_some().then(|| self.seed.hash_one(id));
         let context = hash_of(&query.context_id);
         let run = hash_of(&query.run_id);
         let matches = |task: &Summary| {
-            query
+            // A query can name a second acceptable state in `or_state`.
+            let has_wanted_state = query
                 .state
-                .is_none_or(|state| state == task.state || query.or_state == Some(task.state))
+                .is_none_or(|state| state == task.state || query.or_state == Some(task.state));
+            has_wanted_state
                 && context.is_none_or(|context| context == task.context)
                 && run.is_none_or(|run| run == task.run)
                 && query.updated_after_ms.is_none_or(|time| time <= task.updated_ms)

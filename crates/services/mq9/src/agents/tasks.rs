@@ -166,8 +166,7 @@ impl Tasks {
             stored.reserve_sequence();
             let Ok(caller) = self.env.restore_caller(&stored.caller) else {
                 tracing::warn!(task = stored.id(), "dropping a task whose caller is unreadable");
-                // The time 0 makes the stored task expire at once.
-                self.env.retain_result(&key(stored.id()), &stored.progress.invoker, 0);
+                self.env.expire_now(&key(stored.id()), &stored.progress.invoker);
                 continue;
             };
 
@@ -254,7 +253,8 @@ impl Tasks {
             });
 
             bytes += RawJson::of(&task).get().len();
-            if number == limit || (number > 0 && bytes > RESPONSE_BYTES) {
+            let is_page_full = number == limit || (number > 0 && bytes > RESPONSE_BYTES);
+            if is_page_full {
                 page.next = Some(positions[number - 1].cursor());
                 break;
             }
@@ -322,6 +322,7 @@ impl Tasks {
     ) -> Result<Option<RawJson>> {
         let Assignment { active, assignee, current } = self.authorize_worker(caller, id, token)?;
         reply.validate()?;
+        // Any reply shows that the agent and its worker are alive.
         self.registry.count_reply(&assignee.resource, None);
         self.table
             .update_holder(&active, &current.tag(), |holder| holder.on_heard(caller, now_ms()));

@@ -344,8 +344,8 @@ impl Values {
             if store.chunks().chunks.is_empty() {
                 self.added.notified().await;
             }
-            // The pause also lets a retried run finish its write, and so refer to the chunks that
-            // the previous round has released, before they are deleted.
+            // The previous round can have released chunks that a retried run is about to refer to.
+            // This pause lets that run finish its write before they are deleted.
             tokio::time::sleep(timeout / SEARCHES_PER_TIMEOUT).await;
 
             let before_ms = now_ms() - millis(timeout);

@@ -241,6 +241,7 @@ impl Webhooks {
             return Ok(());
         }
 
+        // A webhook replaces the one of the same user and id.
         stored.entries.retain(|old| old.user != new.user || old.webhook.id != new.webhook.id);
         if stored.entries.len() >= WEBHOOKS_MAX {
             let message = format!("task {id} has {WEBHOOKS_MAX} webhooks; delete one");
@@ -257,6 +258,7 @@ impl Webhooks {
 
         // The memory of a new watcher is reserved first, so that a rejection stores nothing.
         let charge = self.env.usage.reserve(&new.user, ObjectKind::Webhooks, WATCHER_BYTES)?;
+        // This user now pays for the stored value, which has a notification to send again.
         stored.user = new.user.clone();
         stored.finished_ms = None;
         stored.entries.push(new);
@@ -432,9 +434,9 @@ impl Webhooks {
 
         let mut attempted = Vec::new();
         for mut entry in entries {
-            let attempts = entry.attempts_for(occasion);
-            if attempts > 0 {
-                entry.attempts_left = self.attempt(&entry, id, task.as_ref(), attempts).await;
+            let attempts_left = entry.attempts_for(occasion);
+            if attempts_left > 0 {
+                entry.attempts_left = self.attempt(&entry, id, task.as_ref(), attempts_left).await;
                 entry.occasion = occasion;
                 attempted.push(entry);
             }
@@ -464,6 +466,7 @@ impl Webhooks {
             }
         }
 
+        // The webhooks are finished once the task has ended and no notification is outstanding.
         let is_pending = stored.entries.iter().any(|entry| entry.attempts_for(occasion) > 0);
         stored.finished_ms = match task {
             // The time 0 makes the webhooks expire at once.

@@ -149,6 +149,19 @@ struct JoinOptions {
     reset: bool,
 }
 
+/// A fetch that is authorized and has joined its group, if it names one.
+struct PreparedFetch<'a> {
+    target: &'a MailboxRef,
+    reader: Reader<'a>,
+    /// The position from which a fetch without a group reads.
+    start: Cursors,
+    /// The id of a group with leases.
+    lease_id: Option<u64>,
+    /// `true` for a member of a group in an agent's mailbox.
+    is_worker: bool,
+    limit: usize,
+}
+
 /// A message without its content.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MessageSummary {
@@ -275,6 +288,8 @@ impl Mailboxes {
         let address = self.check_new(caller, &new)?;
         self.store.create_streams().await?;
 
+        // Reserve the address in the index and submit the write under one lock. The mailbox has the
+        // offset `PENDING` until that write completes.
         let target =
             MailboxRef { address: address.as_str().into(), id: u64::from_le_bytes(random()?) };
         let creation = self.store.with_index(|index| {
@@ -353,7 +368,8 @@ impl Mailboxes {
         Ok(address)
     }
 
-    /// Checks the limits for a new mailbox, and returns its definition.
+    /// Frees the address, checks the limits for a new mailbox, and returns its definition with a
+    /// newly allocated slot, which is the number in the subjects of its records.
     fn define(
         &self,
         index: &mut Index,
@@ -375,6 +391,7 @@ impl Mailboxes {
         index.admit_memory(&owner, self.store.owner_memory_max())?;
 
         let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;
+        // The creator is stored, because its deny grants also apply to the dead letters.
         let author = dead_letter.as_ref().map(|_| caller.encode().into());
         let options = Options { description, max_deliveries, dead_letter, author };
         let ttl = ttl.unwrap_or(limits.default_ttl);
@@ -540,37 +557,22 @@ impl Mailboxes {
 
         let agent_guard = self.begin_reading(caller, address);
         let reader = Reader { caller, address, group: fetch.group.as_deref(), lease: fetch.lease };
-        // Only the owner of an agent with this mailbox gets a guard. In a group, that caller is a
-        // worker, whose messages the observer can limit.
+        // There is a guard only if the mailbox belongs to an agent. The members of its groups are
+        // workers, whose messages the observer can limit.
         let is_worker = agent_guard.is_some() && reader.group.is_some();
 
+        let request = PreparedFetch {
+            target: &target,
+            reader,
+            start,
+            lease_id,
+            is_worker,
+            limit: limit_of(fetch.limit),
+        };
         loop {
             // Subscribe to changes before the read, so that the wait misses none.
             let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
-            let allowance = if is_worker {
-                self.store.observe(|observer| observer.allowance(reader)).unwrap_or_default()
-            } else {
-                Allowance::All
-            };
-            let limit = if allowance == Allowance::One { 1 } else { limit_of(fetch.limit) };
-
-            let mut wakeup_ms = None;
-            let selected = match (reader.group, lease_id, fetch.lease) {
-                (Some(name), Some(id), Some(time)) => {
-                    let group = LeaseGroup { target: &target, name, id };
-                    let leased = self.leases.lease(group, time, limit, allowance).await?;
-                    wakeup_ms = self
-                        .store
-                        .update_group(&target, name, |group| group.wakeups.first().copied())?;
-                    leased
-                }
-                (Some(name), _, _) => {
-                    let held =
-                        sharing::hold_next(&self.store, caller, &target, name, limit).await?;
-                    self.read(&target, &held).await?
-                }
-                (None, _, _) => self.read_from(&target, &start, limit).await?,
-            };
+            let (selected, wakeup_ms) = self.select_for_fetch(&request).await?;
             let messages =
                 match selected.and_then(|messages| self.remove_withheld(reader, messages)) {
                     Some(messages) => messages,
@@ -593,6 +595,36 @@ impl Mailboxes {
             let current = current.ok_or_else(|| Error::no_tenant(&caller.tenant))?;
             self.authorize(&current, Action::Consume, address)?;
         }
+    }
+
+    /// Returns the messages that a fetch can get now, or `None` if all selected ones were skipped.
+    /// Also returns when the group's next lease ends, which no change of the mailbox announces.
+    #[inline]
+    async fn select_for_fetch(
+        &self,
+        request: &PreparedFetch<'_>,
+    ) -> Result<(Option<Vec<Message>>, Option<i64>)> {
+        let PreparedFetch { target, reader, start, lease_id, is_worker, limit } = *request;
+        let allowance = if is_worker {
+            self.store.observe(|observer| observer.allowance(reader)).unwrap_or_default()
+        } else {
+            Allowance::All
+        };
+        let limit = if allowance == Allowance::One { 1 } else { limit };
+
+        let Some(name) = reader.group else {
+            return Ok((self.read_from(target, &start, limit).await?, None));
+        };
+        let (Some(id), Some(lease_time)) = (lease_id, reader.lease) else {
+            let held = sharing::hold_next(&self.store, reader.caller, target, name, limit).await?;
+            return Ok((self.read(target, &held).await?, None));
+        };
+
+        let group = LeaseGroup { target, name, id };
+        let leased = self.leases.lease(group, lease_time, limit, allowance).await?;
+        let wakeup_ms =
+            self.store.update_group(target, name, |group| group.wakeups.first().copied())?;
+        Ok((leased, wakeup_ms))
     }
 
     /// Returns the messages that the observer does not withhold, or `None` if it has withheld all
@@ -712,8 +744,8 @@ impl Mailboxes {
         outcome: Outcome,
     ) -> Result<()> {
         let target = self.access(caller, Action::Consume, address).await?;
-        // Only the owner of an agent with this mailbox gets a guard. Until it is dropped, the agent
-        // service knows that the agent is reading.
+        // There is a guard only if the mailbox belongs to an agent. Until it is dropped, the agent
+        // service knows that the caller is reading.
         let agent_guard = self.begin_reading(caller, address);
         let (entry, next_id, lease_id) = self.store.update(&target, |mailbox, _| {
             let lease_id = mailbox.group_mut(group).and_then(|group| group.state.lease_id);
@@ -735,9 +767,8 @@ impl Mailboxes {
         // A group with leases settles this one message. It can carry the task of an agent, so the
         // agent service learns the outcome first.
         if let Some(lease_id) = lease_id {
-            let is_agent_owner = agent_guard.is_some();
-            if is_agent_owner && let Some(message) = self.store.read(&target, &[entry]).await?.pop()
-            {
+            let has_agent = agent_guard.is_some();
+            if has_agent && let Some(message) = self.store.read(&target, &[entry]).await?.pop() {
                 let reader = Reader { caller, address, group: Some(group), lease: None };
                 self.store.observe(|observer| observer.on_settled(reader, &message, outcome));
             }

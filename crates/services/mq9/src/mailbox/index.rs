@@ -242,21 +242,23 @@ impl Index {
         let owner_bytes_max = share(limits.bytes_per_user);
         let owner_memory_max = share(owner_memory_max);
 
-        let exceeded = if usage.messages + added_messages > limits.messages_per_mailbox {
-            "messages per mailbox"
-        } else if usage.bytes + added_bytes > limits.bytes_per_mailbox {
-            "bytes per mailbox"
-        } else if self.usage_of(&owner).bytes + added_bytes > owner_bytes_max {
-            "mailbox bytes per user"
-        } else {
-            return self.admit_memory(&owner, owner_memory_max);
+        let full = |limit: &'static str| {
+            let message = format!(
+                "mailbox {} is full; acknowledge or delete its messages, or raise {}",
+                target.address,
+                model::reached_limits::setting(limit).unwrap_or_default()
+            );
+            Error::limit(limit, message)
         };
-
-        let message = format!(
-            "mailbox {} is full; acknowledge or delete its messages, or raise {}",
-            target.address,
-            model::reached_limits::setting(exceeded).unwrap_or_default()
-        );
-        Err(Error::limit(exceeded, message))
+        if usage.messages + added_messages > limits.messages_per_mailbox {
+            return Err(full("messages per mailbox"));
+        }
+        if usage.bytes + added_bytes > limits.bytes_per_mailbox {
+            return Err(full("bytes per mailbox"));
+        }
+        if self.usage_of(&owner).bytes + added_bytes > owner_bytes_max {
+            return Err(full("mailbox bytes per user"));
+        }
+        self.admit_memory(&owner, owner_memory_max)
     }
 }

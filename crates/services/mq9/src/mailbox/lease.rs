@@ -147,8 +147,8 @@ impl Leases {
         Self { store, idle: Mutex::default(), pulls: Semaphore::new(PULLS_MAX) }
     }
 
-    /// Leases the available messages. Returns `None` if it has settled messages instead, so that more
-    /// can be available.
+    /// Leases up to `limit` messages to a member of a group, highest priority first. Returns `None`
+    /// if every pulled message was gone or beyond its delivery limit, so the caller should retry.
     pub(super) async fn lease(
         &self,
         group: LeaseGroup<'_>,
@@ -158,6 +158,8 @@ impl Leases {
     ) -> Result<Option<Vec<Message>>> {
         let started_ms = now_ms();
         let store = &self.store;
+        // `wakeups` has the times at which leases end, so that waiting fetches pull again then.
+        // Forget the times that have passed, because this call is such a pull.
         store.update_group(group.target, group.name, |group| {
             group.wakeups.retain(|ms| *ms > started_ms)
         })?;
@@ -174,13 +176,13 @@ impl Leases {
         let mut bytes = 0;
         let mut has_pulled = false;
         for priority in Priority::ALL {
-            // A message near its delivery limit does not share a response with others.
+            // A message near its delivery limit can be the one that crashes its receivers. It gets
+            // a response of its own, so that it does not use up the deliveries of others.
             if messages.first().is_some_and(is_alone) {
                 break;
             }
 
-            let largest = store.update(group.target, |mailbox, _| mailbox.largest as usize)?;
-            let fitting = RESPONSE_BYTES.saturating_sub(bytes) / largest.max(1);
+            let fitting = self.fitting_messages(group.target, bytes)?;
             let mut wanted = (limit - messages.len()).min(fitting);
             // The first message is returned even if it exceeds the size of a response.
             if messages.is_empty() {
@@ -205,10 +207,19 @@ impl Leases {
             }
         }
 
-        if has_pulled {
-            self.wake_after(group, lease_time)?;
+        if !has_pulled {
+            return Ok(Some(Vec::new()));
         }
-        Ok(if has_pulled && messages.is_empty() { None } else { Some(messages) })
+        self.wake_after(group, lease_time)?;
+        Ok(if messages.is_empty() { None } else { Some(messages) })
+    }
+
+    /// Returns how many more messages fit in a response that has `used_bytes`. Their sizes are
+    /// unknown before the pull, so this assumes that of the mailbox's largest message.
+    #[inline]
+    fn fitting_messages(&self, target: &MailboxRef, used_bytes: usize) -> Result<usize> {
+        let largest_bytes = self.store.update(target, |mailbox, _| mailbox.largest as usize)?;
+        Ok(RESPONSE_BYTES.saturating_sub(used_bytes) / largest_bytes.max(1))
     }
 
     /// Creates or updates the shared consumer of a priority. Returns `false` if the group has no
@@ -224,6 +235,8 @@ impl Leases {
         let (from_id, configured_time) = store.update_group(group.target, group.name, |group| {
             (group.state.cursors[lane], group.lease_times[lane])
         })?;
+        // Find the group's next message. A lane has the messages of one priority, and the slot is
+        // the number that stands for the mailbox in their subjects.
         let first = store.update(group.target, |mailbox, _| {
             Some((mailbox.lane(priority, from_id).next()?.offset, mailbox.definition.slot))
         })?;
@@ -305,7 +318,8 @@ impl Leases {
         Ok(pulled)
     }
 
-    /// Returns a delivered message, or settles it if it is gone or beyond the delivery limit.
+    /// Returns a pulled message if the client should get it. Otherwise acknowledges it at the
+    /// broker: at once if it is deleted or expired, and after dead-lettering at the delivery limit.
     async fn deliver_or_settle(
         &self,
         group: LeaseGroup<'_>,
@@ -326,17 +340,20 @@ impl Leases {
         let message = if is_live { message } else { None };
 
         let is_within_limit = max_deliveries.is_none_or(|max| pulled.deliveries <= max);
-        if message.is_some() && is_within_limit {
-            let deliveries = Some(pulled.deliveries);
-            return Ok(message.map(|message| Message { deliveries, ..message }));
-        }
-
-        // After a failure the message stays leased, so the copy is tried again later.
-        if let Some(message) = &message
-            && self.dead_letter(group.target, message.clone()).await.is_err()
-        {
-            return Ok(None);
-        }
+        let abandoned = match message {
+            Some(message) if is_within_limit => {
+                return Ok(Some(Message { deliveries: Some(pulled.deliveries), ..message }));
+            }
+            Some(message) => {
+                let is_copied = self.dead_letter(group.target, message.clone()).await.is_ok();
+                if !is_copied {
+                    // The message stays leased, so the copy is tried again when the lease ends.
+                    return Ok(None);
+                }
+                Some(message)
+            }
+            None => None,
+        };
 
         let ack = Acknowledgement {
             offset: pulled.offset,
@@ -345,7 +362,7 @@ impl Leases {
         };
         operate(&self.store, (group.id, priority), ConsumerOperation::Acknowledge(vec![ack]))
             .await?;
-        self.report_abandoned(group, message.as_ref());
+        self.report_abandoned(group, abandoned.as_ref());
         Ok(None)
     }
 
@@ -388,6 +405,7 @@ impl Leases {
         message.headers.retain(|(name, _)| name != SOURCE_HEADER);
         message.headers.push((SOURCE_HEADER.to_owned(), format!("{} {id}", source.address)));
 
+        // The copy needs the permissions of the author, who has configured the dead-letter mailbox.
         let check =
             |action, address| store.check_author(author.clone().map(Into::into), action, address);
         let permitted_target = check(Action::Consume, &source.address)

@@ -145,6 +145,7 @@ impl Loader<'_> {
         updated.is_ok()
     }
 
+    /// Adds a stored message to its mailbox, or marks it as garbage if the mailbox is gone.
     fn on_message(&mut self, found: &FoundRecord) {
         let Some(MessageRecord { mailbox, delay_offset, message, .. }) =
             MessageRecord::decode(&found.record)
@@ -153,7 +154,8 @@ impl Loader<'_> {
             return;
         };
 
-        // If the delayed copy of this message is still stored, it must not be delivered again.
+        // A delayed message waits in the state stream, and is copied here when it is due. If the
+        // waiting record is still stored, remove it, so that it is not delivered again.
         let delayed = delay_offset.and_then(|offset| Some((self.delayed.remove(&offset)?, offset)));
         let added = self.index.update(&target_of(&found.record, mailbox), |mailbox, garbage| {
             mailbox.insert(Entry::pending(&message));

@@ -75,8 +75,8 @@ struct DueMessage {
     offset: u64,
 }
 
-/// Removes what has expired, and returns the delayed messages that are due. They are rescheduled, in
-/// case that their delivery fails.
+/// Removes the expired mailboxes and messages, and returns the delayed messages that are due. Those
+/// stay in the index with a later due time, so that they are retried if their delivery fails.
 fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
     let now_ms = now_ms();
     let mut due = Vec::new();
@@ -180,6 +180,8 @@ async fn delete(store: &Store, garbage: &mut Garbage) -> Result<()> {
     store.state.remove(&store.client, &garbage.state).await?;
     garbage.state.clear();
 
+    // Store the next message id of these mailboxes before their messages are deleted, so that a
+    // restart does not use an id again.
     let counters: Vec<_> = std::mem::take(&mut garbage.counters).into_iter().collect();
     for addresses in counters.chunks(STEP) {
         let writes: Vec<_> = addresses.iter().map(|address| save_counter(store, address)).collect();

@@ -53,7 +53,8 @@ pub(super) async fn hold_next(
     Ok(entries)
 }
 
-/// The part of [`hold_next`] that changes the index. Returns `None` if the group does not exist.
+/// Selects up to `limit` unacknowledged messages that no other connection holds, and reserves them
+/// for the caller until `until`. Returns `None` if the group does not exist.
 fn select(
     mailbox: &mut Mailbox,
     name: &str,
@@ -79,17 +80,18 @@ fn select(
     let mut holds = std::mem::take(&mut mailbox.group_mut(name)?.holds);
     holds.retain(|id| mailbox.entry(id).is_some());
 
-    // Start to track gaps at the second member, because acknowledgements can then be out of order.
+    // Once two connections hold messages, their acknowledgements can be out of order. The group
+    // must then track the unacknowledged messages between them, which are its gaps.
     let group = mailbox.group_mut(name)?;
-    let is_unsaved = group.state.gaps.is_none() && holds.has_others(member);
-    if is_unsaved {
+    let starts_gaps = group.state.gaps.is_none() && holds.has_others(member);
+    if starts_gaps {
         group.state.gaps = Some(Box::default());
     }
 
     let keys = entries.iter().map(|entry| (entry.priority, entry.id));
     let new_member = holds.hold(caller, keys, until);
     group.holds = holds;
-    Some(Selection { entries, new_member, is_unsaved })
+    Some(Selection { entries, new_member, is_unsaved: starts_gaps })
 }
 
 fn release_absent(mailbox: &mut Mailbox, name: &str) {
@@ -140,7 +142,9 @@ pub(super) fn acknowledge(
         let key = (entry.priority, entry.id);
         let gaps = group.state.gaps.take();
         let own_only = gaps.is_some();
-        let covered = group.holds.acknowledge(caller, key, own_only, until);
+        let acknowledged_ids = group.holds.acknowledge(caller, key, own_only, until);
+
+        // A group without gaps is a plain cursor for each priority.
         let Some(mut gaps) = gaps else {
             group.state.cursors[lane] = group.state.cursors[lane].max(entry.id + 1);
             return Some(());
@@ -153,7 +157,7 @@ pub(super) fn acknowledge(
         let passed = mailbox.lane(entry.priority, from_id).map(|passed| passed.id);
         gaps.unacknowledged[lane].extend(passed.take_while(|id| *id < entry.id));
         gaps.frontiers[lane] = from_id.max(entry.id + 1);
-        for id in covered {
+        for id in acknowledged_ids {
             gaps.unacknowledged[lane].remove(&id);
         }
 

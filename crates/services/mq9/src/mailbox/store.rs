@@ -107,7 +107,7 @@ impl Store {
             closed: watch::Sender::new(false),
         };
 
-        // One of the two streams can have been deleted.
+        // One of the two streams can have been deleted. This creates only the missing one.
         if is_used {
             store.create_streams().await?;
         }
@@ -312,8 +312,11 @@ impl Store {
         let due_ms = message.created_ms;
         let bytes = message_bytes(&message);
 
-        // The reservation counts against the limits while the write is in flight. It is never due.
-        let reservation = (i64::MAX, u64::from_le_bytes(random()?) | RESERVED);
+        // Delayed messages are indexed by due time and offset, but the offset is not known yet. A
+        // placeholder counts against the limits until the write completes.
+        let never_due_ms = i64::MAX;
+        let placeholder_offset = u64::from_le_bytes(random()?) | RESERVED;
+        let reservation = (never_due_ms, placeholder_offset);
         let write = self.with_index(|index| {
             index.update(target, |mailbox, _| self.check_delay(mailbox, due_ms, bytes))??;
             self.admit(index, target, &keyless)?;

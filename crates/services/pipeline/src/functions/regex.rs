@@ -22,8 +22,8 @@ pub(super) fn declare(environment: &mut Env) -> Result<(), DeclarationError> {
     environment.add_overload("regex.replace", "function", strings(3), replace)
 }
 
-/// Compiles the pattern of a call, and charges one search. Also returns the steps for each byte of a
-/// search, which grow with the compiled size. The library reveals that size only through its limit.
+/// Compiles the pattern in the second argument, and charges one search of the text in the first.
+/// Returns the expression, and the steps that a search costs for each byte of text.
 fn compile(arguments: &[CowVal<'_, '_>]) -> Result<(Regex, usize), ExecutionError> {
     let invalid = |reason: String| {
         ExecutionError::function_error(
@@ -36,6 +36,8 @@ fn compile(arguments: &[CowVal<'_, '_>]) -> Result<(Regex, usize), ExecutionErro
         return Err(invalid(format!("it has more than {PATTERN_BYTES_MAX} bytes")));
     }
 
+    // The cost grows with the compiled size, which the library does not report. Find it by doubling
+    // the size limit until the pattern compiles.
     let mut kib = 1;
     loop {
         charge(pattern.len() + (kib << 10) / BYTES_PER_STEP)?;

@@ -129,6 +129,15 @@ impl BookmarkSlot {
         }
     }
 
+    /// Stores the staged entries and `value`. With `None`, the bookmark has no value afterward.
+    async fn write_without_records(
+        &mut self,
+        client: &LocalClient,
+        value: Option<Bytes>,
+    ) -> Result<(), RequestError> {
+        self.write(client, None, Vec::new(), value).await
+    }
+
     /// Replaces this bookmark with the one in another partition, if that exists, and deletes it
     /// there. Returns its value. The value is written last, so an interrupted call can be repeated.
     ///
@@ -145,21 +154,23 @@ impl BookmarkSlot {
             return Ok(None);
         }
 
-        self.remove_entries(client, &[], None).await?;
+        // A bookmark has a value and named entries. First replace all entries, page by page.
+        let any_prefix = b"";
+        self.remove_entries(client, any_prefix, None).await?;
         let mut from = Bytes::new();
         loop {
             let page = old.read_entries(client, &mut from).await?;
             if page.is_empty() {
                 break;
             }
-            // Write only the staged entries, without records and without a value.
             self.stage(page.into_iter().map(|(name, entry)| (name, Some(entry))).collect());
-            self.write(client, None, Vec::new(), None).await?;
+            self.write_without_records(client, None).await?;
         }
-        self.write(client, None, Vec::new(), value.clone()).await?;
+        self.write_without_records(client, value.clone()).await?;
 
-        // Unlike `remove`, this deletion fails if the old bookmark has changed since it was read.
-        old.write(client, None, Vec::new(), None).await?;
+        // Delete the old value with a write first. Unlike `remove`, a write fails if the bookmark
+        // has changed since it was read.
+        old.write_without_records(client, None).await?;
         Self::remove(client, &old.partition, &old.key).await?;
         Ok(value)
     }

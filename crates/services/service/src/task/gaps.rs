@@ -82,8 +82,10 @@ impl Gaps {
         missed
     }
 
-    /// Excludes the offsets from `from` on as they are appended, and returns at the first selected
-    /// record. Run it while a read waits. It uses the number of the partition as a subscription number.
+    /// Follows a partition from the offset `from`, and notes the offsets that match none of the
+    /// filters, so that their later removal is no loss. Returns at the first record that matches.
+    ///
+    /// Run it while a read waits. It uses the number of the partition as a subscription number.
     ///
     /// # Errors
     ///

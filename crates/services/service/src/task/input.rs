@@ -129,8 +129,8 @@ pub(super) async fn describe_stream(
     found.map_err(|error| TaskError::failed(format!("open stream {name}"), error))
 }
 
-/// Returns the names of the streams that capture subjects of a filter or have done so, and that of the
-/// default stream unless one of them captures all.
+/// Returns the names of the streams that store subjects of a filter, or did so earlier. The default
+/// stream stores all other subjects, so it is included unless one stream covers the whole filter.
 async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<String>, TaskError> {
     if is_audit_filter(filter) {
         return Ok(vec![AUDIT_STREAM.to_owned()]);
@@ -150,7 +150,8 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
         .map(|details| &details.declaration);
     let streams = streams.filter(|stream| stream.name != DEFAULT_STREAM);
 
-    // A stream captures the private subjects of only one protocol.
+    // Subjects that start with `$` are private to each protocol, and a stream stores those of only
+    // one protocol. It therefore never covers such a filter.
     let is_covered = !text.starts_with('$')
         && streams
             .clone()

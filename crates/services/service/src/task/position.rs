@@ -208,18 +208,33 @@ impl CopyPosition {
     /// Records that all offsets below `next` are passed. The history must include their epochs.
     /// `partitions` is the number of positions that share a bookmark.
     pub fn advance(&mut self, history: &History, next: u64, partitions: usize) {
-        let is_before_epochs = history.epochs.first().is_none_or(|(_, first)| next <= *first);
-        match self.epochs.last_mut() {
-            None if is_before_epochs && next > 0 => self.epochs.push((NO_EPOCH, next)),
-            // Offsets for which the origin reports no epoch continue the last one.
-            Some((_, end)) if history.epochs.is_empty() && next > self.next => {
-                *end = next.max(*end)
+        self.advance_without_epoch(history, next);
+        self.advance_epochs(history, next, epochs_max(partitions));
+        self.next = next;
+    }
+
+    /// Records the progress through offsets for which the origin reports no epoch.
+    #[inline]
+    fn advance_without_epoch(&mut self, history: &History, next: u64) {
+        if let Some((_, end)) = self.epochs.last_mut() {
+            // A history without epochs continues the last one that the copier knows.
+            if history.epochs.is_empty() && next > self.next {
+                *end = next.max(*end);
             }
-            Some(_) | None => {}
+            return;
         }
 
-        // Half of the limit is left to the epochs of other histories.
-        let limit = epochs_max(partitions);
+        let is_before_epochs = history.epochs.first().is_none_or(|(_, first)| next <= *first);
+        if is_before_epochs && next > 0 {
+            self.epochs.push((NO_EPOCH, next));
+        }
+    }
+
+    /// Records the offset reached in each of the newest epochs, and keeps the `limit` most recently
+    /// used entries, which are the last ones.
+    #[inline]
+    fn advance_epochs(&mut self, history: &History, next: u64, limit: usize) {
+        // Leave half of the entries for the epochs that a restore has removed from the history.
         let recent: Vec<Span> = history.spans(0..next).rev().take(limit / 2).collect();
         for Span { epoch, offsets } in recent.into_iter().rev() {
             // The offsets before the oldest known epoch have no entry.
@@ -230,7 +245,6 @@ impl CopyPosition {
         }
 
         self.epochs.drain(..self.epochs.len().saturating_sub(limit));
-        self.next = next;
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The subjects of a filter can be in several streams and in the default stream, and a new stream can
 //! take some of them over at any time. The reader follows all of these streams (ADR 143).
+//!
+//! The default stream stores the subjects that no other stream captures. While the reader does not
+//! need it, `unused_default` keeps the position at which a later read of it starts.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -59,6 +62,13 @@ impl ReadPosition {
         epochs[partition].push((epoch, offset + 1));
     }
 
+    /// Returns the position in the unused default stream, unless the input has changed and also
+    /// wants the records before that position.
+    fn unused_default_for(&self, input: &Input) -> Option<Box<StreamPosition>> {
+        let is_same_input = input.stream.is_none() && self.has_filter_of(input);
+        if is_same_input || input.start == Start::New { self.unused_default.clone() } else { None }
+    }
+
     fn has_filter_of(&self, input: &Input) -> bool {
         self.filter == input.filter.to_string()
     }
@@ -103,12 +113,14 @@ impl StreamReader {
         stored: Option<ReadPosition>,
         by_time: bool,
     ) -> Result<Self, TaskError> {
+        // Tell the broker again to store the input's messages, because the tenant can be new.
         monitor.renew_capture();
         let client = monitor.connect_system()?;
+        let unused_default = stored.as_ref().and_then(|stored| stored.unused_default_for(&input));
         let mut reader = Self {
             cx: Arc::new(ReaderContext { client, consumer, monitor, input }),
             streams: Vec::new(),
-            unused_default: None,
+            unused_default,
             opened: 0,
             next_streams: None,
             by_time,
@@ -118,15 +130,6 @@ impl StreamReader {
             deleted_streams: 0,
         };
         let cx = reader.cx.clone();
-
-        // `unused_default` is the position from which the default stream will be read if it takes
-        // the subjects over. Keep it, unless a changed input also wants the older records.
-        if let Some(stored) = &stored {
-            let is_same_input = cx.input.stream.is_none() && stored.has_filter_of(&cx.input);
-            if is_same_input || cx.input.start == Start::New {
-                reader.unused_default.clone_from(&stored.unused_default);
-            }
-        }
 
         // The end is read first, because the default stream can take the subjects over at any time.
         let default_end = Box::pin(find_default_end(&cx)).await;
@@ -139,19 +142,26 @@ impl StreamReader {
             reader.start(&wanted).await?;
         }
 
-        let reads_default = reader.streams.iter().any(|stream| stream.name == DEFAULT_STREAM);
-        let wants_default = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
-        // Remember the end of an unused default stream. Do not do so if the input names another
-        // stream and starts at `first`, because it can later want the records that it has left
-        // unread.
-        let can_keep = cx.input.start == Start::New || cx.input.stream.is_none();
-        if can_keep && !reads_default && !wants_default && reader.unused_default.is_none() {
+        if reader.unused_default.is_none() && reader.can_skip_default(&wanted) {
             reader.unused_default = default_end.ok();
         }
 
         reader.report_streams();
         reader.report_position();
         Ok(reader)
+    }
+
+    /// Returns `true` if the task needs none of the records that the default stream has now.
+    fn can_skip_default(&self, wanted: &[StreamStatus]) -> bool {
+        let reads_default = self.streams.iter().any(|stream| stream.name == DEFAULT_STREAM);
+        let wants_default = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
+        if reads_default || wants_default {
+            return false;
+        }
+
+        // If the input names another stream and starts at `first`, a later version of that input
+        // can want the older records of the default stream.
+        self.cx.input.start == Start::New || self.cx.input.stream.is_none()
     }
 
     /// Opens the streams of a task that has no stored position, at the start that its input names.
@@ -422,8 +432,8 @@ impl StreamReader {
         self.streams.iter().any(|own| own.id == stream.id)
     }
 
-    /// Notices that other streams store the subjects, and changes to them after the records from before
-    /// that time. The messages of one subject therefore keep their order.
+    /// Checks periodically which streams store the input's subjects. After a change, the old
+    /// streams are read to their ends before the new ones open, so each subject keeps its order.
     async fn follow_streams(&mut self) -> Result<(), TaskError> {
         let cx = self.cx.clone();
         if Instant::now() >= self.check_at {
@@ -446,6 +456,8 @@ impl StreamReader {
 
         for stream in &wanted {
             if !self.reads(stream) {
+                // The default stream starts at the position that was noted while it was not needed,
+                // if there is one. Any other stream is read from its creation.
                 let unused = self.take_unused(stream);
                 let origin = match &unused {
                     Some(position) => Origin::Unused(position),

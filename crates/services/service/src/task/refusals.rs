@@ -2,7 +2,8 @@
 //!
 //! A refused record is held, and the position stays before it. It is tried again after a delay, and
 //! the records after it are tried as they arrive. It becomes a dead letter only if it is still refused
-//! after the destination has accepted a later record.
+//! after the destination has accepted a later record. That record has then overtaken it, and the
+//! second refusal confirms the first.
 //!
 //! The refused records beyond a limit are skipped, to bound the memory. When the destination then
 //! accepts a record, the task starts again from its position.
@@ -219,6 +220,7 @@ impl<T: Deliverable> Refusals<T> {
             }
         }
 
+        // Once records were skipped, new ones only test whether the destination works again.
         if self.skipped.is_some() {
             self.look_ahead(target, new, &mut done).await?;
         } else {
@@ -245,11 +247,12 @@ impl<T: Deliverable> Refusals<T> {
         }
     }
 
-    /// Sends the records that follow the held ones, and returns each with its rejection, or with
-    /// `None` if it was accepted. If an accepted record has overtaken a refused one, the
-    /// destination can have been repaired between the two. The write is then undone if possible,
-    /// and all records are sent again. The flag is `true` after such a repetition, which confirms
-    /// the refusals before an accepted record.
+    /// Sends the records that follow the held ones. Returns each record with its rejection, or with
+    /// `None` if it was accepted, and whether the refusals were confirmed by a second write.
+    ///
+    /// If a record is accepted after a refused one, the destination may have been repaired between
+    /// the two. To keep their order, the write is undone if possible, and repeated with the held
+    /// records in front. A record that is refused again is itself at fault.
     async fn send_in_order(
         &mut self,
         target: &mut impl Target<T>,
@@ -281,8 +284,12 @@ impl<T: Deliverable> Refusals<T> {
         Ok((answers, confirmed > 0))
     }
 
-    /// Sends the records that follow the held ones, and holds those after the last accepted one.
-    /// An answer of `None` means that the record was accepted.
+    /// Sends the records that follow the held ones, and sorts them by the answers:
+    ///
+    /// - An accepted record, whose answer is `None`, counts as sent.
+    /// - A record that is refused before an accepted one is a dead letter if it is refused twice.
+    /// - A record that is refused after the last accepted one is held, because the destination can
+    ///   be at fault. If it is invalid or cannot wait, it is a dead letter at once.
     async fn send_or_hold(
         &mut self,
         target: &mut impl Target<T>,
@@ -292,29 +299,29 @@ impl<T: Deliverable> Refusals<T> {
         let (answers, is_confirmed) = self.send_in_order(target, records).await?;
         let decided_count = self.take_decided(&answers);
 
-        // A refusal before an accepted record suggests that the record is at fault. It is confirmed
-        // once the record has been refused again after that acceptance.
+        // The held records precede all of these, so any decided record has overtaken them.
         let mut unconfirmed = if decided_count > 0 { take(&mut self.held) } else { Vec::new() };
-        let mut accepted = None;
-        let mut rejected = Vec::new();
+        let mut last_accepted = None;
+        let mut dead_letters = Vec::new();
         for (index, (record, answer)) in answers.into_iter().enumerate() {
-            match answer {
-                None => {
-                    done.sent += 1;
-                    accepted = Some(record);
+            let Some(rejection) = answer else {
+                done.sent += 1;
+                last_accepted = Some(record);
+                continue;
+            };
+
+            let is_overtaken = index < decided_count;
+            if is_overtaken && !is_confirmed {
+                unconfirmed.push(record);
+            } else if let Rejection::Invalid(reason) = rejection {
+                dead_letters.push((record, reason));
+            } else if is_overtaken || !record.can_wait() {
+                dead_letters.push((record, rejection.describe()));
+            } else {
+                if self.held.is_empty() {
+                    self.cause = rejection;
                 }
-                Some(refusal) if index < decided_count && is_confirmed => {
-                    rejected.push((record, refusal.describe()));
-                }
-                Some(_) if index < decided_count => unconfirmed.push(record),
-                Some(Rejection::Invalid(reason)) => rejected.push((record, reason)),
-                Some(refusal) if !record.can_wait() => rejected.push((record, refusal.describe())),
-                Some(refusal) => {
-                    if self.held.is_empty() {
-                        self.cause = refusal;
-                    }
-                    self.held.push(record);
-                }
+                self.held.push(record);
             }
         }
 
@@ -322,9 +329,9 @@ impl<T: Deliverable> Refusals<T> {
         // accepted record, so that an outage ends the attempt instead.
         let failures = confirm(target, unconfirmed, done).await?;
         if failures > TRUSTED_FAILURES_MAX {
-            send_again(target, accepted).await?;
+            send_again(target, last_accepted).await?;
         }
-        done.rejected.extend(rejected);
+        done.rejected.extend(dead_letters);
         Ok(())
     }
 
@@ -372,6 +379,7 @@ impl<T: Deliverable> Refusals<T> {
             done.rejected.push((record, reason));
         }
 
+        // The retry of the held records has made progress, so no further test is needed.
         if done.sent > 0 || self.held.is_empty() {
             self.rewind = Some(Rewind::Repaired);
             return Ok(());
@@ -379,8 +387,8 @@ impl<T: Deliverable> Refusals<T> {
 
         for (record, answer) in send(target, records).await? {
             if answer.is_none() {
-                // After failures, require a second acceptance, because one can occur during an
-                // outage.
+                // A failing destination can accept a single record during an outage. Send the
+                // record once more, to be sure that the destination works.
                 if matches!(self.cause, Rejection::Failed(_)) {
                     send_again(target, Some(record)).await?;
                 }

@@ -151,8 +151,10 @@ impl RemovalRules<'_> {
         removed
     }
 
-    /// Counts the offsets of `unread` that a partition has removed.
+    /// Counts the records in `unread` that the origin has removed: as dropped if the copier
+    /// certainly wanted them, and as uncertain if they may have been a loss.
     fn count(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Missed {
+        // Leave out the offsets that are known to have other subjects, aborted records or markers.
         let removed = self.take_removed(origin, unread);
         let removed = ranges::subtract(&removed, &self.gaps.unselected);
         let removed = ranges::subtract(&removed, self.excluded);
@@ -168,19 +170,25 @@ impl RemovalRules<'_> {
         };
 
         if replaces_values(&origin.declaration) {
-            // A replaced value is no loss. Below `replaced_from`, a purge or a limit can have been
-            // the cause instead.
-            let contents = &origin.contents;
-            let purged_end =
-                if contents.purged_end > self.initial_end { contents.purged_end } else { 0 };
-            let limited_end = if is_near_limit(origin) { contents.first } else { 0 };
-            let replaced_from = purged_end.max(limited_end);
-            let uncertain = length(&removed) - length(&ranges::from(&removed, replaced_from));
+            let uncertain = self.count_possibly_unreplaced(origin, &removed);
             return Missed { dropped: 0, uncertain };
         }
 
+        // Assume that unseen records had other subjects, unless the copier can have been behind.
         let uncertain = if self.can_be_overtaken { unseen } else { 0 };
         Missed { dropped: length(&removed) - unseen, uncertain }
+    }
+
+    /// Counts the records in `removed` that a purge or a size limit can have removed. The others
+    /// were replaced by newer values, which is no loss.
+    fn count_possibly_unreplaced(&self, origin: &StreamDetails, removed: &[Range<u64>]) -> u64 {
+        let contents = &origin.contents;
+        // A purge counts only if it has reached records that were written after the copier began.
+        let purged_end =
+            if contents.purged_end > self.initial_end { contents.purged_end } else { 0 };
+        let limited_end = if is_near_limit(origin) { contents.first } else { 0 };
+        let replaced_from = purged_end.max(limited_end);
+        length(removed) - length(&ranges::from(removed, replaced_from))
     }
 }
 

@@ -120,6 +120,7 @@ async fn replay(
     let (mut slot, stored) = stored.map_err(failed)?;
     let mut offsets: BTreeMap<String, u64> =
         stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+    // The input streams can still have the original records, which replace their dead letters.
     let origins = match monitor.input() {
         Some(input) => find_streams(&client, &input).await?,
         None => Vec::new(),
@@ -195,8 +196,10 @@ async fn read(
 }
 
 /// Replaces a dead letter with its original record, if that still exists. A client can forge a dead
-/// letter, so only the original can prove a sender or an event of the server. Returns whether the
-/// letter may be replayed, which is the case unless it claims to be an event and has no original.
+/// letter, so only the original can prove a sender or an event of the server.
+///
+/// Returns `false` if the letter must not be replayed: it claims to be an event at some position,
+/// but no such record exists.
 async fn restore(
     client: &LocalClient,
     origins: &[StreamStatus],

@@ -106,7 +106,8 @@ pub(super) struct StreamInput {
 }
 
 impl StreamInput {
-    /// Finds the position. It reads no record, and so does not call [`Self::authorize`].
+    /// Finds the offset at which to start in each partition of a stream, as `origin` specifies.
+    /// It reads no record, and so does not call [`Self::authorize`].
     pub(super) async fn open(
         cx: Arc<ReaderContext>,
         stream: &StreamStatus,
@@ -284,8 +285,8 @@ impl StreamInput {
         &mut self,
         reply: Result<TailBatch, RequestError>,
     ) -> Result<(), TaskError> {
-        // Authorize again, because after a new deny the broker withholds records, which the
-        // position must not pass.
+        // After a new deny, the broker silently omits records from a reply. Authorize again, so
+        // that the position does not move past them.
         self.authorize()?;
         let batch = reply.map_err(|error| self.failed(error))?;
 
@@ -312,6 +313,7 @@ impl StreamInput {
 
             let subject = subject.clone();
             let record = message.record.clone();
+            // A reply has no epochs, so `advance_partitions` fills them in.
             state.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
         }
 

@@ -42,14 +42,14 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
         return Err(SubjectError::Byte(byte));
     }
 
+    // `write` adds the suffix to a name that Kafka forbids. There it is not an escape.
+    let forbidden_stem = name.strip_suffix(ENDING).filter(|stem| is_forbidden(stem));
     let has_escapes = name.windows(2).any(|pair| pair == b"_x");
-    let tokens = match name.strip_suffix(ENDING) {
-        // Here the suffix is not an escape: `write` adds it to a name that Kafka forbids.
-        Some(stem) if is_forbidden(stem) => stem,
-        _ if has_escapes => return read_dotted(name, read_token),
-        _ => name,
-    };
+    if has_escapes && forbidden_stem.is_none() {
+        return read_dotted(name, read_token);
+    }
 
+    let tokens = forbidden_stem.unwrap_or(name);
     let mut canonical = BytesMut::with_capacity(tokens.len());
     extend_replaced(&mut canonical, tokens, b'.', b'/');
     finish(canonical)

@@ -3,6 +3,9 @@
 //! Files and indexes are loaded on first use and evicted when they have not been used recently.
 //! After a merge removes a file, current readers finish with their open handle and new readers look
 //! up the extent again.
+//!
+//! An extent is the part of a data file that holds a range of one log. A reader that can continue
+//! without damaged records passes a damage sink, which receives the offsets that were skipped.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -75,8 +78,8 @@ impl DataFileCache {
         self.open(id, None).map_err(|error| unreadable(&error))?.ok_or(FetchError::Moved)
     }
 
-    /// Returns the file, or `None` if it has been removed. With a `damage` sink, a damaged header
-    /// or footer is reported to it and is otherwise ignored.
+    /// Returns the file from the cache or the disk, or `None` if it has been removed. A damaged
+    /// header or footer is an error, unless the caller passes a `damage` sink to report it to.
     fn open(
         &self,
         id: FileId,
@@ -197,23 +200,21 @@ impl ExtentQueries<'_> {
         query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
     ) -> Result<T, FetchError> {
         let mut opened = self.open_extent(extent);
-        if let Some(damage) = self.damage
-            && opened.as_ref().is_err_and(DataFileError::is_damage)
-        {
+        if self.damage.is_some() && opened.as_ref().is_err_and(DataFileError::is_damage) {
             // Try again, because a failure counts as damage only if it repeats.
             opened = self.open_extent(extent);
-            if let Err(error) = &opened
-                && error.is_damage()
-            {
-                damage.skip(extent.base..extent.last + 1, error);
+        }
+
+        let (index, data_file) = match (opened, self.damage) {
+            (Ok(Some(index_and_file)), _) => index_and_file,
+            // A merge has removed the file, so the caller must look up the extent again.
+            (Ok(None), _) => return Err(FetchError::Moved),
+            (Err(error), Some(damage)) if error.is_damage() => {
+                damage.skip(extent.base..extent.last + 1, &error);
                 damage.check_fatal()?;
                 return Ok(T::default());
             }
-        }
-        let opened = opened.map_err(|error| unreadable(&error))?;
-        let Some((index, data_file)) = opened else {
-            // A merge has removed the file, so the caller must look up the extent again.
-            return Err(FetchError::Moved);
+            (Err(error), _) => return Err(unreadable(&error)),
         };
 
         let mut reader = data_file.reader(&index);

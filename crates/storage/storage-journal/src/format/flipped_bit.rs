@@ -31,6 +31,20 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
         return Some(bytes.clone());
     }
 
+    candidate_bits(bytes, header, uuid)?.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)
+}
+
+/// Returns the bits of an invalid group that can be the flipped one, counted from its start.
+///
+/// ```text
+/// start        crc_at    checked_at      end
+/// [length: u32][crc: u32][checked bytes ][padding of zeros]
+/// ```
+fn candidate_bits(
+    bytes: &Bytes,
+    header: &GroupHeader,
+    uuid: &Uuid,
+) -> Option<impl Iterator<Item = usize>> {
     // Find the first invalid frame, `start..end`. The bit is in it or in its padding. If all frames
     // are valid, the range is empty and the bit is in the group's padding.
     let seed = frame::seed(uuid);
@@ -42,8 +56,7 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     let length = if has_invalid_frame { u32_at(bytes, start)? as usize } else { 0 };
     let end = start.saturating_add(length);
 
-    // A frame starts with its length and its checksum. The first candidate is the bit in the rest
-    // of the frame that would explain the checksum's mismatch.
+    // At most one candidate comes from the checked bytes: the bit that explains the wrong checksum.
     let crc_at = start + size_of::<u32>();
     let checked_at = crc_at + size_of::<u32>();
     let checked_bit = bytes.get(checked_at..end).and_then(|checked| {
@@ -56,10 +69,9 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     let padding_bit =
         first_nonzero.map(|(position, byte)| position * 8 + byte.trailing_zeros() as usize);
 
-    // The checksum cannot locate a bit in those two fields, so try all of their bits too.
+    // The checksum cannot locate a bit in the length or in itself, so all of those are candidates.
     let length_and_crc_bits = start * 8..checked_at * 8;
-    let candidates = checked_bit.into_iter().chain(padding_bit).chain(length_and_crc_bits);
-    candidates.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)
+    Some(checked_bit.into_iter().chain(padding_bit).chain(length_and_crc_bits))
 }
 
 /// Returns the bit of a message of `length` bytes that changes its checksum by `difference`.

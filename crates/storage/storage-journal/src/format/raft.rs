@@ -154,7 +154,9 @@ pub(crate) fn push_entry(
         }
     };
 
-    group.push(FrameKind::Raft, ENTRY, 1, |_| {}, body)?;
+    let entries = 1;
+    let no_extension = |_: &mut Vec<u8>| {};
+    group.push(FrameKind::Raft, ENTRY, entries, no_extension, body)?;
     Ok(group.extend(frames))
 }
 

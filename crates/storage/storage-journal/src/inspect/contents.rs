@@ -63,17 +63,18 @@ impl DataDir {
     /// Returns [`InspectError`] if the directory is unreadable, or if the manifest or a state table
     /// is corrupt.
     pub fn contents(&self) -> Result<Contents, InspectError> {
-        let read = manifest::read(self.vfs.as_ref());
-        let bounds = ManifestBounds::of(&read);
-        let content = read.map_err(|error| InspectError::Corrupt(manifest_corruption(&error)))?;
+        let manifest_result = manifest::read(self.vfs.as_ref());
+        let bounds = ManifestBounds::of(&manifest_result);
+        let manifest_state =
+            manifest_result.map_err(|error| InspectError::Corrupt(manifest_corruption(&error)))?;
 
         let mut state = State::new();
         let data_files = DataFileCache::new(self.vfs.clone(), INDEX_BYTES);
-        if let Some(content) = &content {
-            Checkpoint::load(self.vfs.as_ref(), &content.state, &mut state)
+        if let Some(manifest_state) = &manifest_state {
+            Checkpoint::load(self.vfs.as_ref(), &manifest_state.state, &mut state)
                 .map_err(|error| InspectError::Corrupt(state_corruption(&error)))?;
-            state.loaded(content.lsn);
-            for (id, data_file) in &content.data_files {
+            state.loaded(manifest_state.lsn);
+            for (id, data_file) in &manifest_state.data_files {
                 data_files.add(*id, data_file.kind);
             }
         }
@@ -98,7 +99,7 @@ impl DataDir {
             WriteThrottle::UNLIMITED,
             clock,
         );
-        Ok(Contents { read_state, content, scan })
+        Ok(Contents { read_state, content: manifest_state, scan })
     }
 }
 

@@ -48,12 +48,15 @@ impl DataDir {
         let mut bounds = ManifestBounds::of(&read);
         let has_no_manifest = matches!(read, Ok(None));
         if has_no_manifest && names.iter().any(|name| maintenance::needs_manifest(name)) {
+            // Other files prove that there was a manifest, so the WAL scan must treat it like an
+            // unreadable one, which can have released old segments.
             bounds.unreadable = true;
             let reason = "the manifest is missing";
             report.corruptions.push(Corruption::of_file("CURRENT", reason, FileRole::Manifest));
         }
         let content = self.verify_manifest(read, &mut report);
 
+        // This scan only reads the WAL. `verify_consistency` also replays its groups.
         let scan = wal_scan::scan(self.vfs.as_ref(), &names, bounds, &mut |_| Ok(()));
         report.segments = scan.segments.len() as u64;
         report.groups = scan.segments.iter().map(|segment| segment.groups).sum();

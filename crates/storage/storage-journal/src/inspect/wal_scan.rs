@@ -2,6 +2,10 @@
 //!
 //! The rules are those of [`recovery`](crate::wal::recovery), but the scan continues after a
 //! corrupt region so that one pass reports all corruption.
+//!
+//! A group is the unit of a commit, and its LSN is its sequence number. A gap is a place where an
+//! expected group is missing or invalid. A torn tail is a gap that a crash has left after the last
+//! durable group, which is no corruption.
 
 use std::sync::Arc;
 
@@ -81,6 +85,12 @@ impl ManifestBounds {
 /// corruption. It returns a reason if a group is invalid.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&RecoveredGroup) -> Result<(), String>;
 
+/// Passes groups to a [`Visit`] callback until the first corruption.
+struct Replay<'a> {
+    visit: Visit<'a>,
+    is_stopped: bool,
+}
+
 /// A position at which a valid group was expected but not found.
 struct Gap {
     position: u64,
@@ -104,19 +114,25 @@ pub(super) fn scan(
         scan.clock_ms = scan.clock_ms.max(segment.header.clock_ms);
     }
 
-    // Pass groups to `visit` only while `intact` holds. One bad copy of a header does not count,
-    // because the other copy replaces it.
-    let mut intact =
-        scan.corruptions.iter().all(|corruption| corruption.part == FileRole::HeaderCopy);
+    // One bad copy of a header does not stop the replay, because the other copy replaces it.
+    let is_stopped =
+        scan.corruptions.iter().any(|corruption| corruption.part != FileRole::HeaderCopy);
+    let mut replay = Replay { visit, is_stopped };
     for (index, segment) in chain.iter().enumerate() {
         let next = chain.get(index + 1).map(|next| &next.header);
-        let gaps = scan_segment(segment, next, &mut scan, &mut intact, visit);
-        report_gaps(segment, next.is_none(), gaps, &mut scan);
+        let gaps = scan_segment(segment, next, &mut scan, &mut replay);
+
+        // A gap in the newest segment can be a torn tail. In any other segment it is corruption.
+        let is_newest = next.is_none();
+        if !is_newest && !gaps.is_empty() {
+            replay.is_stopped = true;
+        }
+        report_gaps(segment, is_newest, gaps, &mut scan);
     }
 
-    // An empty WAL is corrupt if the manifest names an oldest segment (0 means none), or if any
-    // group is known to have been durable.
-    if chain.is_empty() && bounds.oldest > 0 {
+    // An empty WAL is corrupt if it should have a segment or a durable group.
+    let manifest_needs_segment = bounds.oldest > 0;
+    if chain.is_empty() && manifest_needs_segment {
         let reason = "the segment is referenced by the manifest but missing";
         scan.corruptions.push(missing(bounds.oldest, reason));
     } else if chain.is_empty() && durable_lsn > 0 && scan.corruptions.is_empty() {
@@ -160,6 +176,8 @@ fn open_chain(
 ) -> Vec<Arc<Segment>> {
     let opened = open_all(vfs, names, bounds, scan);
     let newest = opened.last().map(|(segment, _)| segment.header);
+
+    // Both the newest header and the manifest record the oldest segment that is still needed.
     let mut oldest = newest.map_or(0, |header| header.oldest).max(bounds.oldest);
     if bounds.unreadable
         && let Some((first, _)) = opened.first()
@@ -247,15 +265,13 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
     }
 }
 
-/// Scans the groups of one segment and returns its gaps, which are the places where an expected
-/// group is missing or invalid. `next` is the header of the following segment. Groups go to `visit`
-/// while `intact` holds, and the first corruption clears it.
+/// Scans the groups of one segment, adds its summary to `scan`, and returns its gaps. `next` is the
+/// header of the following segment.
 fn scan_segment(
     segment: &Segment,
     next: Option<&SegmentHeader>,
     scan: &mut WalScan,
-    intact: &mut bool,
-    visit: Visit<'_>,
+    replay: &mut Replay<'_>,
 ) -> Vec<Gap> {
     // The successor records where this segment ends. The newest segment has no recorded end.
     let end = next.map_or(u64::MAX, |next| next.previous_end.max(FIRST_GROUP));
@@ -274,8 +290,10 @@ fn scan_segment(
                 if gaps.is_empty() {
                     scan.last_lsn = lsn;
                     scan.clock_ms = scan.clock_ms.max(header.clock_ms);
-                    if *intact {
-                        *intact = visit_group(segment, position, lsn, header, frames, scan, visit);
+                    if !replay.is_stopped {
+                        let is_accepted =
+                            visit_group(segment, position, lsn, header, frames, scan, replay.visit);
+                        replay.is_stopped = !is_accepted;
                     }
                 }
                 position += header.padded();
@@ -299,11 +317,6 @@ fn scan_segment(
     {
         let reason = "the segment does not end where its successor begins".to_owned();
         gaps.push(Gap { position, lsn, reason });
-    }
-    // A gap in the newest segment can be a torn tail. In any other segment it is corruption.
-    let is_newest = next.is_none();
-    if !is_newest && !gaps.is_empty() {
-        *intact = false;
     }
 
     scan.segments.push(SegmentSummary {

@@ -23,6 +23,18 @@ use crate::wal::segment;
 /// How long damaged data files are not rewritten after a rewrite has failed, as on a full disk.
 const REWRITE_RETRY: Duration = Duration::from_secs(60);
 
+/// The kind of a file in the repair list of a replica.
+enum DamagedFile {
+    DataFile(FileId),
+    Segment {
+        sequence: u64,
+    },
+    /// A state table of the current checkpoint.
+    CheckpointTable,
+    /// A file of the manifest, or a state table that has been replaced.
+    Other,
+}
+
 impl Maintenance {
     /// Quarantines the data files that are missing or do not have their recorded length.
     pub(super) fn check_lengths(&self) {
@@ -137,30 +149,27 @@ impl Maintenance {
         // The data files, and possibly the WAL, whose repair needs records from other replicas.
         let mut targets = Vec::new();
         for Damage { file, reason, .. } in repairs.files.entries() {
-            // A repair replaces the file, so it is complete when the file is no longer in use.
-            let is_in_use = if let Some((id, _)) = data_file::parse_name(&file) {
-                targets.push(PatchTarget::DataFile(id));
-                self.unlisted.contains_key(&id) || self.is_listed(id)
-            } else if let Some(sequence) = segment::parse_name(&file) {
-                // Mark the segment for removal even if other replicas need it. Its entries cannot
-                // be sent, so a replica that lacks them gets a snapshot.
-                read_state.overdue_below.fetch_max(sequence + 1, Ordering::Relaxed);
-                must_wake |= self.flush_early(sequence);
-                let is_flushed = sequence < read_state.needed_from.load(Ordering::Acquire);
-                if !is_flushed {
-                    targets.push(PatchTarget::Wal);
+            let damaged = self.classify_damaged(&file);
+            match damaged {
+                // `rewrite_damaged` replaces data files and the manifest.
+                DamagedFile::DataFile(id) => targets.push(PatchTarget::DataFile(id)),
+                DamagedFile::Other => {}
+                DamagedFile::CheckpointTable => {
+                    self.checkpoint.set_damaged(&file, &reason);
                 }
-                self.segments.get(sequence).is_some()
-            } else if self.is_checkpoint_table(&file) {
-                self.checkpoint.set_damaged(&file, &reason);
-                true
-            } else {
-                // Any other name belongs to the manifest or to a state table that has been
-                // replaced.
-                self.is_manifest_damaged
-            };
+                DamagedFile::Segment { sequence } => {
+                    // Flush and remove the segment. `overdue_below` permits the removal even if
+                    // another replica lacks its entries, which then gets a snapshot instead.
+                    read_state.overdue_below.fetch_max(sequence + 1, Ordering::Relaxed);
+                    must_wake |= self.flush_early(sequence);
+                    let is_flushed = sequence < read_state.needed_from.load(Ordering::Acquire);
+                    if !is_flushed {
+                        targets.push(PatchTarget::Wal);
+                    }
+                }
+            }
 
-            if !is_in_use {
+            if self.is_repaired(&damaged) {
                 repairs.files.remove(&file);
                 Counters::add(&read_state.counters.repaired_files, 1);
                 tracing::warn!("repaired the damaged file {file}; check the disk");
@@ -170,5 +179,27 @@ impl Maintenance {
         // Drop the fetched records and the requests that no repair needs anymore.
         repairs.retain(|target| targets.contains(&target), |range| read_state.is_needed(range));
         must_wake
+    }
+
+    fn classify_damaged(&self, name: &str) -> DamagedFile {
+        if let Some((id, _)) = data_file::parse_name(name) {
+            DamagedFile::DataFile(id)
+        } else if let Some(sequence) = segment::parse_name(name) {
+            DamagedFile::Segment { sequence }
+        } else if self.is_checkpoint_table(name) {
+            DamagedFile::CheckpointTable
+        } else {
+            DamagedFile::Other
+        }
+    }
+
+    /// Returns `true` if a damaged file has been replaced, so that it is no longer in use.
+    fn is_repaired(&self, file: &DamagedFile) -> bool {
+        match *file {
+            DamagedFile::DataFile(id) => !self.unlisted.contains_key(&id) && !self.is_listed(id),
+            DamagedFile::Segment { sequence } => self.segments.get(sequence).is_none(),
+            DamagedFile::CheckpointTable => false,
+            DamagedFile::Other => !self.is_manifest_damaged,
+        }
     }
 }

@@ -73,8 +73,8 @@ impl DeadRecordFinder {
     ) -> io::Result<bool> {
         let log = meta.log;
         let state = read_state.state();
-        // An extent that the index no longer has in this file is dead. So is an evicted one,
-        // because its deletions no longer touch the file.
+        // The index can have dropped the extent, or now read it from the object tier. In both
+        // cases, the copy in this file is no longer used, so all of its records count as dead.
         let Some(extent) = state.extent_in(log, file.0, meta.base) else { return Ok(true) };
         let dead = state.dead_in(log, meta.base, meta.last);
         drop(state);

@@ -2,6 +2,10 @@
 //!
 //! Every replica evicts on its own, by the local retention of each log and by the usage of its
 //! disk. The checkpoint that follows makes an eviction durable and deletes the unused files.
+//!
+//! - An *extent* is a range of one log in a data file. To *evict* it drops the local copy.
+//! - The *backlog* is the records that are not uploaded yet.
+//! - An object is *lost* if it is missing from the store or unreadable.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -54,6 +58,26 @@ struct Findings {
     backlog_age_ms: u64,
 }
 
+/// Passes the backlog in the data files to the uploader, and updates its metrics. `age_ms` is the
+/// age of its oldest extent.
+fn publish_backlog(
+    tier: &ObjectTier,
+    read_state: &ReadState,
+    ranges: Vec<PendingRange>,
+    flushed_bytes: u64,
+    age_ms: u64,
+) {
+    let delay_ms = age_ms.saturating_sub(tier.options.upload_within_ms);
+    read_state.counters.upload_delay_ms.store(delay_ms, Ordering::Relaxed);
+    let unflushed_bytes = read_state.state().unflushed_bytes();
+    tier.set_backlog(ranges, flushed_bytes + unflushed_bytes);
+}
+
+fn forget_unused_lost_objects(tier: &ObjectTier, read_state: &ReadState) {
+    let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
+    tier.lost().prune(|id| ObjectRow::in_use(id, row(id)).is_some());
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Evictor {
     /// The logs in each data file, which saves a visit of all logs.
@@ -83,15 +107,8 @@ impl Evictor {
 
         let Findings { mut expired, mut retained, backlog, backlog_bytes, backlog_age_ms } =
             self.examine_logs(tier, read_state, manifest);
-
-        let delay_ms = backlog_age_ms.saturating_sub(tier.options.upload_within_ms);
-        read_state.counters.upload_delay_ms.store(delay_ms, Ordering::Relaxed);
-        let unflushed_bytes = read_state.state().unflushed_bytes();
-        tier.set_backlog(backlog, backlog_bytes + unflushed_bytes);
-
-        // Forget the lost objects that are no longer in use.
-        let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
-        tier.lost().prune(|id| ObjectRow::in_use(id, row(id)).is_some());
+        publish_backlog(tier, read_state, backlog, backlog_bytes, backlog_age_ms);
+        forget_unused_lost_objects(tier, read_state);
 
         // Evict an extent only after the store has confirmed its objects. If the disk needs space
         // now, it is enough that they are not known to be lost.
@@ -153,7 +170,8 @@ impl Evictor {
         self.logs.values().flatten().copied().collect()
     }
 
-    /// Reduces the sizes of the evicted extents whose objects were rewritten, as a merge would.
+    /// Corrects the sizes that the index has for evicted extents, which exist only in the object
+    /// tier. They shrink when their objects are rewritten. Each call examines the next objects.
     fn resize_rewritten(&mut self, read_state: &ReadState) {
         let from = self.next_object.to_be_bytes();
         let rows = read_state.state().scan(tier_rows::OBJECTS, &from, OBJECTS_PER_PASS);
@@ -292,6 +310,7 @@ fn oldest_files(mut extents: Vec<(LogId, Extent)>, mut bytes: u64) -> Vec<(LogId
         if bytes == 0 {
             break;
         }
+        // Only whole files are selected, so the last one can exceed the remaining bytes.
         bytes = bytes.saturating_sub(total_bytes(file));
         selected.extend_from_slice(file);
     }

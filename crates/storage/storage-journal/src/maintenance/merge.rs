@@ -342,14 +342,14 @@ fn copy(
     extent: &Extent,
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    // Pass on only the batches that begin in `rest`. Advance it past each batch, so that none is
-    // passed on twice.
-    let mut rest = source.bases.clone();
-    let mut push = |batch: &FlushedBatch| {
-        if !rest.contains(&batch.base) {
+    // A source can be a part of an extent: the batches whose base offsets are in `source.bases`.
+    // `remaining_bases` shrinks with each batch, so that none is passed on twice.
+    let mut remaining_bases = source.bases.clone();
+    let mut take_live_part = |batch: &FlushedBatch| {
+        if !remaining_bases.contains(&batch.base) {
             return Ok(());
         }
-        rest.start = batch.last + 1;
+        remaining_bases.start = batch.last + 1;
         match live_part(read_state, source.log, batch) {
             Some(bytes) => take(batch, &bytes),
             None => Ok(()),
@@ -359,15 +359,15 @@ fn copy(
     for read in batches(reader, extent, extent.base.max(source.bases.start)) {
         let read = read?;
         // On a replica, fetched batches replace the damaged ones that the read has skipped.
-        reader.patch_skipped(&mut push)?;
-        read.iter().try_for_each(&mut push)?;
+        reader.patch_skipped(&mut take_live_part)?;
+        read.iter().try_for_each(&mut take_live_part)?;
         if read.last().is_some_and(|batch| batch.base >= source.bases.end) {
             break;
         }
     }
 
     // Also replace the damaged batches that follow the last readable one.
-    reader.patch_skipped(&mut push)
+    reader.patch_skipped(&mut take_live_part)
 }
 
 /// Reads the batches of an extent in portions, from the one that contains `from`.

@@ -1,4 +1,9 @@
 //! Selects the data files to merge, and replaces them in the index with the merged files.
+//!
+//! - A *dedicated* file has the records of one log, and a *pack* those of any number of logs.
+//! - A record is *live* while it is visible or a consumer pins it, and *dead* afterward.
+//! - The *reserve* is a file that is deleted (*released*) on a full disk, so that maintenance has
+//!   space to work.
 
 use std::time::{Duration, Instant};
 
@@ -43,6 +48,8 @@ impl Maintenance {
         let is_full = self.status.health_state.health() == Health::Full;
         let interval = if is_full { Duration::ZERO } else { self.options.retry };
 
+        // Also check again the files whose merge was postponed because consumers were emptying
+        // them.
         self.sparse_candidates.extend(self.draining.files());
         while let Some(id) = self.sparse_candidates.iter().next().copied() {
             self.sparse_candidates.remove(&id);
@@ -77,17 +84,10 @@ impl Maintenance {
             return None;
         }
 
-        let mut data_files = self.live_files();
-        let damaged = self.read_state.damage_list().data_files();
-        data_files
-            .retain(|file| !self.unmergeable.contains(&file.id) && !damaged.contains(&file.id));
-        // This merge can wait, so it must not release the reserve if the disk fills up.
+        // The merge that follows can wait, so it must not release the reserve if the disk fills up.
         self.must_keep_reserve = true;
-        if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
-            // Eviction removes whole extents, so they must stay small relative to the disk.
-            data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
-        }
 
+        let data_files = self.files_mergeable_by_size();
         let similar = merge::similar_packs(&data_files)
             .or_else(|| self.similar_dedicated_files(&data_files))?;
         // Merge only if the copy takes at most half of the free space, because publishers need
@@ -95,6 +95,18 @@ impl Maintenance {
         let bytes: u64 = similar.iter().map(|data_file| data_file.bytes).sum();
         let fits = self.vfs.space().is_none_or(|space| bytes <= space.available / 2);
         fits.then_some(similar)
+    }
+
+    /// Returns the data files among which [`Self::similar_files`] may select.
+    fn files_mergeable_by_size(&self) -> Vec<FileInfo> {
+        let mut files = self.live_files();
+        let damaged = self.read_state.damage_list().data_files();
+        files.retain(|file| !self.unmergeable.contains(&file.id) && !damaged.contains(&file.id));
+        if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
+            // Eviction removes whole extents, so they must stay small relative to the disk.
+            files.retain(|file| file.bytes <= space.total / TIERED_FILE_SHARE);
+        }
+        files
     }
 
     /// Returns dedicated files of one log that should be merged.
@@ -129,7 +141,10 @@ impl Maintenance {
     }
 
     /// Copies the live records of `data_files` to new files, and commits those with a checkpoint.
-    /// The damaged records that the copy finds are added to `damaged`.
+    /// The copy adds the damaged records that it finds to `damaged.uploaded` if the object tier has
+    /// them, and otherwise to `damaged.lost`. Only the former carry over to the next attempt.
+    ///
+    /// The logs in `erased` are likely to have further deletions, so they get separate files.
     fn try_merge(
         &mut self,
         data_files: &[FileInfo],
@@ -151,41 +166,50 @@ impl Maintenance {
             return Ok(MergeAttempt::Finished);
         }
 
+        // The new extents are split around the damaged records that the object tier has, so that
+        // those are read from there. If the copy finds more of them, it must be planned again.
         let known_uploaded = damaged.uploaded.clone();
         let written = self.write_merged(parts, damaged)?;
         if damaged.uploaded != known_uploaded {
-            self.discard(&written);
+            self.remove_written(&written);
             return Ok(MergeAttempt::Repeat);
         }
+
         // A replica requests the damaged records from the others and fails this attempt. A single
         // node continues, and removes them from the index below.
         self.request_records(damaged.target, &damaged.lost)
-            .inspect_err(|_| self.discard(&written))?;
+            .inspect_err(|_| self.remove_written(&written))?;
         if let Err(error) = self.vfs.fsync_dir("") {
-            self.discard(&written);
+            self.remove_written(&written);
             return Err(error.into());
         }
 
         flush::discard(&self.read_state, &damaged.lost);
         self.replace(&replaced, damaged, &written);
-        for WrittenFile { id, kind, bytes, .. } in written {
+        self.note_merged(data_files, &written);
+
+        self.save(None, sync_barrier)?;
+        Counters::add(&self.read_state.counters.merges, 1);
+        Ok(MergeAttempt::Finished)
+    }
+
+    /// Starts to track the files that a merge has written, and forgets those that it has read.
+    fn note_merged(&mut self, old_files: &[FileInfo], new_files: &[WrittenFile]) {
+        // `sparse_file` later compares the live records of the new files with these counts.
+        for &WrittenFile { id, kind, bytes, .. } in new_files {
             let data_file = FileInfo { id, kind, bytes };
             if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
                 self.live_records_after_merge.insert(id, needed);
             }
         }
 
-        for data_file in data_files {
+        for data_file in old_files {
             self.live_records_after_merge.remove(&data_file.id);
             self.unmergeable.remove(&data_file.id);
             if !self.read_state.state().uses_file(data_file.id.0) {
                 self.dead.insert(data_file.id);
             }
         }
-
-        self.save(None, sync_barrier)?;
-        Counters::add(&self.read_state.counters.merges, 1);
-        Ok(MergeAttempt::Finished)
     }
 
     /// Writes one data file for each part that has live records.
@@ -208,7 +232,7 @@ impl Maintenance {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    self.discard(&written);
+                    self.remove_written(&written);
                     return Err(error.into());
                 }
             }
@@ -231,9 +255,9 @@ impl Maintenance {
         }
 
         for (log, extent) in replaced {
-            // A damaged part that the object tier has stays readable as an evicted extent. Omit
-            // a part without live records, because adding it could free a deleted log before its
-            // other extents have been added.
+            // The merge has left out the damaged parts that the object tier has. Add them back as
+            // evicted extents, which are read from the tier. Omit a part without live records:
+            // adding it could free a deleted log before its other extents have been added.
             let mut evicted: Vec<_> = damaged.evicted(*log, *extent).collect();
             evicted.retain(|part| state.live_in(*log, part.base, part.last) > 0);
             state.remove_extent(*log, extent);

@@ -37,6 +37,11 @@ impl Maintenance {
         self.read_state.counters.merge_delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
+    /// Wakes the WAL writer through the sync barrier, whose result does not matter.
+    fn wake_writer(sync: SyncBarrier<'_>) {
+        sync();
+    }
+
     /// Runs one step of the most urgent pass that can advance. Returns `false` if none can.
     pub(super) fn run_passes(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
         for task in self.deadlines.start_due_passes(self.now_ms()) {
@@ -76,7 +81,7 @@ impl Maintenance {
         stage: &mut Stage,
         sync: SyncBarrier<'_>,
     ) -> Result<bool, MaintenanceError> {
-        let (oldest, _) = self.segments.range().unwrap_or_default();
+        let (oldest_segment, _) = self.segments.range().unwrap_or_default();
         match *stage {
             // The writer has not started the requested segment yet.
             Stage::Start | Stage::Seal if self.read_state.wants_seal.load(Ordering::Acquire) => {
@@ -88,9 +93,9 @@ impl Maintenance {
             Stage::Start => {
                 self.request_pass_seal(task);
                 *stage = Stage::Seal;
-                // The barrier wakes the writer.
-                sync();
+                Self::wake_writer(sync);
             }
+            // The writer has started a new segment, `end`. The pass covers all segments below it.
             Stage::Seal => {
                 let (_, end) = self.segments.range().unwrap_or_default();
                 if task.is_erasure {
@@ -118,18 +123,18 @@ impl Maintenance {
                 let is_done = self.rewrite_next(task, files, sync)?;
                 if is_done {
                     *stage = Stage::Release { end, since_ms: self.now_ms() };
-                    // The barrier wakes the writer, which releases the flushed segments.
-                    sync();
+                    // Only the writer can release the flushed segments.
+                    Self::wake_writer(sync);
                 }
             }
 
-            // Wait while a backup or a snapshot pins files. Restart the grace period below, because
-            // the receiver of a snapshot needs the later entries.
+            // Wait while a backup or a snapshot pins files. The receiver of a snapshot then needs
+            // the later entries, so the wait for replicas, which counts from `since_ms`, restarts.
             Stage::Release { ref mut since_ms, .. } if self.pins.has_sets() => {
                 *since_ms = self.now_ms();
                 return Ok(false);
             }
-            Stage::Release { end, since_ms } if oldest < end => {
+            Stage::Release { end, since_ms } if oldest_segment < end => {
                 // Old segments remain. Give the other replicas a quarter of the limit to read them,
                 // and then force their removal.
                 if self.now_ms().abs_diff(since_ms) >= task.limit_ms / 4 {

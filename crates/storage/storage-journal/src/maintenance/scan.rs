@@ -170,15 +170,19 @@ impl Maintenance {
             Counters::add(&counters.scans, 1);
         }
 
-        // Report how late the pass is. It counts as on time at half of its rate, so each part moves
-        // the deadline by twice its nominal time.
+        self.update_scan_delay(bytes, is_finished);
+        Some(bytes)
+    }
+
+    /// Updates the metric of how late the pass is, after a part of `bytes`. A pass is on time at
+    /// half of the configured rate, so each part moves the deadline by twice its nominal time.
+    fn update_scan_delay(&mut self, bytes: u64, is_finished: bool) {
         let rate = self.options.scan_bytes_per_second.max(1);
         let allowed_ms = (2 * 1_000 * bytes.max(READ_BYTES_MIN)).div_ceil(rate);
         self.scanner.late_from_ms += allowed_ms.cast_signed();
         let delay_ms = u64::try_from(self.now_ms() - self.scanner.late_from_ms).unwrap_or(0);
         let delay_ms = if is_finished { 0 } else { delay_ms };
-        counters.scan_delay_ms.store(delay_ms, Ordering::Relaxed);
-        Some(bytes)
+        self.read_state.counters.scan_delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
     fn scan_manifest(&mut self) -> Option<u64> {

@@ -68,8 +68,10 @@ impl JobOrder {
 }
 
 impl Maintenance {
-    /// Runs one step of the first job that has work. Returns `true` if there is one.
+    /// Does the bookkeeping that precedes every step, and runs one step of the first job that has
+    /// work. Returns `true` if there is one.
     pub(super) fn next_step(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
+        // Once after the start, look for data files that are missing or have the wrong length.
         if !self.lengths_checked {
             self.lengths_checked = true;
             self.check_lengths();

@@ -293,6 +293,7 @@ fn bad_header(name: &str, bad: HeaderError) -> OpenError {
 }
 
 impl ManifestLog {
+    /// Reads and verifies the manifest file with this number, and applies all its edits.
     pub(super) fn read(vfs: &dyn Vfs, number: u64) -> Result<Self, OpenError> {
         let name = layout::name(number);
         let (file, bytes) = read_file(vfs, &name, FILE_BYTES_MAX)?;
@@ -302,16 +303,18 @@ impl ManifestLog {
             return Err(corrupt_at(0, ManifestCorruption::Identity));
         }
 
+        // The file has two commit markers, which are written in turns. Each holds the number of an
+        // acknowledged edit, or is `None` if it is corrupt. `seed` initializes all checksums.
         let seed = header.seed();
         let first_marker = layout::read_commit_marker(&bytes, seed, 0);
         let second_marker = layout::read_commit_marker(&bytes, seed, 1);
-        // Each marker holds the number of an acknowledged edit, or is `None` if it is corrupt.
         let Some(last_acknowledged) = first_marker.max(second_marker) else {
             return Err(corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker));
         };
         // The next marker overwrites the one that is older or invalid.
         let slot = if first_marker > second_marker { 1 } else { 0 };
 
+        // Start with an empty state before the first edit. `read_edits` advances from there.
         let mut log = Self {
             file,
             header,

@@ -246,8 +246,8 @@ impl<'a> EvictedQueries<'a> {
             return cached;
         }
 
-        // The caller awaits the downloads itself and then retries. On a cache miss, only start
-        // them, and charge their size to the caller's budget.
+        // A caller that has set up `Downloads` awaits them without a thread, and then reads again.
+        // For that caller, only start the downloads and charge their size to its budget.
         if let Some(downloads) = Downloads::current() {
             let max_bytes = max_bytes.min(downloads.remaining_bytes());
             let read = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
@@ -257,12 +257,23 @@ impl<'a> EvictedQueries<'a> {
             return read;
         }
 
-        // Download in two rounds. The first prefetch requests the indexes, and `ranges` waits for
-        // that of this object. The second prefetch can then locate and request the batches.
-        self.prefetch(from, max_bytes, Prefetch::Reply);
-        queries.ranges(&found.extent, from, max_bytes)?;
+        // Any other caller waits here: for the index, which locates the batches, and then for them.
+        self.await_index(&queries, &found.extent, from, max_bytes)?;
         self.prefetch(from, max_bytes, Prefetch::Reply);
         queries.read(&found.extent, from, max_bytes, WantedPart::ALL)
+    }
+
+    /// Requests the indexes of the objects that a reply needs, and waits for that of `extent`.
+    fn await_index(
+        &self,
+        queries: &ExtentQueries<'_>,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<(), FetchError> {
+        self.prefetch(from, max_bytes, Prefetch::Reply);
+        // This query reads nothing but the index.
+        queries.ranges(extent, from, max_bytes).map(drop)
     }
 
     /// Like [`Self::open`], for a search that has passed `visited` extents. As many indexes are

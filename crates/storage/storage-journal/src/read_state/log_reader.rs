@@ -65,7 +65,7 @@ pub(crate) struct LogReader<'a> {
     /// The queries on extents that are only in the object tier. They never skip damage.
     pub(crate) evicted: EvictedQueries<'a>,
     /// The log whose damaged records are skipped. With `None`, damaged records are an error.
-    log: Option<LogId>,
+    skips_damage_in: Option<LogId>,
     skipped: RefCell<Vec<Range<Offset>>>,
     /// The damaged offsets in data files that objects hold. They are not in `skipped`.
     uploaded: RefCell<Vec<Range<Offset>>>,
@@ -84,11 +84,15 @@ pub(crate) struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    pub(super) fn new(read_state: &'a ReadState, evicted_log: LogId, log: Option<LogId>) -> Self {
+    pub(super) fn new(
+        read_state: &'a ReadState,
+        log: LogId,
+        skips_damage_in: Option<LogId>,
+    ) -> Self {
         Self {
             read_state,
-            evicted: EvictedQueries { read_state, log: evicted_log },
-            log,
+            evicted: EvictedQueries { read_state, log },
+            skips_damage_in,
             skipped: RefCell::default(),
             uploaded: RefCell::default(),
             is_copy: false,
@@ -107,7 +111,7 @@ impl<'a> LogReader<'a> {
     /// Passes on the fetched batches that replace the damage since the last call. A copy calls this
     /// after each read, before it uses the result.
     pub(crate) fn patch_skipped(&self, take: BatchSink<'_>) -> io::Result<()> {
-        let (Some(patch), Some(log)) = (&self.patch, self.log) else { return Ok(()) };
+        let (Some(patch), Some(log)) = (&self.patch, self.skips_damage_in) else { return Ok(()) };
         for offsets in self.unpatched.take() {
             let gaps = patch.read(log, offsets, take)?;
             self.skipped.borrow_mut().extend(gaps);
@@ -120,7 +124,7 @@ impl<'a> LogReader<'a> {
     }
 
     pub(crate) fn extents(&self) -> ExtentQueries<'_> {
-        self.read_state.data_files.queries(self.log.map(|_| self as &dyn DamageSink))
+        self.read_state.data_files.queries(self.skips_damage_in.map(|_| self as &dyn DamageSink))
     }
 
     /// Returns the offsets that [`Self::extents`] has skipped although objects hold them.
@@ -156,7 +160,7 @@ impl<'a> LogReader<'a> {
 
     /// Returns the lost offsets that this reader has skipped.
     pub(crate) fn into_skipped(self) -> impl Iterator<Item = (LogId, Range<Offset>)> + use<> {
-        let log = self.log;
+        let log = self.skips_damage_in;
         self.skipped.into_inner().into_iter().filter_map(move |offsets| Some((log?, offsets)))
     }
 
@@ -180,13 +184,15 @@ impl<'a> LogReader<'a> {
             frame = segment.read_frame(position, length);
         }
 
-        let skips_damage = self.log.is_some();
+        let skips_damage = self.skips_damage_in.is_some();
         match frame {
             Ok(frame) => entry::payload(&frame).map_err(|error| read_failure(|| error.to_string())),
             Err(error) if skips_damage && error.is_damage() => {
+                // Tell maintenance, which flushes a damaged segment early.
                 self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
                 let reason = format!("the batch at byte {position} is corrupt or unreadable");
                 self.quarantine(&segment::name(sequence), &reason, offsets);
+                // A query on a replica fails instead of skipping records, since others have them.
                 self.check_fatal()?;
                 Err(FetchError::Lost)
             }
@@ -204,7 +210,7 @@ impl<'a> LogReader<'a> {
     ) -> Option<Bytes> {
         let BatchLocation::Disk { segment, position: start, length } = *first else { return None };
         let mut span_bytes = length;
-        let mut frame_bytes = length;
+        let mut wanted_bytes = length;
         for next in following {
             let BatchLocation::Disk { segment: next_segment, position, length: next_length } =
                 next.location
@@ -213,14 +219,12 @@ impl<'a> LogReader<'a> {
             };
             let Some(distance) = position.checked_sub(start) else { break };
             let end = distance + next_length;
-            if next_segment != segment
-                || end > SPAN_BYTES_MAX
-                || end > 2 * (frame_bytes + next_length)
-            {
+            let is_mostly_unwanted = end > 2 * (wanted_bytes + next_length);
+            if next_segment != segment || end > SPAN_BYTES_MAX || is_mostly_unwanted {
                 break;
             }
             span_bytes = end;
-            frame_bytes += next_length;
+            wanted_bytes += next_length;
         }
 
         let has_only_first_frame = span_bytes <= length;
@@ -228,22 +232,26 @@ impl<'a> LogReader<'a> {
             return None;
         }
 
-        // Set the flag now and clear it on success. If any `?` below returns, this reader then
-        // reads its remaining frames one by one.
+        if let Some(span) = self.load_span(segment, start, span_bytes)
+            && let Some(batch) = span.batch(first)
+        {
+            self.span.replace(Some(span));
+            return Some(batch);
+        }
         self.has_span_failed.set(true);
+        None
+    }
+
+    /// Reads bytes of a segment. Returns `None` if it has been released or the read fails.
+    fn load_span(&self, segment: u32, position: u32, length: u32) -> Option<FrameSpan> {
         let file = self.read_state.segments.get(segment.into())?;
-        let bytes = vfs::read_bytes(file.file(), start.into(), span_bytes as usize).ok()?;
-        let span =
-            FrameSpan { segment, position: start, bytes, seed: frame::seed(&file.header.uuid) };
-        let batch = span.batch(first)?;
-        self.span.replace(Some(span));
-        self.has_span_failed.set(false);
-        Some(batch)
+        let bytes = vfs::read_bytes(file.file(), position.into(), length as usize).ok()?;
+        Some(FrameSpan { segment, position, bytes, seed: frame::seed(&file.header.uuid) })
     }
 
     /// Reports damage, and remembers its offsets as skipped.
     fn quarantine(&self, file: &str, reason: &str, offsets: Range<Offset>) {
-        let log = if offsets.is_empty() { None } else { self.log };
+        let log = if offsets.is_empty() { None } else { self.skips_damage_in };
         let Some(log) = log else {
             self.read_state.report_damage(file, reason, None);
             return;
@@ -265,7 +273,7 @@ impl<'a> LogReader<'a> {
 impl DamageSink for LogReader<'_> {
     fn skip(&self, offsets: Range<Offset>, error: &DataFileError) {
         let (file, reason) = error.describe();
-        let log = if offsets.is_empty() { None } else { self.log };
+        let log = if offsets.is_empty() { None } else { self.skips_damage_in };
         let Some(log) = log else {
             self.quarantine(file, &reason, offsets);
             return;

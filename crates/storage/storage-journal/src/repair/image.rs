@@ -51,8 +51,8 @@ pub(super) fn write_tails(
     Ok(directory.iter().map(|meta| (meta.log, flush::extent_of(tail::FILE, meta))).collect())
 }
 
-/// Loads the rows of a recovery image. The records that are in no object or tail are removed and
-/// reported.
+/// Loads the rows of a recovery image. A tail is the image's copy of the records of a log that were
+/// not uploaded yet. The records that are in no object or tail are removed and reported.
 pub(super) fn load(
     parts: Vec<Bytes>,
     tails: &BTreeMap<LogId, Extent>,
@@ -60,34 +60,44 @@ pub(super) fn load(
 ) -> Result<State<BatchLocation>, RepairError> {
     let mut state = State::new();
     let mut logs = Vec::new();
-    for rest in parts.into_iter().filter(|part| !part.starts_with(TAIL_PREFIX)) {
-        let mut fields = FieldReader { rest, field: "catalog" };
+    for row_part in parts.into_iter().filter(|part| !part.starts_with(TAIL_PREFIX)) {
+        let mut fields = FieldReader { rest: row_part, field: "catalog" };
         while !fields.rest.is_empty() {
             let key = fields.bytes().map_err(other_version)?;
             let value = fields.bytes().map_err(other_version)?;
-            match rows::row(&key, value).map_err(other_version)? {
-                // Drop the deduplication id of a message that is in no tail or object. The message
-                // is lost, so it must not count as a duplicate when it is published again.
-                (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
-                    if !tails.contains_key(&log)
-                        && object_extents(&state, log, offset).next().is_none() => {}
-                (key, value) => {
-                    if let RowKey::Log(log) = key {
-                        logs.push(log);
-                    }
-                    state.load(key, value);
-                }
+            let (key, value) = rows::row(&key, value).map_err(other_version)?;
+            // A lost message must not count as a duplicate when it is published again.
+            if is_id_of_lost_message(&state, tails, &key, &value) {
+                continue;
             }
+            if let RowKey::Log(log) = key {
+                logs.push(log);
+            }
+            state.load(key, value);
         }
     }
 
-    state.loaded(0);
+    let checkpoint_lsn = 0;
+    state.loaded(checkpoint_lsn);
     for log in logs {
         keep_uploaded(&mut state, log, tails.get(&log), findings)?;
     }
     state.reconcile();
     state.finish_replay();
     Ok(state)
+}
+
+/// Returns `true` if a row is the deduplication id of a message that is in no tail or object.
+fn is_id_of_lost_message(
+    state: &State<BatchLocation>,
+    tails: &BTreeMap<LogId, Extent>,
+    key: &RowKey,
+    value: &RowValue,
+) -> bool {
+    let (RowKey::DedupId(log, _), RowValue::DedupId(offset, _)) = (key, value) else {
+        return false;
+    };
+    !tails.contains_key(log) && object_extents(state, *log, *offset).next().is_none()
 }
 
 /// Makes a log refer only to what has survived the loss of the directory: the objects, and `tail`,
@@ -109,12 +119,12 @@ fn keep_uploaded(
     let mut local = state.extents(log);
     local.retain(|extent| !extent.is_evicted());
     let not_uploaded_from = match local.iter().find(|extent| extent.last >= uploaded_end) {
-        Some(extent) => extent.base.max(uploaded_end),
+        Some(extent) => Some(extent.base.max(uploaded_end)),
         // Only the WAL had such records. Do not clamp this to the start of the log, because a queue
         // can pin records below it.
-        None if state.has_missing_batches(log) => flushed_end.max(uploaded_end),
+        None if state.has_missing_batches(log) => Some(flushed_end.max(uploaded_end)),
         // Everything was uploaded.
-        None => Offset::MAX,
+        None => None,
     };
 
     add_unflushed_uploads(state, log, uploaded, flushed_end);
@@ -124,6 +134,8 @@ fn keep_uploaded(
         state.add_extent(log, *tail);
         return Ok(());
     }
+
+    let Some(not_uploaded_from) = not_uploaded_from else { return Ok(()) };
     let lost = first_needed(state, log, not_uploaded_from, log_end)..log_end;
     if !lost.is_empty() {
         discard_unindexed(state, log, &lost);

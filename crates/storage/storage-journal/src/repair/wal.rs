@@ -118,17 +118,18 @@ struct Chain {
 }
 
 impl Chain {
+    /// Opens the segments that recovery needs, except those whose header cannot be recovered.
     fn read(vfs: &dyn Vfs, layout: &Layout, findings: &mut Findings) -> Result<Self, RepairError> {
         let oldest = layout.content.wal_oldest.max(1);
         let mut chain = Self { segments: Vec::new(), oldest, newest: 0, newest_valid_header: None };
-        let mut oldest_file = None;
+        let mut first_existing = None;
         // The names are sorted, so the segments come in order.
         for name in &layout.names {
             let sequence = match segment::parse_name(name) {
                 Some(sequence) if sequence >= oldest => sequence,
                 Some(_) | None => continue,
             };
-            oldest_file.get_or_insert(sequence);
+            first_existing.get_or_insert(sequence);
             chain.newest = sequence;
 
             let file = vfs.open(name)?;
@@ -143,8 +144,9 @@ impl Chain {
 
         if !layout.has_manifest {
             // The lost manifest may have released more segments than the headers record.
-            chain.oldest = chain.oldest.max(oldest_file.unwrap_or_default());
+            chain.oldest = chain.oldest.max(first_existing.unwrap_or_default());
         }
+        // `recover_header` has also raised `chain.oldest`, if a header records released segments.
         chain.segments.retain(|segment| segment.header.sequence >= chain.oldest);
         Ok(chain)
     }
@@ -237,7 +239,8 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays the segments in order, and records the missing ones as losses.
+    /// Replays the segments in order, and records the missing ones as losses. `durable_lsn` is the
+    /// last group that is known to have been synced, and the headers on the way can raise it.
     fn replay_chain(
         &mut self,
         chain: &Chain,
@@ -260,13 +263,13 @@ impl Replay<'_> {
             for (_, group) in &groups {
                 durable_lsn = durable_lsn.max(group.durable_lsn);
             }
-            // Find the segment's last durable group. All groups before a successor were durable.
-            let last_lsn = match next {
+            // A segment is synced before its successor is created, so all its groups were durable.
+            let durable_in_segment = match next {
                 Some(next) => next.header.first_lsn.saturating_sub(1),
                 None => durable_lsn,
             };
             let is_newest = next.is_none();
-            self.replay_segment(segment, &groups, last_lsn, is_newest)?;
+            self.replay_segment(segment, &groups, durable_in_segment, is_newest)?;
             segments.insert(segment.clone());
             expected_sequence = header.sequence + 1;
         }
@@ -274,64 +277,98 @@ impl Replay<'_> {
         // Record a loss at the end if the newest segments are unreadable, or if none is left.
         if expected_sequence <= chain.newest || chain.segments.is_empty() {
             let bytes = (chain.newest.saturating_sub(expected_sequence) + 1) * self.segment_bytes;
-            self.lose(&segment::name(expected_sequence), durable_lsn.max(self.lsn) + 1, bytes);
+            // The number of lost groups is unknown, so assume one beyond all that are known.
+            let last_lost_lsn = durable_lsn.max(self.lsn) + 1;
+            self.lose(&segment::name(expected_sequence), last_lost_lsn, bytes);
         }
         Ok(ReplayedChain { segments, next_sequence: expected_sequence, durable_lsn })
     }
 
-    /// Replays a segment in which the groups up to `last_lsn` were durable. Later valid groups are
-    /// replayed only in the newest segment, because a successor has a copy of them.
+    /// Replays a segment. An invalid group up to `last_durable_lsn` is damage, and its readable
+    /// frames are salvaged. A later invalid group is a torn write, which ends the replay.
+    ///
+    /// Later valid groups are replayed only in the newest segment. In any other, an earlier
+    /// recovery has copied them to the next segment.
     fn replay_segment(
         &mut self,
         segment: &Segment,
         groups: &[(u64, GroupHeader)],
-        last_lsn: u64,
+        last_durable_lsn: u64,
         is_newest: bool,
     ) -> Result<(), RepairError> {
-        let SegmentHeader { uuid, sequence, first_lsn, clock_ms, .. } = segment.header;
-        let name = segment::name(sequence);
+        let SegmentHeader { first_lsn, clock_ms, .. } = segment.header;
         self.lsn = self.lsn.max(first_lsn.saturating_sub(1));
         self.clock_ms = self.clock_ms.max(Some(clock_ms));
 
         let mut position = FIRST_GROUP;
-        while is_newest || self.lsn < last_lsn {
-            let lsn = self.lsn + 1;
-            let was_durable = lsn <= last_lsn;
-            let region = self.next_region(groups, position, last_lsn);
-            // Without a valid header, read as much as one group can hold, and keep the last clock.
-            let (length, clock_ms) = match region.header {
-                Some(header) => (region.bytes, header.clock_ms),
-                None if was_durable => {
-                    (region.bytes.min(GROUP_BYTES_MAX as u64), self.clock_ms.unwrap_or_default())
-                }
-                // This is the end of the WAL.
-                None => break,
-            };
-
-            let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, length)?);
-            let group_with = |frames| RecoveredGroup {
-                lsn,
-                clock_ms,
-                segment: sequence,
-                position,
-                frames,
-                is_corrected: false,
-            };
-            if let Some(header) = &region.header
-                && let Ok(frames) = group::decode_frames(&bytes, header, &uuid)
-            {
-                self.apply(&group_with(frames))?;
-            } else if was_durable {
-                let (frames, is_complete) =
-                    salvage_frames(&bytes, region.header, frame::seed(&uuid))?;
-                self.apply_salvaged(&name, &group_with(frames), &region, is_complete)?;
-            } else {
-                // This is a torn tail.
-                break;
-            }
+        // Applying a group or recording its loss advances `self.lsn`.
+        while self.lsn < last_durable_lsn {
+            // A region is one group or, without a valid header, all bytes up to the next usable
+            // group.
+            let region = self.next_region(groups, position, last_durable_lsn);
+            self.replay_durable_region(segment, position, &region)?;
             position += region.bytes;
         }
+        if !is_newest {
+            return Ok(());
+        }
+
+        // The remaining groups may never have been synced, so the first invalid one ends the WAL.
+        while let Some(header) = self.next_region(groups, position, last_durable_lsn).header {
+            let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, header.padded())?);
+            let Ok(frames) = group::decode_frames(&bytes, &header, &segment.header.uuid) else {
+                break;
+            };
+            let group = self.next_group(segment, position, header.clock_ms, frames);
+            self.apply(&group)?;
+            position += header.padded();
+        }
         Ok(())
+    }
+
+    /// Applies the group at the start of a region that was synced, or salvages it if it is invalid.
+    fn replay_durable_region(
+        &mut self,
+        segment: &Segment,
+        position: u64,
+        region: &GroupRegion,
+    ) -> Result<(), RepairError> {
+        let SegmentHeader { uuid, sequence, .. } = segment.header;
+        let (length, clock_ms) = match region.header {
+            Some(header) => (region.bytes, header.clock_ms),
+            // Read as much as one group can hold, and keep the last clock.
+            None => (region.bytes.min(GROUP_BYTES_MAX as u64), self.clock_ms.unwrap_or_default()),
+        };
+        let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, length)?);
+
+        if let Some(header) = &region.header
+            && let Ok(frames) = group::decode_frames(&bytes, header, &uuid)
+        {
+            let group = self.next_group(segment, position, clock_ms, frames);
+            return self.apply(&group);
+        }
+
+        let (frames, is_complete) = salvage_frames(&bytes, region.header, frame::seed(&uuid))?;
+        let group = self.next_group(segment, position, clock_ms, frames);
+        self.apply_salvaged(&segment::name(sequence), &group, region, is_complete)
+    }
+
+    /// Returns `frames` as the group that follows the last replayed one.
+    fn next_group(
+        &self,
+        segment: &Segment,
+        position: u64,
+        clock_ms: i64,
+        frames: Vec<Frame>,
+    ) -> RecoveredGroup {
+        RecoveredGroup {
+            lsn: self.lsn + 1,
+            clock_ms,
+            segment: segment.header.sequence,
+            position,
+            frames,
+            is_corrected: false,
+        }
     }
 
     /// Returns the region at `position`, given the valid headers of the segment and its last

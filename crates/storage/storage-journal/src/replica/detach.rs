@@ -40,6 +40,8 @@ enum Downtime {
     Ignored,
 }
 
+/// Applies and flushes the whole Raft log, and then starts a WAL segment that a single node can
+/// open. It does nothing if the directory is not that of a replica.
 fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<(), OpenError> {
     let _lock = open::lock(vfs.as_ref())?;
     if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
@@ -54,6 +56,7 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     while let Some((entry, placement)) = store.log.take_committed(u64::MAX) {
         store.log.apply(&mut state, &entry, &placement).map_err(OpenError::DamagedReplica)?;
     }
+    // These are only the rows in which the Raft log keeps its own state.
     rows::remove_all(&mut state);
     drop(state);
 

@@ -90,37 +90,42 @@ impl Export {
     /// Returns the next chunk, or `None` after the last one.
     fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = vec![0; CRC_BYTES];
-        if let Some(files) = &mut self.files {
-            let Some(file) = files.front() else { return Ok(None) };
-            let (reader, position) = match self.reader.take() {
-                Some(reader) => reader,
-                // Verify each file before its first chunk, because the receiver gives up its own
-                // state for this copy.
-                None => {
-                    self.set.verify(file)?;
-                    (self.set.open(file)?, 0)
-                }
-            };
-
-            let data = reader.read(position, DATA_BYTES)?;
-            put_bytes(&mut chunk, file.name.as_bytes());
-            chunk.put_u64_le(file.length);
-            chunk.put_slice(&data);
-
-            let end = position + data.len() as u64;
-            if end < file.length {
-                self.reader = Some((reader, end));
-            } else {
-                files.pop_front();
-            }
-        } else {
+        let Some(files) = &mut self.files else {
             // The first chunk describes the snapshot. `begin` also fills `self.files`.
             self.begin(&mut chunk)?;
-        }
+            return Ok(Some(self.with_checksum(chunk)));
+        };
 
+        let Some(file) = files.front() else { return Ok(None) };
+        let (reader, position) = match self.reader.take() {
+            Some(reader) => reader,
+            // Verify each file before its first chunk, because the receiver gives up its own
+            // state for this copy.
+            None => {
+                self.set.verify(file)?;
+                (self.set.open(file)?, 0)
+            }
+        };
+
+        let data = reader.read(position, DATA_BYTES)?;
+        put_bytes(&mut chunk, file.name.as_bytes());
+        chunk.put_u64_le(file.length);
+        chunk.put_slice(&data);
+
+        let end = position + data.len() as u64;
+        if end < file.length {
+            self.reader = Some((reader, end));
+        } else {
+            files.pop_front();
+        }
+        Ok(Some(self.with_checksum(chunk)))
+    }
+
+    /// Fills in the checksum of a chunk, which continues that of the previous chunk.
+    fn with_checksum(&mut self, mut chunk: Vec<u8>) -> Bytes {
         self.crc = crc32c::crc32c_append(self.crc, chunk.get(CRC_BYTES..).unwrap_or_default());
         put(&mut chunk, 0, &self.crc.to_le_bytes());
-        Ok(Some(chunk.into()))
+        chunk.into()
     }
 
     /// Lists the files, and appends the body of the first chunk.

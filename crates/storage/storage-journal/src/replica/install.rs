@@ -82,8 +82,9 @@ impl StagedCopy {
         Ok(file)
     }
 
-    /// Adds the segment that turns the sender's log into that of this node: it drops the entries
-    /// after the snapshot, purges the others, and adds this node's metadata and `entries`.
+    /// Completes the received files, whose WAL still holds the sender's Raft log, with one more
+    /// segment. Its replay removes the sender's entries, and adds this node's `metadata` and
+    /// `entries`.
     ///
     /// Returns `false` if the disk is full. The call can then be repeated.
     pub(super) fn finish(

@@ -93,20 +93,28 @@ fn read(
     }
 
     // The records after the last extent are in any of the WAL segments.
-    let candidates = state.flush_candidates(log, offsets.clone(), u32::MAX, LOOKUP_BATCHES);
+    let newest_segment = u32::MAX;
+    let candidates = state.flush_candidates(log, offsets.clone(), newest_segment, LOOKUP_BATCHES);
     drop(state);
-    let mut end = None;
-    let mut size = 0;
-    for batch in candidates {
+    if candidates.is_empty() {
+        return Ok(offsets.end);
+    }
+
+    let mut next = offsets.start;
+    let mut read_bytes = 0;
+    for (index, batch) in candidates.into_iter().enumerate() {
         let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
-            Ok(bytes) if size < CHUNK_BYTES => bytes,
-            // Fail only if the very first batch is unreadable.
-            Err(error) if end.is_none() => return Err(error),
-            // The chunk is full, or it ends before the unreadable batch.
-            Ok(_) | Err(_) => break,
+            Ok(bytes) => bytes,
+            Err(error) if index == 0 => return Err(error),
+            // Keep the batches before the unreadable one.
+            Err(_) => break,
         };
-        end = Some(batch.last + 1);
-        size += bytes.len();
+        if read_bytes >= CHUNK_BYTES {
+            break;
+        }
+
+        next = batch.last + 1;
+        read_bytes += bytes.len();
         batches.push(FlushedBatch {
             base: batch.base,
             last: batch.last,
@@ -116,9 +124,7 @@ fn read(
             subjects: batch.subjects,
         });
     }
-
-    // If the range has no batch at all, none of it is missing.
-    Ok(end.unwrap_or(offsets.end))
+    Ok(next)
 }
 
 /// Reads batches of an extent from its data file. It uses the object tier instead if the extent is

@@ -150,8 +150,8 @@ impl Store {
         };
 
         // The WAL keeps all segments from the first one with a readable entry.
-        let first = store.first_unapplied_segment();
-        store.writer.retain_from(spans.iter().next().map_or(first, |span| span.segment));
+        let first_unapplied = store.first_unapplied_segment();
+        store.writer.retain_from(spans.iter().next().map_or(first_unapplied, |span| span.segment));
         store.writer.release_segments();
         Ok((store, spans))
     }

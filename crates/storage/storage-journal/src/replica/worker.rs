@@ -206,28 +206,37 @@ impl Worker {
     /// Runs rounds until the replica is closed.
     pub(super) fn run(mut self) {
         while !self.shared.lock().is_closed {
-            let is_failed = self.shared.failure().is_some();
-            let until_timer = self.store.writer.next_timeout(Instant::now());
-            // Disable the timers after a failure and during an installation, because they write to
-            // the store.
-            let until_timer =
-                if is_failed || self.installation.is_some() { None } else { until_timer };
-            let waits_for_space =
-                !is_failed && (self.installation.is_some() || !self.backlog.is_empty());
-            let mut wait = until_timer.unwrap_or(IDLE_INTERVAL);
-            if waits_for_space {
-                wait = wait.min(self.shared.options.full_retry_interval);
-            }
-
-            let has_work = self.shared.wait(wait);
-            let is_timer_due =
-                until_timer.is_some_and(|until_timer| until_timer.is_zero() || !has_work);
-            if is_timer_due {
-                self.store.writer.tick(Instant::now());
+            // Timers write to the store, so they run neither after a failure nor while a snapshot
+            // replaces the store.
+            if self.shared.failure().is_some() {
+                self.shared.wait(IDLE_INTERVAL);
+            } else if self.installation.is_some() {
+                // Only a full disk makes a round leave an installation unfinished.
+                self.shared.wait(IDLE_INTERVAL.min(self.shared.options.full_retry_interval));
+            } else {
+                self.wait_and_run_timers();
             }
             self.round();
         }
         self.close();
+    }
+
+    /// Waits for an operation or for the next timer of the WAL writer, and runs the due timers.
+    fn wait_and_run_timers(&mut self) {
+        let until_timer = self.store.writer.next_timeout(Instant::now());
+        let mut timeout = until_timer.unwrap_or(IDLE_INTERVAL);
+        if !self.backlog.is_empty() {
+            // Only a full disk makes a round leave a backlog.
+            timeout = timeout.min(self.shared.options.full_retry_interval);
+        }
+
+        let has_timed_out = !self.shared.wait(timeout);
+        // A timer that was due before the wait runs in any case, or steady work would starve it.
+        if let Some(until_timer) = until_timer
+            && (has_timed_out || until_timer.is_zero())
+        {
+            self.store.writer.tick(Instant::now());
+        }
     }
 
     /// Runs one step of maintenance, for a replica without threads.
@@ -273,6 +282,7 @@ impl Worker {
             return;
         }
 
+        // The statistics count these bytes as pending, although they have left the queue.
         self.shared.round_bytes.store(bytes, Ordering::Relaxed);
         if self.shared.failure().is_none()
             && let Err(reason) = self.execute_all()
@@ -285,6 +295,7 @@ impl Worker {
             self.fail_all(&error);
             self.store.stop();
         } else if self.shared.is_inline && self.is_writable() {
+            // An inline replica has no thread that prepares free WAL segments.
             self.store.writer.maintain_pool();
         }
     }
@@ -444,32 +455,18 @@ impl Worker {
 
     /// Writes the next entries as one WAL group. Returns `false` if the disk is full.
     fn write_entries(&mut self) -> Result<bool, String> {
+        // Entries need a segment that is marked as a replica's, so this can create a new one.
         // `unless_full` turns the error of a full disk into `None`.
         let is_disk_full = unless_full(self.store.writer.mark_replicated())?.is_none();
         if is_disk_full {
             return Ok(false);
         }
+
         self.group.clear(BUFFER_BYTES);
         self.store.writer.push_commit_index(&mut self.group);
 
-        let mut entry_positions = Vec::new();
-        let mut is_control = true;
-        for next in &self.unwritten {
-            let (bytes, frames) = self.group.mark();
-            let pushed = raft::push_entry(&mut self.group, &next.entry, next.is_effective);
-            let frames_at =
-                pushed.map_err(|error| format!("failed to append an entry: {error}"))?;
-            // The entry that exceeds the size is left for the next group, unless it is the first.
-            if self.group.length() > GROUP_BYTES && !entry_positions.is_empty() {
-                self.group.rewind(bytes, frames);
-                break;
-            }
-            entry_positions.push(frames_at);
-            // A control write only frees space, and so can proceed on a full disk. The group is one
-            // only if all its entries are.
-            is_control &= next.header.is_none_or(|header| header.is_control);
-        }
-
+        // The group takes the first entries of `unwritten`, which stay there until it is written.
+        let (entry_positions, is_control) = self.fill_group()?;
         let Some(placed) = unless_full(self.store.write(&mut self.group, is_control))? else {
             return Ok(false);
         };
@@ -489,6 +486,30 @@ impl Worker {
             self.store.log.unapplied.push_back((entry, placement));
         }
         Ok(true)
+    }
+
+    /// Encodes as many unwritten entries into `self.group` as fit. Returns the position of each
+    /// entry's frames in the group, and whether all of them are control writes.
+    #[inline]
+    fn fill_group(&mut self) -> Result<(Vec<usize>, bool), String> {
+        let mut entry_positions = Vec::new();
+        let mut is_control = true;
+        for next in &self.unwritten {
+            let (bytes, frames) = self.group.mark();
+            let pushed = raft::push_entry(&mut self.group, &next.entry, next.is_effective);
+            let frames_at =
+                pushed.map_err(|error| format!("failed to append an entry: {error}"))?;
+            // The entry that exceeds the size is left for the next group, unless it is the first.
+            if self.group.length() > GROUP_BYTES && !entry_positions.is_empty() {
+                self.group.rewind(bytes, frames);
+                break;
+            }
+            entry_positions.push(frames_at);
+            // A control write only frees space, and so can proceed on a full disk. The group is one
+            // only if all its entries are.
+            is_control &= next.header.is_none_or(|header| header.is_control);
+        }
+        Ok((entry_positions, is_control))
     }
 
     /// Applies the written entries that are committed, and completes the operations that asked for it.
@@ -659,37 +680,35 @@ impl Worker {
         self.installation = Some(Installation::Staged(copy));
     }
 
-    /// Replaces the directory if an installation has begun, and opens it again. Returns `false` if
-    /// the disk is full.
+    /// Advances the installation of a snapshot, if one has begun: commits its staged files, and
+    /// then opens them as the new store. Returns `false` if the disk is full.
     fn continue_installation(&mut self) -> Result<bool, String> {
-        if let Some(Installation::Staged(copy)) = &mut self.installation {
+        let Some(installation) = &mut self.installation else { return Ok(true) };
+        if let Installation::Staged(copy) = installation {
             let is_committed = copy.commit().map_err(|error| install_failed(&error))?;
-            if is_committed {
-                self.installation = Some(Installation::Committed);
+            if !is_committed {
+                self.report_full_disk();
+                return Ok(false);
             }
+            self.installation = Some(Installation::Committed);
         }
 
-        match self.installation {
-            None => return Ok(true),
-            Some(Installation::Staged(_)) => {}
-            Some(Installation::Committed) => {
-                let seed = u128::from_le_bytes(self.shared.uuid());
-                let options = Options { seed, ..self.shared.options };
-                match Store::open(self.store.parts.vfs.clone(), &options) {
-                    Ok((store, spans)) => {
-                        return self.end_installation(store, spans).map(|()| true);
-                    }
-                    Err(error) if error.is_full() => {}
-                    Err(error) => return Err(install_failed(&error)),
-                }
+        let seed = u128::from_le_bytes(self.shared.uuid());
+        let options = Options { seed, ..self.shared.options };
+        match Store::open(self.store.parts.vfs.clone(), &options) {
+            Ok((store, spans)) => self.end_installation(store, spans).map(|()| true),
+            Err(error) if error.is_full() => {
+                self.report_full_disk();
+                Ok(false)
             }
+            Err(error) => Err(install_failed(&error)),
         }
+    }
 
-        // Either the commit or the opening has run out of space, and a later round repeats it.
+    fn report_full_disk(&self) {
         let parts = &self.store.parts;
         let wall_ms = parts.read_state.clocks().wall_ms;
         parts.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
-        Ok(false)
     }
 
     /// Switches to the store of an installed snapshot. Only the reader threads are kept.

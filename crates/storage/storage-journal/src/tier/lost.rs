@@ -68,6 +68,11 @@ impl LostObjects {
         objects.seen.insert(id, Instant::now());
     }
 
+    /// Stops counting an object as lost, because it exists or is no longer needed.
+    pub(crate) fn mark_not_lost(&self, id: u64) {
+        self.note(id, None);
+    }
+
     pub(crate) fn contains(&self, id: u64) -> bool {
         lock(&self.0).lost.contains_key(&id)
     }

@@ -88,7 +88,8 @@ impl FallbackStore {
         self.inner.list(&directory(namespace), Box::new(move |listed| done(listed.map(remember))));
     }
 
-    /// Reads a range of a missing pack from the origin of its namespace.
+    /// Reads a range of the object `copy`, which this server has not copied yet, from its original.
+    /// It first looks up the origin (the namespace that is being copied), and then reads there.
     fn get_original(&self, copy: ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
         let namespace = if self.depth < ORIGINS_MAX { namespace_of(&copy) } else { None };
         let Some(namespace) = namespace else {
@@ -98,7 +99,7 @@ impl FallbackStore {
 
         // The origin can be an incomplete copy too, so the read is recursive. `depth` limits that.
         let store = Self { depth: self.depth + 1, ..self.clone() };
-        let read = move |origin: Result<Option<Origin>, ObjectError>| {
+        let on_origin_found = move |origin: Result<Option<Origin>, ObjectError>| {
             let original = match origin {
                 Ok(origin) => origin.and_then(|origin| origin.original(&copy)),
                 Err(error) => {
@@ -118,7 +119,7 @@ impl FallbackStore {
             };
             store.get(&original, range, Box::new(move |result| done(result.map_err(name_both))));
         };
-        self.find_origin(namespace, Box::new(read));
+        self.find_origin(namespace, Box::new(on_origin_found));
     }
 }
 

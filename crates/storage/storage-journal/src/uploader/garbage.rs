@@ -105,12 +105,14 @@ impl GarbageScan {
         // A retiring shard is about to be removed, so its deletions and rewrites have no delay.
         let is_retiring =
             read_state.tier().is_some_and(|tier| tier.is_retiring.load(Ordering::Acquire));
-        let stale_for_ms = now_ms - row.stale_since_ms.unwrap_or(now_ms);
+        // An object that has been released only waits for its deletion.
         if let Some(at_ms) = row.delete_at_ms {
             return Ok((is_retiring || now_ms >= at_ms).then_some(Verdict::Delete));
         }
-        // A link refers to an object of another shard, and has no extents until its records are
-        // imported. Release it if that import does not come.
+
+        let stale_for_ms = row.stale_since_ms.map_or(0, |since_ms| now_ms - since_ms);
+        // A link refers to an object of another shard. Until its records are imported, it has no
+        // extents and counts as stale from its creation. Release it if the import does not come.
         let awaits_import = row.link.is_some() && row.extents.is_empty();
         if awaits_import {
             return Ok((stale_for_ms >= UNUSED_LINK_MS).then_some(Verdict::Release));
@@ -172,18 +174,18 @@ impl ObjectUsage {
         for stored in current {
             let extent = stored.extent;
             let live_now = read_state.state().live_in(stored.log, extent.base, extent.last);
-            let uploaded = stored.live_records.max(1);
+            let live_at_upload = stored.live_records.max(1);
             let size = u128::from(extent.bytes);
             usage.bytes += size;
-            usage.live_bytes += size * u128::from(live_now.min(uploaded)) / u128::from(uploaded);
+            usage.live_bytes +=
+                size * u128::from(live_now.min(live_at_upload)) / u128::from(live_at_upload);
             if live_now > 0 {
                 usage.live_extents.push(stored);
             }
         }
 
-        // If a merge has moved extents to another object, compare with the size of the whole
-        // object. The old copies then count as deleted, which they must, because nothing tracks
-        // them.
+        // A merge that moves extents to another object leaves their bytes in this one, where the
+        // loop has not seen them. Use the size of the whole object, so that they count as garbage.
         if has_moved_extents {
             usage.bytes = row.length.into();
         }

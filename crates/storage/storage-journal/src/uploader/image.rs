@@ -184,13 +184,7 @@ impl ImageUploads {
     /// stop the uploads of records.
     pub(super) fn step(&mut self, read_state: &ReadState, engine: &dyn Engine, epoch: TierEpoch) {
         if self.verified_at.elapsed() >= self.interval {
-            if let Some(damage) = self.store.find_damage() {
-                let fault = format!("the catalog is damaged and is uploaded again: {damage}");
-                tracing::warn!("{fault}");
-                self.fault = Some(fault);
-                self.is_urgent = true;
-            }
-            self.verified_at = Instant::now();
+            self.verify_stored_image();
         }
 
         let is_due = Instant::now() >= self.not_before && self.is_pending(read_state);
@@ -207,6 +201,17 @@ impl ImageUploads {
             self.is_urgent = true;
             self.not_before = Instant::now() + RETRY_INTERVAL;
         }
+    }
+
+    /// Checks the stored image, and makes the next upload urgent if it is damaged.
+    fn verify_stored_image(&mut self) {
+        if let Some(damage) = self.store.find_damage() {
+            let fault = format!("the catalog is damaged and is uploaded again: {damage}");
+            tracing::warn!("{fault}");
+            self.fault = Some(fault);
+            self.is_urgent = true;
+        }
+        self.verified_at = Instant::now();
     }
 
     fn request_checkpoint(
@@ -234,50 +239,70 @@ impl ImageUploads {
         let Some(request) = &mut self.request else {
             return self.request_checkpoint(read_state, engine);
         };
-        let SavedCheckpoint { number, tables, tails, is_incomplete } =
-            match request.reply.try_recv() {
-                Err(mpsc::TryRecvError::Empty) => return Ok(()),
-                reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
-            };
+        let checkpoint = match request.reply.try_recv() {
+            Ok(checkpoint) => checkpoint,
+            Err(mpsc::TryRecvError::Empty) => return Ok(()),
+            Err(mpsc::TryRecvError::Disconnected) => {
+                return Err("no checkpoint can be written; check the disk".to_owned());
+            }
+        };
+        let released = std::mem::take(&mut request.released);
+        self.request = None;
 
-        let began = Instant::now();
-        // The tails are the records that are in no object yet. If some did not fit, discard this
-        // checkpoint and retry after their upload, for a limited time. The stored image is better
-        // meanwhile, because it still has the values and positions that those records replace.
-        if is_incomplete && let Some(tier) = read_state.tier() {
-            let waiting_since = *self.waiting_since.get_or_insert(began);
-            if began - waiting_since < self.interval / WAITS_PER_INTERVAL {
-                self.request = None;
+        let now = Instant::now();
+        // An image includes the *tails*, which are the records that are in no object yet. If some
+        // did not fit, keep the stored image, which still has the values that they replace.
+        // Request another checkpoint after their upload, unless that has taken too long already.
+        if checkpoint.is_incomplete
+            && let Some(tier) = read_state.tier()
+        {
+            let waiting_since = *self.waiting_since.get_or_insert(now);
+            if now - waiting_since < self.interval / WAITS_PER_INTERVAL {
                 self.is_urgent = true;
-                self.not_before = began + tier.options.retry_interval;
+                self.not_before = now + tier.options.retry_interval;
                 return Ok(());
             }
         }
 
+        self.upload(read_state, engine, epoch, checkpoint)?;
+        // The new image does not refer to the objects whose deletion was scheduled before its
+        // checkpoint, so they can now be deleted.
+        self.released = released;
+        self.waiting_since = None;
+        Ok(())
+    }
+
+    /// Replaces the stored image with a checkpoint, and schedules the next upload.
+    fn upload(
+        &mut self,
+        read_state: &ReadState,
+        engine: &dyn Engine,
+        epoch: TierEpoch,
+        checkpoint: SavedCheckpoint,
+    ) -> Result<(), String> {
+        let began = Instant::now();
+        let SavedCheckpoint { number, tables, tails, .. } = checkpoint;
         let has_records = !tails.is_empty();
         // Store the shard's time, which the rows use. This node's own clock can differ from it.
         let clocks = Clocks { engine_ms: engine.clock_ms(), ..read_state.clocks() };
         self.store.replace(epoch, &RecoveryImage { tables, tails, clocks })?;
 
-        // If the image contains records, replace it sooner, so that deleted ones are erased in
-        // time.
-        self.current_interval = self.interval;
-        if has_records && let Some(tier) = read_state.tier() {
-            let erasure_interval = match tier.options.erase_within_ms {
-                Some(limit_ms) => Duration::from_millis(limit_ms / 4),
-                None => tier.options.delete_delay,
-            };
-            self.current_interval = self.interval.min(erasure_interval);
-        }
-
-        // The new image does not refer to the objects that were released before its checkpoint, so
-        // it does not prevent their deletion.
-        self.released = std::mem::take(&mut request.released);
         self.uploaded = Some(number);
-        self.request = None;
         self.fault = None;
-        self.waiting_since = None;
+        self.current_interval =
+            if has_records { self.interval_with_records(read_state) } else { self.interval };
         self.not_before = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(self.interval);
         Ok(())
+    }
+
+    /// Returns the time after which an image that contains records is replaced. It can be shorter
+    /// than usual, because records that are deleted meanwhile must be erased in time.
+    fn interval_with_records(&self, read_state: &ReadState) -> Duration {
+        let Some(tier) = read_state.tier() else { return self.interval };
+        let erasure_interval = match tier.options.erase_within_ms {
+            Some(limit_ms) => Duration::from_millis(limit_ms / 4),
+            None => tier.options.delete_delay,
+        };
+        self.interval.min(erasure_interval)
     }
 }

@@ -64,13 +64,17 @@ pub fn hold_origin(store: &dyn ObjectStore, engine: &dyn Engine) -> Result<(), U
     Ok(())
 }
 
-/// Reads objects, from their origin if they are missing, and stores them under their own names.
-/// Records which of them are lost.
+/// Copies objects into this server's namespace from its origin, which is the namespace of the
+/// server that it was restored or copied from.
+///
+/// A missing or corrupt object is recorded as lost and skipped. An outage fails the call.
 pub(super) fn copy_objects(
     tier: &ObjectTier,
     epoch: TierEpoch,
     rows: &[ObjectRow],
 ) -> Result<(), ObjectError> {
+    // A `get` and a `put` of the same name make a copy, because this store is a `FallbackStore`: it
+    // answers a `get` for a missing object with the original in the origin.
     let store = &*tier.store;
     let read = |row: &ObjectRow| {
         PendingRequest::start(|done| store.get(&row.object(epoch), 0..row.length, done))
@@ -92,8 +96,7 @@ pub(super) fn copy_objects(
 
     for (id, put) in puts {
         put.wait()?;
-        // The object exists now, so it does not count as lost.
-        tier.lost().note(id, None);
+        tier.lost().mark_not_lost(id);
     }
     Ok(())
 }
@@ -143,20 +146,23 @@ impl OriginCopy {
         Ok(!rows.is_empty())
     }
 
-    /// Releases the origin if nothing needs it any more. Returns `true` if it has.
+    /// Ends the copy if this server no longer needs the origin's objects. Returns `true` if it has.
     pub(super) fn try_finish(
         &mut self,
         tier: &ObjectTier,
         engine: &dyn Engine,
     ) -> Result<bool, UploadError> {
         let store = &*tier.store;
-        // Keep the origin while objects are uncopied or lost. Also keep it while a backup or a copy
-        // of this server holds deletions: they can need released objects, which are never copied.
-        if !self.missing.is_empty()
-            || tier.lost().first().is_some()
-            || tier.is_deletion_held()
-            || Claims::list(store, Claim::of(engine, self.own.namespace)?)?.hold().is_some()
-        {
+        let lacks_objects = !self.missing.is_empty() || tier.lost().first().is_some();
+        if lacks_objects {
+            return Ok(false);
+        }
+
+        // A backup or a copy of this server can be in progress, and suspends deletions with a hold.
+        // It can need objects that were awaiting deletion, which only the origin has.
+        let is_being_copied = tier.is_deletion_held()
+            || Claims::list(store, Claim::of(engine, self.own.namespace)?)?.hold().is_some();
+        if is_being_copied {
             return Ok(false);
         }
 
@@ -166,6 +172,7 @@ impl OriginCopy {
             return Ok(false);
         }
 
+        // Delete this server's own hold, which has kept the origin from deleting objects.
         let hold = ownership::hold_name(self.origin, self.own);
         PendingRequest::start(|done| store.delete(&hold, done)).wait()?;
         let key = tier_rows::ORIGIN_KEY.into();

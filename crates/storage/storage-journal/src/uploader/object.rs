@@ -95,13 +95,14 @@ impl ObjectBuilder {
         while !offsets.is_empty() {
             let extent = read_state.state().extent_from(*log, offsets.start);
             let Some(extent) = extent.filter(|extent| extent.base < offsets.end) else { break };
+            if extent.is_evicted() {
+                // Its records are in the object tier already.
+                offsets.start = extent.last + 1;
+                continue;
+            }
 
             let reader = read_state.reader(*log);
-            let read = if extent.is_evicted() {
-                Ok(Vec::new())
-            } else {
-                reader.extents().read_batches(&extent, offsets.start, READ_BYTES)
-            };
+            let read = reader.extents().read_batches(&extent, offsets.start, READ_BYTES);
             // Fail if the read has skipped damaged records. Other replicas can have them intact,
             // and would evict them if an object claimed to cover their offsets.
             if reader.into_skipped().next().is_some() {
@@ -117,7 +118,7 @@ impl ObjectBuilder {
             };
 
             if batches.is_empty() {
-                // The extent is evicted or has nothing more to copy, so continue after it.
+                // The extent has nothing more to copy, so continue after it.
                 offsets.start = extent.last + 1;
             }
             for batch in &batches {
@@ -242,8 +243,8 @@ impl ObjectBuilder {
             object_length: length,
             link: None,
             oldest_appended_ms: meta.oldest_appended_ms,
-            // Records that were deleted after their copy count too, so that the garbage scan
-            // notices their deletion.
+            // The garbage scan detects deletions by comparing with this count. It must therefore
+            // include the records that were copied and have been deleted since.
             live_records: read_state
                 .state()
                 .live_in(meta.log, meta.base, meta.last)

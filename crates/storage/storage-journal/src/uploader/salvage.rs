@@ -126,8 +126,9 @@ impl DamagedObject {
         Arc::new(Self { store, object, is_missing: AtomicBool::new(false) })
     }
 
-    /// Reads both copies of an extent. Returns `None` while the WAL has some of its records, which
-    /// can happen on a new leader.
+    /// Splits an extent into readable and lost records, by reading it from the data files and from
+    /// the object. Returns `None` while the WAL has some of its records, which can happen on a new
+    /// leader.
     pub(super) fn salvage(
         self: &Arc<Self>,
         read_state: &ReadState,
@@ -135,31 +136,15 @@ impl DamagedObject {
     ) -> io::Result<Option<Salvaged>> {
         let log = stored.log;
         let Range { start, end } = stored.offsets();
-        let is_live = |from, end| read_state.state().live_in(log, from, end - 1) > 0;
+        let is_live =
+            |from: Offset, end: Offset| read_state.state().live_in(log, from, end - 1) > 0;
         let mut batches = BTreeMap::new();
 
         // The disk comes first, because an intact local copy saves the download.
         let missing_on_disk = Unreadable::default();
-        let files = read_state.data_files.queries(Some(&missing_on_disk));
-        let mut from = start;
-        let mut moves = 0;
-        while from < end && is_live(from, end) {
-            // Live records that are in no extent are still in the WAL.
-            let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(None) };
-            let part = from.max(extent.base)..end.min(extent.last + 1);
-            if extent.is_evicted() {
-                missing_on_disk.0.borrow_mut().push(part);
-            } else {
-                match read(&files, &extent, part, &mut batches) {
-                    // A merge of data files has moved the extent, so it is looked up again.
-                    Err(FetchError::Moved) if moves < MOVES_MAX => {
-                        moves += 1;
-                        continue;
-                    }
-                    read => read.map_err(failed)?,
-                }
-            }
-            from = extent.last + 1;
+        let is_flushed = read_from_disk(read_state, stored, &missing_on_disk, &mut batches)?;
+        if !is_flushed {
+            return Ok(None);
         }
 
         // Read the object only if the disk lacks something.
@@ -181,6 +166,42 @@ impl DamagedObject {
         let live = batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1));
         Ok(Some(Salvaged::from_batches(start..end, live, is_lost)))
     }
+}
+
+/// Adds the batches of an extent that are intact in the data files to `batches`, and the other
+/// offsets to `missing_on_disk`. Returns `false` if the WAL still has some of the records.
+fn read_from_disk(
+    read_state: &ReadState,
+    stored: &ObjectExtent,
+    missing_on_disk: &Unreadable,
+    batches: &mut BTreeMap<Offset, FlushedBatch>,
+) -> io::Result<bool> {
+    let log = stored.log;
+    let Range { start, end } = stored.offsets();
+    // These queries do not fail on damage. They skip it and add it to `missing_on_disk`.
+    let files = read_state.data_files.queries(Some(missing_on_disk));
+
+    let mut from = start;
+    let mut moves = 0;
+    while from < end && read_state.state().live_in(log, from, end - 1) > 0 {
+        // Live records that are in no extent are still in the WAL.
+        let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(false) };
+        let part = from.max(extent.base)..end.min(extent.last + 1);
+        if extent.is_evicted() {
+            missing_on_disk.0.borrow_mut().push(part);
+        } else {
+            match read(&files, &extent, part, batches) {
+                // A merge of data files has moved the extent, so it is looked up again.
+                Err(FetchError::Moved) if moves < MOVES_MAX => {
+                    moves += 1;
+                    continue;
+                }
+                read => read.map_err(failed)?,
+            }
+        }
+        from = extent.last + 1;
+    }
+    Ok(true)
 }
 
 /// Adds the intact batches in a part of an extent to `batches`.

@@ -9,6 +9,10 @@
 //! ```
 //!
 //! Each side writes before it reads, so either an adoption fails or the deletion sees its marker.
+//!
+//! - A *part* is the unit in which the *exporter* sends a log to the *importer*.
+//! - An *object row* describes an object, and an *extent row* a range of one log in it.
+//! - The *epoch* row names a shard's directory in the store and its current uploader.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -111,7 +115,8 @@ fn evicted_prefix(
     prefix
 }
 
-/// Returns the next part of a log if its records are evicted. It reads only the objects' indexes.
+/// Exports the next part of a moving log as references to objects, which saves copying the records.
+/// Returns `None` unless the records are evicted (only in the object store) and can be shared.
 ///
 /// The part has an object row and an extent row for each extent, and then the row of the epoch.
 pub(crate) fn export(
@@ -133,21 +138,23 @@ pub(crate) fn export(
     let local_extents = state.extents(log);
     let hidden = state.hidden_offsets(log);
     let Range { start, end } = request.offsets;
-    let flushed = start..local_extents.last().map_or(0, |last| end.min(last.last + 1));
-    let evicted_extents = evicted_prefix(&state, log, flushed);
+    let flushed_end = local_extents.last().map_or(0, |extent| extent.last + 1);
+    let flushed = start..end.min(flushed_end);
+    let shared_extents = evicted_prefix(&state, log, flushed);
     drop(state);
 
-    let objects = read_state.reader(log).evicted;
-    for stored in &evicted_extents {
-        objects.prefetch_index(stored);
+    let object_reader = read_state.reader(log).evicted;
+    for stored in &shared_extents {
+        object_reader.prefetch_index(stored);
     }
 
     // Add extents to the part until it exceeds the size limit.
     let mut evicted = EvictedRecords::default();
     let mut rows = Vec::new();
     let mut offsets = start..start;
-    for stored in &evicted_extents {
-        let queries = objects.open(stored).map_err(failed)?;
+    for stored in &shared_extents {
+        let queries = object_reader.open(stored).map_err(failed)?;
+        // The importer does not read the records, so send the last offset of each subject.
         let subjects_before = evicted.subjects.len();
         let subjects = queries.subjects(&stored.extent, &hidden.within(stored.offsets()));
         evicted.subjects.extend(subjects.map_err(failed)?);
@@ -156,28 +163,37 @@ pub(crate) fn export(
             break;
         }
 
-        let mut row = ObjectRow::get(engine, stored.extent.file).ok_or(UploadError::NotShared)?;
-        // Send at most two extent keys, because `adopt` only asks whether there is more than one.
-        row.extents.truncate(2);
-        push_row(&mut evicted, row.put());
-        push_row(&mut evicted, stored.put());
-        rows.push(row);
+        rows.push(push_extent_rows(engine, &mut evicted, stored)?);
         offsets.end = stored.extent.last + 1;
     }
     if rows.is_empty() {
         return Ok(None);
     }
 
-    // Put this shard's markers on the objects, and check that their rows are still in use.
+    // A marker in the store tells the other shards that this one still needs the object.
     hold_objects(&*tier.store, engine, epoch, &rows)?;
 
     push_row(&mut evicted, epoch.put());
-    evicted
-        .extents
-        .extend(local_extents.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets)));
+    let exported_extents =
+        local_extents.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets));
+    evicted.extents.extend(exported_extents);
     evicted.subjects.sort_unstable_by_key(|(_, last)| *last);
     evicted.clock_ms = engine.clock_ms();
     Ok(Some(hidden.evicted_part(offsets, evicted)))
+}
+
+/// Adds the object row and the extent row of an extent to a part, and returns the object row.
+fn push_extent_rows(
+    engine: &dyn Engine,
+    evicted: &mut EvictedRecords,
+    stored: &ObjectExtent,
+) -> Result<ObjectRow, UploadError> {
+    let mut row = ObjectRow::get(engine, stored.extent.file).ok_or(UploadError::NotShared)?;
+    // Send at most two extent keys, because `link_to` only asks whether there is more than one.
+    row.extents.truncate(2);
+    push_row(evicted, row.put());
+    push_row(evicted, stored.put());
+    Ok(row)
 }
 
 /// Stores this shard's holder markers for the objects. Fails if one was released in the meantime.
@@ -233,50 +249,40 @@ pub(crate) fn adopt(
     let (_, exporter_row) = exported.next_back().ok_or(TierRowError)?;
     let exporter = TierEpoch::decode(exporter_row)?;
 
+    // The rest waits for the object store, so let another reader thread replace this one.
     storage::begin_remote_wait();
-    let guard = lock(&tier.link_ids);
+    // Hold the lock until the id counter is committed, so that no other adoption gets these ids.
+    let link_ids_guard = lock(&tier.link_ids);
     let (ids, save_id_counter) = tier_rows::link_ids(engine, exported.len() as u32 / 2)?;
     let now_ms = engine.clock_ms();
     // Each shard has its own engine clock, so all times are converted.
     let shift_ms = now_ms - evicted.clock_ms;
 
-    let mut links = Vec::new();
+    let mut provisional_rows = Vec::new();
     let mut exporter_markers = Vec::new();
     for id in ids {
         let mut row = ObjectRow::decode(exported.next().ok_or(TierRowError)?)?;
         let mut stored = ObjectExtent::decode(exported.next().ok_or(TierRowError)?)?;
         exporter_markers.push(ObjectInfo { name: marker(exporter, &row), length: 1 });
 
-        // The exporter's row is already a link if the log has moved before.
-        let (owner, pack) = exporter.locate(row.id, row.link);
-        let earlier_link = row.link.unwrap_or_default();
-        row.link = Some(Link {
-            // Stored relative to this shard's namespace. `locate` reverses the XOR.
-            directory: owner.namespace ^ epoch.namespace,
-            pack,
-            clock_shift_ms: earlier_link.clock_shift_ms + shift_ms,
-            is_mixed: earlier_link.is_mixed || row.extents.len() > 1,
-        });
-        row.id = id;
-        row.extents = vec![(log, stored.extent.last)];
-        row.stale_since_ms = row.stale_since_ms.map(|since_ms| since_ms + shift_ms);
+        row.link = Some(link_to(&row, exporter, epoch, shift_ms));
+        convert_rows(&mut row, &mut stored, id, log, shift_ms);
         push_row(evicted, row.put());
-
-        stored.log = log;
-        stored.link = row.link;
-        stored.extent.file = id;
-        stored.extent.appended_ms += shift_ms;
-        stored.oldest_appended_ms += shift_ms;
         push_row(evicted, stored.put());
 
         // Until the import stores the full row, commit one without extents. If the import never
         // comes, the garbage scan releases that row and its marker is removed.
-        links.push(ObjectRow { extents: Vec::new(), stale_since_ms: Some(now_ms), ..row });
+        provisional_rows.push(ObjectRow {
+            extents: Vec::new(),
+            stale_since_ms: Some(now_ms),
+            ..row
+        });
     }
 
-    commit(engine, links.iter().map(ObjectRow::put).chain([save_id_counter]).collect())?;
-    drop(guard);
-    put_holders(&*tier.store, epoch, &links)?;
+    commit(engine, provisional_rows.iter().map(ObjectRow::put).chain([save_id_counter]).collect())?;
+    drop(link_ids_guard);
+
+    put_holders(&*tier.store, epoch, &provisional_rows)?;
     // Check that the exporter's markers still exist. Without one, the object may be deleted.
     request_each(&exporter_markers, |marker, done| tier.store.get(marker, 0..1, done))?;
 
@@ -284,4 +290,38 @@ pub(crate) fn adopt(
     evicted.clock_ms = now_ms;
     evicted.is_adopted = true;
     Ok(true)
+}
+
+/// Converts a linked object row and its extent row to the importer's object id, log id and clock.
+fn convert_rows(
+    row: &mut ObjectRow,
+    stored: &mut ObjectExtent,
+    id: u64,
+    log: LogId,
+    shift_ms: i64,
+) {
+    row.id = id;
+    row.extents = vec![(log, stored.extent.last)];
+    row.stale_since_ms = row.stale_since_ms.map(|since_ms| since_ms + shift_ms);
+
+    stored.log = log;
+    stored.link = row.link;
+    stored.extent.file = id;
+    stored.extent.appended_ms += shift_ms;
+    stored.oldest_appended_ms += shift_ms;
+}
+
+/// Returns the link through which `importer` finds the object of one of the exporter's rows.
+/// `shift_ms` is the importer's engine clock minus the exporter's.
+fn link_to(row: &ObjectRow, exporter: TierEpoch, importer: TierEpoch, shift_ms: i64) -> Link {
+    // The exporter's row is already a link if the log has moved before.
+    let (owner, pack) = exporter.locate(row.id, row.link);
+    let earlier_link = row.link.unwrap_or_default();
+    Link {
+        // This is stored relative to the importer's namespace. `locate` reverses the XOR.
+        directory: owner.namespace ^ importer.namespace,
+        pack,
+        clock_shift_ms: earlier_link.clock_shift_ms + shift_ms,
+        is_mixed: earlier_link.is_mixed || row.extents.len() > 1,
+    }
 }

@@ -16,6 +16,11 @@
 //!
 //! Files of the full size are prepared only once the WAL is in real use and the disk has room for
 //! them. Until then, the pool keeps two small reserved files and recycles nothing.
+//!
+//! - The pool is *active* while it prepares files of the full size.
+//! - A *spare* file is a free file beyond the two *reserved* ones.
+//! - The *maintenance reserve* is a separate file, which is deleted (*released*) on a full disk so
+//!   that maintenance has space to work.
 
 use std::io;
 use std::sync::atomic::AtomicU64;
@@ -140,6 +145,8 @@ impl SegmentPool {
                     // Treat the file as zero-filled. A crash may have left holes in it, but those
                     // only make fsyncs slower.
                     let filled = length;
+                    // It counts as recycled, because it can contain old records that an erasure
+                    // must remove.
                     state.free.push(FreeSegment { name, file, length, filled, is_recycled: true });
                 }
                 Ok(_) | Err(_) => useless.push(name),
@@ -353,14 +360,11 @@ impl SegmentPool {
         let now = Instant::now();
         let capacity = self.capacity();
         let state = self.state();
-        // An active pool keeps files of the full size. Before that, it keeps small ones of
-        // `early_bytes`, if that is set.
         let keeps_files = state.active || state.early_bytes.is_some();
         if !keeps_files || state.closed {
             return PoolStep::Idle(None);
         }
-        // An inactive pool waits while the maintenance reserve is released, because one new file
-        // would take most of the space that was freed for maintenance.
+        // An inactive pool must not take the space that was released for maintenance.
         if !state.active && self.reserve.is_released() {
             return PoolStep::Idle(Some(now + RETRY));
         }
@@ -368,24 +372,30 @@ impl SegmentPool {
             return PoolStep::Idle(Some(time));
         }
 
-        // Once segments are being recycled, they supply the spare (unreserved) files.
+        // Spare files need not be created once old segments are being recycled.
         let lacks_spare_file = state.active && state.free.len() < capacity && !state.recycling;
-        let has_small = state.free.iter().any(|free| self.options.is_small(free));
-        let lacks_reserved_file = state.free.len() < RESERVE || (state.active && has_small);
+        let must_replace_small =
+            state.active && state.free.iter().any(|free| self.options.is_small(free));
+        let lacks_reserved_file = state.free.len() < RESERVE || must_replace_small;
         drop(state);
+        if lacks_reserved_file || (lacks_spare_file && self.has_spare_disk_space()) {
+            return self.allocate_or_back_off(now);
+        }
 
         // A file that was created on a nearly full disk can be below the preferred size. Replace it
         // once there is space for that size.
         let preferred_bytes = self.state().early_bytes.unwrap_or_default();
         let is_undersized = self.state().free.iter().any(|free| free.length < preferred_bytes);
-        let is_needed = lacks_reserved_file
-            || (lacks_spare_file && self.has_spare_disk_space())
-            || (is_undersized && self.next_file_bytes() >= preferred_bytes);
-        if !is_needed {
-            let waits_for_space = lacks_spare_file || is_undersized;
-            return PoolStep::Idle(waits_for_space.then(|| now + RETRY));
+        if is_undersized && self.next_file_bytes() >= preferred_bytes {
+            return self.allocate_or_back_off(now);
         }
 
+        let waits_for_space = lacks_spare_file || is_undersized;
+        PoolStep::Idle(waits_for_space.then(|| now + RETRY))
+    }
+
+    /// Creates one file. A failure delays the next attempt by [`RETRY`].
+    fn allocate_or_back_off(&self, now: Instant) -> PoolStep {
         match self.allocate_file() {
             Ok(()) => PoolStep::Done,
             Err(error) => {

@@ -156,15 +156,7 @@ pub(crate) fn open_as(
     let space = vfs.space();
     let options = space.map_or(options, |space| options.on_disk_of(space.total));
     let mut chain = Chain::find(vfs.as_ref(), oldest, checkpoint_lsn, is_replica)?;
-
-    let sizes = PoolOptions {
-        file_bytes: options.segment_bytes,
-        spare: options.preallocated_segments,
-        rewrites: space.is_none_or(|space| space.rewrites),
-    };
-    let (pool, useless) = SegmentPool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
-    let pool = Arc::new(pool);
-    chain.leftovers.extend(useless);
+    let pool = open_pool(&vfs, options, space, &mut chain);
 
     let Some(newest) = chain.segments.last().cloned() else {
         // The data directory is new.
@@ -202,24 +194,53 @@ pub(crate) fn open_as(
         is_replicated: newest.header.is_replicated,
     };
     let copied = CopiedGroups::build(&tail, &header)?;
-
-    // The previous process may have crashed before it synced the directory. The newest segment's
-    // name must be durable before the name of its successor.
-    vfs.fsync_dir("")
-        .map_err(|source| OpenError::Io { what: "syncing the data directory".into(), source })?;
-    let current = create(vfs.as_ref(), &pool, header, &copied.bytes)?;
-    for group in copied.groups {
-        let lsn = group.lsn;
-        visit(group).map_err(|reason| OpenError::Replay { lsn, reason })?;
-    }
+    let end = FIRST_GROUP + copied.bytes.len() as u64;
+    let current = store_and_replay_unproven(vfs.as_ref(), &pool, header, copied, visit)?;
 
     for name in chain.leftovers {
         wal::pool::remove(vfs.as_ref(), &name);
     }
     truncate_closed(&chain.segments, &current);
-    let end = FIRST_GROUP + copied.bytes.len() as u64;
     chain.segments.append(&mut chain.flushed);
     Ok((assemble_wal(vfs, pool, options, uuids, &chain.segments, current, end, last_lsn), clocks))
+}
+
+/// Opens the pool with the free files of `chain`, and adds the unusable ones to its leftovers.
+fn open_pool(
+    vfs: &Arc<dyn Vfs>,
+    options: WalOptions,
+    space: Option<vfs::DiskSpace>,
+    chain: &mut Chain,
+) -> Arc<SegmentPool> {
+    let sizes = PoolOptions {
+        file_bytes: options.segment_bytes,
+        spare: options.preallocated_segments,
+        rewrites: space.is_none_or(|space| space.rewrites),
+    };
+    let (pool, unusable) = SegmentPool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
+    chain.leftovers.extend(unusable);
+    Arc::new(pool)
+}
+
+/// Durably creates the new segment with the copies of the unproven groups, and then replays them.
+fn store_and_replay_unproven(
+    vfs: &dyn Vfs,
+    pool: &SegmentPool,
+    header: SegmentHeader,
+    copied: CopiedGroups,
+    visit: Visit<'_>,
+) -> Result<Arc<Segment>, OpenError> {
+    // The previous process may have crashed before it synced the directory. The newest segment's
+    // name must be durable before the name of its successor.
+    vfs.fsync_dir("")
+        .map_err(|source| OpenError::Io { what: "syncing the data directory".into(), source })?;
+    let segment = create(vfs, pool, header, &copied.bytes)?;
+
+    for group in copied.groups {
+        let lsn = group.lsn;
+        visit(group).map_err(|reason| OpenError::Replay { lsn, reason })?;
+    }
+    Ok(segment)
 }
 
 /// Adds the downtime to the last stored clocks, unless the system clock is implausible.
@@ -590,7 +611,8 @@ struct Tail {
 }
 
 impl Tail {
-    /// Reads groups up to the first invalid one, which must not have been durable.
+    /// Reads groups up to the first invalid one, which must not have been durable, and divides them
+    /// into proven and unproven ones. With `may_correct`, a durable group can have one flipped bit.
     fn scan(segment: &Segment, mut durable_lsn: u64, may_correct: bool) -> Result<Self, OpenError> {
         let mut position = FIRST_GROUP;
         let mut lsn = segment.header.first_lsn;

@@ -61,6 +61,8 @@ impl WriteClass {
         let lazy = write.mode != WriteMode::Durable;
         // A write without operations is a barrier: it only waits for earlier writes.
         let mut class = Self { bytes: WRITE_BYTES, control: true, lazy, delay_ms: 0, requests: 1 };
+        // A leading `UseReserve` makes the rows and policies of this write count as control, so
+        // that they are accepted on a full disk.
         let uses_reserve = matches!(write.ops.first(), Some(Op::UseReserve));
 
         for op in &write.ops {
@@ -192,6 +194,7 @@ impl ConflictSet {
     pub(crate) fn remove(&mut self, write: &WriteBatch) {
         for_each_conflict_key(write, |conflict_key| {
             if let Some(count) = self.counts.get_mut(conflict_key.slot()) {
+                debug_assert!(*count > 0, "the write was added when it entered the queue");
                 *count = count.saturating_sub(1);
             }
         });

@@ -50,7 +50,7 @@ pub(crate) fn encode_steps(
 ) -> Result<(), FrameError> {
     framed.reserve(steps.len());
     let mut steps = steps.into_iter().peekable();
-    let mut mutations = Vec::new();
+    let mut frame_body = Vec::new();
 
     while let Some(step) = steps.next() {
         let start = group.length();
@@ -67,22 +67,22 @@ pub(crate) fn encode_steps(
             }
             // Consecutive mutations share one frame, whose length counts for the first of them.
             PlanStep::Mutation(first) => {
-                mutations.clear();
-                entry::put_mutation(&mut mutations, first);
+                frame_body.clear();
+                entry::put_mutation(&mut frame_body, first);
                 let mut entries = 1;
                 let mut following = Vec::new();
-                while mutations.len() < META_BYTES
+                while frame_body.len() < META_BYTES
                     && let Some(next) = steps.next_if(is_mutation)
                 {
                     if let PlanStep::Mutation(mutation) = &next {
-                        entry::put_mutation(&mut mutations, mutation);
+                        entry::put_mutation(&mut frame_body, mutation);
                     }
                     entries += 1;
                     following.push(EncodedStep { step: next, start, length: 0 });
                 }
 
                 push_frame(group, FrameKind::Meta, entries, |out| {
-                    out.extend_from_slice(&mutations)
+                    out.extend_from_slice(&frame_body)
                 })?;
                 framed.push(EncodedStep { step, start, length: group.length() - start });
                 framed.append(&mut following);

@@ -358,8 +358,8 @@ impl WriteQueue {
                 return NextAction::CompleteSync;
             }
 
-            // `paused_until` ends the current pause for data writes, if there is one. `ready_at` is
-            // the time at which the queued writes are due as a group.
+            // While flushes are behind, data writes are throttled by pauses in which only control
+            // writes proceed. `ready_at` is the time at which the queued writes are due as a group.
             let now = Instant::now();
             let paused_until = queues.pause(now);
             let ready_at = match paused_until {
@@ -385,15 +385,10 @@ impl WriteQueue {
             // Nothing is due, so sleep. Wake up at the end of a pause at the latest, because a data
             // write that arrives during the pause does not wake this thread.
             let wake_at = [deadline, ready_at, paused_until].into_iter().flatten().min();
-            queues.wake_condition = Some(if paused_until.is_some() {
-                WakeCondition::Control
-            } else if wait.in_flight {
-                WakeCondition::Pipeline
-            } else if ready_at.is_some() && queues.delay_ms == 0 {
-                WakeCondition::Urgent
-            } else {
-                // The queue is empty, or any write can shorten its delay.
-                WakeCondition::Any
+            queues.wake_condition = Some(match paused_until {
+                Some(_) => WakeCondition::Control,
+                None if wait.in_flight => WakeCondition::Pipeline,
+                None => queues.idle_wake_condition(),
             });
             queues = self.sleep(queues, now, wake_at);
             queues.wake_condition = None;
@@ -489,6 +484,19 @@ impl Queues {
     fn should_pipeline(&self) -> bool {
         let least = if self.overlaps_only_full_groups { GROUP_BYTES } else { OVERLAP_BYTES };
         self.waiting_bytes >= least && !self.expects_more_writes()
+    }
+
+    /// Returns what must wake a writer that is neither paused nor waiting for an fsync.
+    #[inline]
+    fn idle_wake_condition(&self) -> WakeCondition {
+        let has_queued_writes = self.since.is_some();
+        if has_queued_writes && self.delay_ms == 0 {
+            // Lazy writes are being collected, and a further one does not change when they are due.
+            WakeCondition::Urgent
+        } else {
+            // The next write is the first one, or it can shorten the delay of the queued ones.
+            WakeCondition::Any
+        }
     }
 
     fn should_wake(&self) -> bool {
@@ -589,13 +597,7 @@ impl Queues {
         {
             self.move_to_group(waiting, &mut batch);
         }
-        // The data queue also holds the control writes that could not overtake. Those at its front
-        // are taken even if only control writes are selected.
-        while fits(&batch, self.data.front())
-            && let Some(next) = self.data.front()
-            && (next.class.control || selection == Selection::All)
-            // Do not overtake an earlier control write that did not fit into this group.
-            && self.control.front().is_none_or(|first| first.sequence > next.sequence)
+        while self.can_take_from_data_queue(&batch, selection)
             && let Some(waiting) = self.data.pop_front()
         {
             self.conflicts.remove(&waiting.write);
@@ -604,12 +606,24 @@ impl Queues {
 
         debug_assert!(!self.is_empty() || self.waiting_bytes == 0, "an empty queue has no bytes");
         self.since = (!self.is_empty()).then(Instant::now);
-        // This group ends the wait for acknowledged clients to submit their next writes.
+        // The writer can delay a group until the clients that it has just acknowledged submit
+        // again. Taking a group ends that wait.
         self.expected_writers.completed = 0;
         self.expected_writers.expected = 0;
         // Tell the writer whether enough remains to write another group during the fsync.
         batch.more = self.waiting_bytes >= OVERLAP_BYTES;
         batch
+    }
+
+    /// Returns `true` if the first write of the data queue can join a group.
+    #[inline]
+    fn can_take_from_data_queue(&self, batch: &WriteGroup, selection: Selection) -> bool {
+        let Some(next) = self.data.front() else { return false };
+        // The data queue also holds the control writes that conflict with earlier data writes.
+        let is_selected = selection == Selection::All || next.class.control;
+        // The control queue still has the writes that did not fit into this group.
+        let keeps_order = self.control.front().is_none_or(|first| first.sequence > next.sequence);
+        is_selected && keeps_order && fits(batch, Some(next))
     }
 
     fn move_to_group(&mut self, waiting: QueuedWrite, batch: &mut WriteGroup) {
@@ -649,6 +663,8 @@ impl Queues {
 
     /// Releases the queue capacity of completed writes.
     fn finish(&mut self, finished: FinishedWrites) {
+        debug_assert!(finished.data_bytes <= self.data_bytes, "each write is released once");
+        debug_assert!(finished.control_bytes <= self.control_bytes, "each write is released once");
         self.data_bytes = self.data_bytes.saturating_sub(finished.data_bytes);
         self.control_bytes = self.control_bytes.saturating_sub(finished.control_bytes);
         self.expected_writers.completed(finished.completed, finished.waiting);

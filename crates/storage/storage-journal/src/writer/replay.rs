@@ -43,13 +43,13 @@ pub(crate) fn replay(
     for frame in &group.frames {
         match frame.kind {
             FrameKind::Data => {
-                let mutation: BatchMeta =
+                let meta: BatchMeta =
                     entry::batch(frame, group.clock_ms).map_err(|e| e.to_string())?;
                 let location = locate(segment, group, frame)?;
                 if is_checkpointed {
-                    state.restore_batch_location(&mutation, location);
+                    state.restore_batch_location(&meta, location);
                 } else {
-                    state.apply_batch(&mutation, location);
+                    state.apply_batch(&meta, location);
                 }
             }
             FrameKind::Meta if is_checkpointed => {}

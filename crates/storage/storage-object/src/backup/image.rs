@@ -4,6 +4,9 @@
 //! to the objects of the tier instead of copying them. Each epoch of the uploader has its own
 //! repository, `catalogs/<namespace>/<epoch>`, so a deposed leader cannot delete the parts of its
 //! successor. Its subdirectory `copy` is a second repository with the same content.
+//!
+//! An image is stored as *parts*, which are objects named by their content, and a *manifest* that
+//! lists them.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -31,6 +34,15 @@ fn repositories(store: &Arc<RemoteStore>, directory: &str) -> [Repository; 2] {
 /// Takes the table, the key and the value of a row, and returns the value without secrets, or `None`
 /// to leave the row out. It describes what it has removed in the set.
 pub type RedactRow = fn(&str, &[u8], Bytes, &mut BTreeSet<String>) -> Option<Bytes>;
+
+/// The content of an image that is in the store but has no manifest yet.
+struct UploadedParts {
+    /// The parts in each repository.
+    parts: [Vec<Part>; 2],
+    /// Descriptions of the secrets that were left out.
+    omitted: BTreeSet<String>,
+    uploaded_bytes: u64,
+}
 
 /// Keeps the newest recovery image of one engine in the store.
 #[derive(Debug)]
@@ -82,6 +94,32 @@ impl ImageWriter {
         // The parts of the previous image need no upload. Take them out of `self`, so that after a
         // failure the next attempt uploads all parts again.
         let previous_parts = std::mem::take(&mut self.parts);
+        let uploaded = self.upload_parts(&repositories, snapshot, &previous_parts)?;
+
+        // Parts are named by their content, so equal parts need no new manifest.
+        if uploaded.parts != previous_parts {
+            // The time becomes the id of the image, so it must increase even if the clock does not.
+            self.created_ms = snapshot.clocks.wall_ms.max(self.created_ms + 1);
+            // List first, so that the new manifests are not among the objects to delete.
+            let existing_objects =
+                PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
+            self.write_manifests(&repositories, snapshot.clocks, &uploaded)?;
+            let next_epoch_directory = directory(epoch.epoch + 1);
+            self.delete_older(existing_objects, &uploaded.parts, &next_epoch_directory)?;
+        }
+
+        self.directory = directory(epoch.epoch);
+        self.parts = uploaded.parts;
+        Ok(())
+    }
+
+    /// Encodes an image, and uploads the parts that are not among `previous_parts`.
+    fn upload_parts(
+        &self,
+        repositories: &[Repository; 2],
+        snapshot: &RecoveryImage,
+        previous_parts: &[Vec<Part>; 2],
+    ) -> Result<UploadedParts, BackupError> {
         let stored = previous_parts.iter().flatten().map(|part| (part.name.clone(), part.length));
         let mut uploads = repositories
             .each_ref()
@@ -99,36 +137,33 @@ impl ImageWriter {
             },
         )?;
         let uploaded_bytes = uploads.into_iter().map(Upload::finish).sum::<Result<u64, _>>()?;
+        Ok(UploadedParts { parts, omitted, uploaded_bytes })
+    }
 
-        // Parts are named by their content, so equal parts need no new manifest.
-        if parts != previous_parts {
-            let Clocks { engine_ms, wall_ms } = snapshot.clocks;
-            let shard = self.shard;
-            // The time becomes the id of the image, so it must increase even if the clock does not.
-            let created_ms = wall_ms.max(self.created_ms + 1);
-            self.created_ms = created_ms;
-            let existing_objects =
-                PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
-            for (repository, parts) in repositories.iter().zip(parts.clone()) {
-                let id = backup_id(created_ms);
-                let omitted = omitted.clone();
-                let cluster = self.cluster.clone();
-                let entry = ImageEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
-                repository.finish(&Manifest {
-                    version: manifest::VERSION,
-                    summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
-                    files: Vec::new(),
-                    objects: Vec::new(),
-                    image: Some(entry),
-                    shards: Vec::new(),
-                })?;
-            }
-
-            self.delete_older(existing_objects, &parts, &directory(epoch.epoch + 1))?;
+    /// Completes an image by storing its manifest in each repository.
+    fn write_manifests(
+        &self,
+        repositories: &[Repository; 2],
+        clocks: Clocks,
+        uploaded: &UploadedParts,
+    ) -> Result<(), BackupError> {
+        let Clocks { engine_ms, wall_ms } = clocks;
+        let Self { shard, created_ms, .. } = *self;
+        let uploaded_bytes = uploaded.uploaded_bytes;
+        for (repository, parts) in repositories.iter().zip(uploaded.parts.clone()) {
+            let id = backup_id(created_ms);
+            let omitted = uploaded.omitted.clone();
+            let cluster = self.cluster.clone();
+            let entry = ImageEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
+            repository.finish(&Manifest {
+                version: manifest::VERSION,
+                summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
+                files: Vec::new(),
+                objects: Vec::new(),
+                image: Some(entry),
+                shards: Vec::new(),
+            })?;
         }
-
-        self.directory = directory(epoch.epoch);
-        self.parts = parts;
         Ok(())
     }
 

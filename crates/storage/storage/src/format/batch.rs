@@ -54,6 +54,8 @@ const CRC_FROM: usize = 21;
 /// The first byte counted by the `length` field.
 const LENGTH_FROM: usize = 12;
 
+/// The position of the magic byte, which is the format version.
+const MAGIC_AT: usize = 16;
 /// The position of the highest timestamp.
 const MAX_TIMESTAMP_AT: usize = 35;
 /// The space for the key and the headers of a record whose value has the maximum size.
@@ -185,7 +187,7 @@ impl BatchHeader {
     /// Returns [`BatchError`] if the length, the format version or a count is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, BatchError> {
         // The magic byte determines the layout of the other fields, so check it first.
-        let magic = bytes.get(16).ok_or(BatchError::Length)?.cast_signed();
+        let magic = bytes.get(MAGIC_AT).ok_or(BatchError::Length)?.cast_signed();
         if magic != MAGIC {
             return Err(BatchError::Magic(magic));
         }

@@ -82,6 +82,8 @@ impl<P: Location> Planner<'_, P> {
         replaced: Usage,
     ) -> Result<(), SubmitError> {
         let Some(policy) = self.policy(log) else { return Ok(()) };
+        // `replaced` can exceed the usage: it can include records that an earlier append of the
+        // same write has already subtracted by superseding the whole log.
         let records = (usage.records + added.records).saturating_sub(replaced.records);
         // Check the size before the replaced bytes are subtracted. As in nats-server, a larger
         // record must fit beside the one that it replaces.
@@ -109,8 +111,10 @@ impl<P: Location> Planner<'_, P> {
         }
         ranges::add(deleted, offset..offset + 1);
         if let Some(usage) = self.usage.borrow_mut().get_mut(&log) {
+            let bytes = self.bytes_in(log, offset..offset + 1);
+            debug_assert!(usage.records > 0 && usage.bytes >= bytes, "a visible record is counted");
             usage.records = usage.records.saturating_sub(1);
-            usage.bytes = usage.bytes.saturating_sub(self.bytes_in(log, offset..offset + 1));
+            usage.bytes = usage.bytes.saturating_sub(bytes);
         }
         true
     }
@@ -141,10 +145,7 @@ impl<P: Location> Planner<'_, P> {
         // A new limit per subject counts the existing records gradually, from the newest back. Trim
         // nothing until it has reached the oldest, because the records that it will delete can make
         // the trim unnecessary.
-        let first = self.offset_bounds(log).first;
-        let counted_from = self.subject_limit(log).map_or(0, |(_, from)| from);
-        let is_oldest_uncounted = counted_from > first && self.skip_records(log, 1) <= counted_from;
-        if is_oldest_uncounted {
+        if self.is_oldest_uncounted(log) {
             return;
         }
 
@@ -163,6 +164,18 @@ impl<P: Location> Planner<'_, P> {
         if let Some(new_first) = by_bytes {
             self.trim(log, new_first, Some(RemovalReason::MaxBytes));
         }
+    }
+
+    /// Returns `true` if the log has a limit per subject that has yet to count its oldest record.
+    #[inline]
+    fn is_oldest_uncounted(&self, log: LogId) -> bool {
+        let Some((_, counted_from)) = self.subject_limit(log) else { return false };
+        if counted_from <= self.offset_bounds(log).first {
+            return false;
+        }
+        // The oldest record can be above the log start, if those before it are deleted.
+        let after_oldest = self.skip_records(log, 1);
+        after_oldest <= counted_from
     }
 
     /// Plans [`Op::SetSizes`](crate::Op::SetSizes).
@@ -212,7 +225,9 @@ impl<P: Location> Planner<'_, P> {
         let mut removed = self.deleted(id);
         ranges::add(&mut removed, 0..first);
         let removed: u64 = removed.into_iter().map(|range| self.bytes_in(id, range)).sum();
-        (self.committed_sizes(id).bytes + self.bytes_in(id, applied..next)).saturating_sub(removed)
+        let total = self.committed_sizes(id).bytes + self.bytes_in(id, applied..next);
+        debug_assert!(removed <= total, "the removed ranges do not overlap");
+        total.saturating_sub(removed)
     }
 
     /// Returns the log start that removes at least `excess` bytes with the fewest records. It never
@@ -263,7 +278,8 @@ impl<P: Location> Planner<'_, P> {
         let planned = self.planned(id, &(applied.max(first)..next));
         let deleted = self.deleted(id);
         let deleted = deleted.iter().map(|range| self.live(id, range.start.max(first)..range.end));
-        let deleted = deleted.sum();
+        let deleted: u64 = deleted.sum();
+        debug_assert!(deleted <= stored + planned, "only visible records count as deleted");
         (stored + planned).saturating_sub(deleted)
     }
 
@@ -287,23 +303,23 @@ impl<P: Location> Planner<'_, P> {
         parts.sum()
     }
 
-    /// Returns the offset after the first `excess` visible records.
-    fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
+    /// Returns the offset after the first `to_skip` visible records.
+    fn skip_records(&self, id: LogId, mut to_skip: u64) -> Offset {
         let OffsetBounds { first, applied: committed_end, next } = self.offset_bounds(id);
-        if excess == 0 {
+        if to_skip == 0 {
             return first;
         }
 
-        let deleted = self.deleted(id);
+        let planned_deletes = self.deleted(id);
         let mut from = first;
         // Count the records in the parts between the planned deletes. The extra range `next..next`
         // makes the loop visit the part after the last delete too.
-        for gap in deleted.iter().cloned().chain(std::iter::once(next..next)) {
-            let part = from..gap.start.max(from);
-            let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
-            if live < excess {
-                excess -= live;
-                from = from.max(gap.end);
+        for delete in planned_deletes.into_iter().chain(std::iter::once(next..next)) {
+            let part = from..delete.start.max(from);
+            let part_records = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
+            if part_records < to_skip {
+                to_skip -= part_records;
+                from = from.max(delete.end);
                 continue;
             }
 
@@ -313,15 +329,14 @@ impl<P: Location> Planner<'_, P> {
                 && !committed_part.is_empty()
             {
                 let committed_records = log.live_in(&committed_part);
-                if committed_records >= excess {
-                    return log.skip_records(committed_part.start, excess);
+                if committed_records >= to_skip {
+                    return log.skip_records(committed_part.start, to_skip);
                 }
-                excess -= committed_records;
+                to_skip -= committed_records;
             }
 
-            if let Some(offset) =
-                self.skip_planned(id, part.start.max(committed_end)..part.end, &mut excess)
-            {
+            let planned_part = part.start.max(committed_end)..part.end;
+            if let Some(offset) = self.skip_planned(id, planned_part, &mut to_skip) {
                 return offset;
             }
         }

@@ -1,4 +1,9 @@
 //! Evaluates the [`AppendRules`] of an append while its commit group is planned.
+//!
+//! - The *limit per subject* keeps the newest records of each subject, so an append at the limit
+//!   *replaces* the oldest ones. The offsets that it has *counted* are known without a read.
+//! - The *subject table* of a log has a *slot* with the last offset of each subject. If that record
+//!   is deleted and the one before it is unknown, the subject is *unresolved*.
 
 use std::collections::VecDeque;
 
@@ -8,6 +13,7 @@ use model::subject::Subject;
 
 use super::Location;
 use super::capacity::Usage;
+use super::log::Log;
 use super::planner::Planner;
 use crate::conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 use crate::engine::{Append, Body, LogId, Offset, SubmitError};
@@ -29,15 +35,14 @@ pub(super) enum Growth {
 #[derive(Debug, Default)]
 pub(super) struct SubjectHistory {
     /// The number of records from before the write that it replaces.
-    replaced: usize,
+    replaced_older: usize,
     /// The sizes of the records of the write.
-    added: VecDeque<u64>,
+    own_sizes: VecDeque<u64>,
 }
 
 impl<P: Location> Planner<'_, P> {
-    /// Checks the conditions of an append of `count` records. `earlier` has the effects of the
-    /// earlier appends of the same write.
-    /// This append is added to it if needed. Returns its effect on the size of the log.
+    /// Checks the conditions of an append of `count` records, and returns its effect on the size of
+    /// the log. `earlier` tracks what the appends of this write add and replace in each subject.
     pub(super) fn check_rules(
         &self,
         append: &Append,
@@ -48,6 +53,7 @@ impl<P: Location> Planner<'_, P> {
         if append.rules.as_ref().is_some_and(|rules| rules.is_closed) {
             return Err(SubmitError::Condition(FailedCondition::Closed));
         }
+        // An accepted duplicate stores nothing, so no further condition or limit applies to it.
         if append.dedup_id.is_some_and(|id| self.is_duplicate(log, id)) {
             return match append.rules.as_ref().is_some_and(|rules| rules.reject_duplicate) {
                 true => Err(SubmitError::Condition(FailedCondition::Duplicate)),
@@ -93,26 +99,28 @@ impl<P: Location> Planner<'_, P> {
 
         let this_write = earlier.entry((log, subject.clone())).or_default();
         let older_offsets = self.counted_offsets(log, subject);
-        let remaining_older = older_offsets.len() - this_write.replaced;
-        this_write.added.extend(std::iter::repeat_n(average_size, count as usize));
+        let remaining_older = older_offsets.len() - this_write.replaced_older;
+        this_write.own_sizes.extend(std::iter::repeat_n(average_size, count as usize));
+        let subject_records = remaining_older + this_write.own_sizes.len();
 
         // The subject keeps its `limit` newest records. An append that supersedes the earlier
         // records (a rollup) keeps only its own, and this limit never rejects it.
-        let kept = if rules.supersedes.is_some() { count.min(limit) } else { limit };
-        let excess = (remaining_older + this_write.added.len()).saturating_sub(kept as usize);
-        if excess > 0 && rules.reject_at_subject_limit && rules.supersedes.is_none() {
+        let is_rollup = rules.supersedes.is_some();
+        let kept = if is_rollup { count.min(limit) } else { limit };
+        let excess = subject_records.saturating_sub(kept as usize);
+        if excess > 0 && rules.reject_at_subject_limit && !is_rollup {
             return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
         }
 
         // The oldest records are replaced: first those from before the write, then its own.
-        let replaced_older = excess.min(remaining_older);
-        let mut replaced_bytes = 0;
-        for offset in older_offsets.iter().skip(this_write.replaced).take(replaced_older) {
-            replaced_bytes += self.bytes_in(log, offset..offset + 1);
-        }
-        this_write.replaced += replaced_older;
-        replaced_bytes += this_write.added.drain(..excess - replaced_older).sum::<u64>();
-        Ok(Growth::Replaces(Usage { records: excess as u64, bytes: replaced_bytes }))
+        let older_count = excess.min(remaining_older);
+        let replaced = older_offsets.iter().skip(this_write.replaced_older).take(older_count);
+        let older_bytes: u64 = replaced.map(|offset| self.bytes_in(log, offset..offset + 1)).sum();
+        this_write.replaced_older += older_count;
+
+        let own_count = excess - older_count;
+        let own_bytes: u64 = this_write.own_sizes.drain(..own_count).sum();
+        Ok(Growth::Replaces(Usage { records: excess as u64, bytes: older_bytes + own_bytes }))
     }
 
     /// Checks the end of the subject, the end of the log and the last message id that an append
@@ -162,25 +170,43 @@ impl<P: Location> Planner<'_, P> {
             return Ok(Some(offset));
         }
 
-        // Otherwise take the highest last offset of the matching subjects. If a subject's last
-        // record is deleted, the one before it is known only under a limit per subject that counts
-        // all records. Without such a limit, the subject is unresolved.
-        let knows_all_offsets = self.subject_limit(log).is_some_and(|(_, from)| from <= first);
+        self.last_committed(committed, filter, literal.as_ref(), first, is_visible)
+    }
+
+    /// Returns the last offset in the committed state of a log that matches a filter and passes
+    /// `is_visible`. `first` is the log start after the planned trims.
+    #[inline]
+    fn last_committed(
+        &self,
+        committed: &Log<P>,
+        filter: &Filter,
+        literal: Option<&Subject>,
+        first: Offset,
+        is_visible: impl Fn(&Offset) -> bool,
+    ) -> Result<Option<Offset>, SubmitError> {
+        let log = committed.row.log;
+        // No subject is unresolved if a limit per subject has counted the whole log.
+        let knows_all_offsets =
+            self.subject_limit(log).is_some_and(|(_, counted_from)| counted_from <= first);
         let mut last_visible = None;
         // The highest deleted offset below which a visible record might exist.
         let mut last_unresolved = None;
-        let mut visit = |subject: &Subject, subject_last: Option<Offset>| match subject_last {
-            Some(offset) if is_visible(&offset) => last_visible = last_visible.max(Some(offset)),
-            // All records of the subject are trimmed.
-            Some(offset) if offset < first => {}
-            Some(_) if knows_all_offsets => {
-                last_visible = last_visible.max(self.counted_offsets(log, subject).iter().last());
+        let mut visit = |subject: &Subject, last_in_table: Option<Offset>| {
+            let Some(offset) = last_in_table else { return };
+            if is_visible(&offset) {
+                last_visible = last_visible.max(Some(offset));
+            } else if offset >= first {
+                // The record is deleted and not trimmed, so an earlier one can be visible.
+                if knows_all_offsets {
+                    let last_counted = self.counted_offsets(log, subject).iter().last();
+                    last_visible = last_visible.max(last_counted);
+                } else {
+                    last_unresolved = last_unresolved.max(Some(offset));
+                }
             }
-            Some(offset) => last_unresolved = last_unresolved.max(Some(offset)),
-            None => {}
         };
 
-        if let Some(subject) = &literal {
+        if let Some(subject) = literal {
             let slot =
                 committed.subjects.find(subject).and_then(|slot| committed.subjects.get(slot));
             visit(subject, slot.and_then(|slot| slot.last));

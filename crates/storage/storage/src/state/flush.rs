@@ -101,7 +101,7 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(id) else { return };
         log.add_extent(extent);
         self.count_extent(&extent);
-        self.changed(id);
+        self.mark_log_dirty(id);
         self.free_unneeded(id, extent.base, extent.last + 1);
         self.remove_if_dropped(id);
     }
@@ -112,7 +112,7 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(id) else { return };
         if log.remove_extent(extent) {
             self.uncount_extent(extent);
-            self.changed(id);
+            self.mark_log_dirty(id);
         }
     }
 

@@ -132,7 +132,8 @@ pub(super) struct Log<P> {
     pub(super) row: Row,
     pub(super) index: BatchIndex<P>,
     pub(super) subjects: SubjectTable,
-    /// The number of visible records.
+    /// The number of visible records. This and the two sizes are reduced with saturation, because
+    /// the repair of a damaged directory can leave them too low until `reconcile` recounts them.
     pub(super) visible: u64,
     pub(super) visible_bytes: u64,
     /// The total size of all indexed batches, visible or pinned.
@@ -567,10 +568,9 @@ impl<P: Location> Log<P> {
         true
     }
 
-    /// Records the offsets of a new batch in the subject table. Returns the slots that became
-    /// dirty.
+    /// Records the offsets of a new batch in the subject table, which has one slot per subject.
+    /// Returns the slots that became dirty, which means that the next checkpoint must store them.
     pub(super) fn index_subjects(&mut self, meta: &BatchMeta) -> Vec<u32> {
-        let limit = self.extra().policy.max_per_subject.unwrap_or(0);
         let mut dirty = Vec::new();
         let Some(batch) = self.index.at(meta.base) else {
             debug_assert!(false, "the caller has just inserted the batch");
@@ -584,27 +584,25 @@ impl<P: Location> Log<P> {
         }
 
         // A limit per subject above 1 needs a history: the offsets of each subject, except the
-        // `hidden` ones. A `limit` of 0 means that the log has no such limit.
-        let hidden = if limit > 1 { self.uncounted() } else { DeletedOffsets::default() };
-        match &subject_slots {
-            Column::One(slot) if limit <= 1 => {
-                // Without a history, only the first and last offset matter.
-                for offset in [from, meta.last] {
-                    let became_dirty = self.subjects.add_record(*slot, offset, limit, &hidden);
-                    if became_dirty {
-                        dirty.push(*slot);
-                    }
-                }
+        // `uncounted` ones. A `limit` of 0 means that the log has no such limit.
+        let limit = self.extra().policy.max_per_subject.unwrap_or(0);
+        let needs_history = limit > 1;
+        let uncounted = if needs_history { self.uncounted() } else { DeletedOffsets::default() };
+        let mut add_record = |slot: u32, offset: Offset| {
+            let became_dirty = self.subjects.add_record(slot, offset, limit, &uncounted);
+            if became_dirty {
+                dirty.push(slot);
             }
-            Column::One(_) | Column::Each(_) => {
-                for offset in from..=meta.last {
-                    let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
-                    let slot = subject_slots.of(index);
-                    let became_dirty = self.subjects.add_record(slot, offset, limit, &hidden);
-                    if became_dirty {
-                        dirty.push(slot);
-                    }
-                }
+        };
+
+        if !needs_history && let Column::One(slot) = &subject_slots {
+            // All records have one subject, of which only the first and last offset matter.
+            add_record(*slot, from);
+            add_record(*slot, meta.last);
+        } else {
+            for offset in from..=meta.last {
+                let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
+                add_record(subject_slots.of(index), offset);
             }
         }
         dirty
@@ -617,8 +615,8 @@ impl<P: Location> Log<P> {
         if range.is_empty() {
             return Vec::new();
         }
-        // `counted` has the markers and aborted records that `bounds` subtracts from `visible`.
-        // Remove the range from it, because the delete subtracts those records itself.
+        // `bounds` subtracts the markers and aborted records in `counted` from `visible`. This
+        // delete lowers `visible` too, so take them out of `counted` or they would count twice.
         if let Some(transactions) = self.own_extra().and_then(|extra| extra.transactions.as_mut()) {
             transactions.counted.remove(range.clone());
         }
@@ -718,6 +716,8 @@ impl<P: Location> Log<P> {
         if !removed.is_empty() {
             let bytes: u64 = removed.iter().map(|extent| u64::from(extent.bytes)).sum();
             self.bytes = self.bytes.saturating_sub(bytes);
+            // A WAL batch leaves `visible_bytes` when its last record is deleted. An extent still
+            // counts there with its part from the start of the log on.
             let visible: u64 = removed.iter().map(|extent| extent.bytes_from(self.row.first)).sum();
             self.visible_bytes = self.visible_bytes.saturating_sub(visible);
             self.index
@@ -745,8 +745,9 @@ impl<P: Location> Log<P> {
         self.extra().ref_counts.offsets(base, last)
     }
 
-    /// Records a cursor's new floor. If the lowest floor advances, returns the range that cursors
-    /// no longer pin. `before` is `None` for a new cursor, and `after` for a removed one.
+    /// Moves a cursor's floor, from which on it pins records. If the lowest floor advances, returns
+    /// the range that is no longer pinned. `before` is `None` for a new cursor, and `after` for a
+    /// removed one.
     pub(super) fn move_floor(
         &mut self,
         name: &Bytes,
@@ -763,6 +764,7 @@ impl<P: Location> Log<P> {
             }
         }
 
+        // `floors` counts the cursors at each floor.
         let old_lowest = floors.keys().next().copied();
         if let Some(after) = after {
             *floors.entry(after).or_default() += 1;
@@ -861,6 +863,7 @@ impl<P: Location> Log<P> {
             records = records.saturating_sub(unstable + self.excluded_in(&(first..end)));
         }
 
+        // A new limit per subject has yet to be applied to the records below `counted_from`.
         let counted_from = self.extra().counted_from;
         let has_uncounted = counted_from > first && self.extra().policy.max_per_subject.is_some();
 
@@ -889,20 +892,28 @@ impl<P: Location> Log<P> {
         }
         let undeleted_from = log_start.max(last_deleted.map_or(0, |last| last + 1));
 
-        // The offsets that a restart has skipped are not marked as deleted, so detect such a gap by
-        // the log having more offsets than records. The second test is exact but must count the
-        // deleted offsets, so it runs only if no offset near the log end is deleted.
-        let undeleted_offsets = next.saturating_sub(undeleted_from);
-        let has_gap = undeleted_offsets > self.visible
-            || (undeleted_offsets > MARKED_GAP_MAX
-                && next - log_start > self.visible + self.deleted_in(log_start, next - 1));
-        if !has_gap {
+        if !self.has_unmarked_gap(undeleted_from) {
             return undeleted_from;
         }
 
         // Unless the gap precedes all records, its position is unknown, so return the log end.
         let is_gap_before_first = next - first <= self.visible;
         if is_gap_before_first { first.max(undeleted_from) } else { next }
+    }
+
+    /// Detects offsets that have no record and are not marked as deleted, such as those that a
+    /// restart has skipped. No offset from `undeleted_from` on may be marked.
+    #[inline]
+    fn has_unmarked_gap(&self, undeleted_from: Offset) -> bool {
+        let Row { first, next, .. } = self.row;
+        let undeleted_offsets = next.saturating_sub(undeleted_from);
+        if undeleted_offsets > self.visible {
+            return true;
+        }
+
+        // The exact test must count all deleted offsets, so it is skipped for a short range.
+        undeleted_offsets > MARKED_GAP_MAX
+            && next - first > self.visible + self.deleted_in(first, next - 1)
     }
 
     /// Returns the first extent that ends at or after `offset`.

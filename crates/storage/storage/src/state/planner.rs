@@ -464,7 +464,8 @@ impl<'a, P: Location> Planner<'a, P> {
         }
     }
 
-    /// Plans an append, and the expiry of the records that it supersedes.
+    /// Plans an append and the effects of its rules. A rollup, as in JetStream, *supersedes* the
+    /// earlier records of its subject or of the whole log, which then expire.
     fn append_with_rules(&mut self, append: Append, mode: WriteMode) -> Appended {
         let Some(rules) = append.rules.as_deref() else { return self.append(append, mode) };
         let log = append.log;
@@ -480,9 +481,7 @@ impl<'a, P: Location> Planner<'a, P> {
             }
             Body::Records(_) => None,
         };
-        // The planner tracks only the offsets that count toward the limit per subject, and can
-        // expire no others.
-        let (previous, has_untracked_records) = match &subject {
+        let (previous, has_uncounted_records) = match &subject {
             Some(subject) => self.look_up_earlier(log, subject, rules),
             None => (None, false),
         };
@@ -503,15 +502,18 @@ impl<'a, P: Location> Planner<'a, P> {
             self.expire_with_group(log, offsets, RemovalReason::NoInterest);
         }
 
-        match (supersedes, subject) {
-            (None, _) | (_, None) => {}
-            (Some(Superseded::All), Some(_)) => {
+        // A list of records has no single subject, and supersedes nothing.
+        let Some(subject) = subject else { return appended };
+        match supersedes {
+            None => {}
+            Some(Superseded::All) => {
                 self.trim(log, appended.base, Some(RemovalReason::Rollup));
             }
-            (Some(Superseded::Subject), Some(subject)) => {
+            Some(Superseded::Subject) => {
                 self.expire_counted_below(log, &subject, appended.base);
-                // Tell the caller if superseded records can remain, which it must then delete.
-                appended.has_superseded = has_untracked_records;
+                // The planner knows only the offsets that count toward the limit per subject. If
+                // the subject can have others, this flag tells the caller to delete them.
+                appended.has_superseded = has_uncounted_records;
             }
         }
         appended
@@ -637,7 +639,8 @@ impl<'a, P: Location> Planner<'a, P> {
         Appended { base, last: base, queue_offsets, ..Appended::default() }
     }
 
-    /// Plans the append of a client's batch or of a marker.
+    /// Plans the append of a client's batch or of a transaction marker. A batch that its producer
+    /// has repeated only gets its original offsets. A `volatile` batch is kept only in memory.
     fn append_batch(
         &mut self,
         log: LogId,
@@ -660,9 +663,9 @@ impl<'a, P: Location> Planner<'a, P> {
         let last = base + u64::from(header.last_delta);
 
         if let Some(producer) = &producer {
-            let mut window = self.window(log, producer.id).cloned().unwrap_or_default();
-            window.push(producer, base, last);
-            self.pending_log_mut(log).windows.insert(producer.id, window);
+            let mut recent_batches = self.window(log, producer.id).cloned().unwrap_or_default();
+            recent_batches.push(producer, base, last);
+            self.pending_log_mut(log).windows.insert(producer.id, recent_batches);
             self.note_transaction(log, producer, base);
         }
 
@@ -674,6 +677,7 @@ impl<'a, P: Location> Planner<'a, P> {
             log,
             base,
             last,
+            // The client sets the maximum, so it can be lower than the time of the first record.
             max_timestamp_ms: header.max_timestamp_ms.max(header.base_timestamp_ms),
             appended_ms: self.clock_ms,
             is_copy: false,

@@ -3,6 +3,11 @@
 //! The state lock is held only briefly. A query looks up an extent, releases the lock, reads the
 //! data file and continues after that extent. If a merge has replaced the file in the meantime, the
 //! query repeats the lookup.
+//!
+//! An *extent* is a range of a log in a data file. The *column* of a WAL batch has the subjects of
+//! its records, as numbers in the log's subject table. A record is *hidden* from a reader if it is
+//! trimmed, deleted, aborted, a transaction marker or *unstable*, which means at or after the start
+//! of an open transaction. [`DeletedOffsets`] describes all of these.
 
 use std::ops::Range;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -311,26 +316,27 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     }
 
     /// Collects batches from the extents and then from the WAL, until the limits are reached.
-    /// `part` has the offsets that the caller wants, to which the batches are narrowed.
+    /// The batches are narrowed to the `wanted` offsets.
     fn read_page(
         &self,
         log: LogId,
         from: Offset,
         limits: ReadLimits,
         isolation: Isolation,
-        part: WantedPart,
+        wanted: WantedPart,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        let mut page = Page { batches: Vec::new(), bytes: 0, limits, isolation, part };
+        let mut page = Page { batches: Vec::new(), bytes: 0, limits, isolation, part: wanted };
         let mut position = from;
         let mut attempts = 0;
         loop {
             let extent_or_wal = self.state().next_part_to_read(log, &mut position, from, &page)?;
             let is_wal = matches!(extent_or_wal, LogPart::Wal(_));
-            let is_end_of_log =
-                matches!(&extent_or_wal, LogPart::Wal((batches, _)) if batches.is_empty());
 
             let result = match extent_or_wal {
+                // No batch is left before the end of the log or an open transaction.
+                LogPart::Wal((batches, _)) if batches.is_empty() => return Ok(page.batches),
                 LogPart::Extent(extent, hidden) => {
+                    // Do not delay the collected batches for a download that exceeds the page.
                     let max_bytes = page.remaining_bytes();
                     let needs_large_download = !page.batches.is_empty()
                         && self.source.exceeds(&extent, position, max_bytes);
@@ -349,19 +355,21 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             };
 
             match result {
+                // A flush or a merge has moved the records, so look them up again.
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
                 // Return the batches before the failure. The next read starts there and reports it.
                 Err(FetchError::Failed(_)) if !page.batches.is_empty() => {
                     return Ok(page.batches);
                 }
                 Err(error) => return Err(failed(error)),
-                Ok(()) if page.is_full() => return Ok(page.batches),
-                Ok(()) if is_end_of_log || (is_wal && !page.batches.is_empty()) => {
-                    return Ok(page.batches);
+                Ok(()) => {
+                    // The WAL is the end of the log. But if all its located batches were lost or
+                    // hidden, continue, because the caller takes an empty result for the end.
+                    let has_finished_in_wal = is_wal && !page.batches.is_empty();
+                    if page.is_full() || has_finished_in_wal {
+                        return Ok(page.batches);
+                    }
                 }
-                // Continue after an extent. Also continue if all WAL batches were lost or hidden,
-                // because the caller would take an empty result for the end of the log.
-                Ok(()) => {}
             }
         }
     }
@@ -472,6 +480,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 let state = self.state();
                 let Some(stored) = state.existing(log) else { return Ok(None) };
                 let mut hidden = stored.hidden_from_search();
+                // Treat the offsets before the range as trimmed, so that the scan ends there.
                 hidden.first = hidden.first.max(range.start);
 
                 // The WAL has the newest records.
@@ -613,7 +622,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut from = 0;
         let mut attempts = 0;
         loop {
-            // Fetch the next batch whose highest timestamp is late enough.
+            // Fetch the next batch whose highest timestamp is late enough. If the extent or WAL
+            // batch yields none, the search continues after its last offset, `part_last`.
             let log_part = self.next_part(log, from, isolation, |log, hidden| {
                 Some((log.at_or_after(from, timestamp_ms)?, hidden.clone()))
             })?;
@@ -753,7 +763,7 @@ impl Page {
             }
             let bytes = batch.bytes.len();
             if !self.batches.is_empty() && self.bytes + bytes > self.limits.max_bytes {
-                // This marks the page as full. Only its first batch can exceed the limit.
+                // Only the first batch can exceed the limit. Use up the rest to end the read.
                 self.bytes = self.limits.max_bytes;
                 return Ok(());
             }
@@ -866,26 +876,29 @@ impl<P: Location> State<P> {
         if let Some(extent) = log.extent_from(*position) {
             return Ok(LogPart::Extent(extent, hidden));
         }
-        let batches = log.locate_wal_batches(*position, &hidden, page);
+        let batches = log.locate_wal_batches(*position, hidden.stable_limit, page);
         Ok(LogPart::Wal((batches, hidden)))
     }
 }
 
 impl<P: Location> Log<P> {
-    /// Returns the WAL batches from `from` on that fit the rest of a page. It stops at the first
-    /// open transaction that `hidden` has.
+    /// Returns the locations and subjects of the WAL batches from `from` on that fit the rest of a
+    /// page. `stable_limit` is the start of the first open transaction, if the read must end there.
     #[inline]
     fn locate_wal_batches(
         &self,
         from: Offset,
-        hidden: &DeletedOffsets,
+        stable_limit: Option<Offset>,
         page: &Page,
     ) -> Vec<LocatedBatch<P>> {
         let wanted_offsets = page.part_from(from);
+        let is_stable = |offset: Offset| stable_limit.is_none_or(|limit| offset < limit);
+
         let mut located: Vec<LocatedBatch<P>> = Vec::new();
         let mut bytes = 0;
-        let mut previous_column = None;
-        for batch in self.index.from(from).take_while(|batch| !hidden.is_unstable(batch.base)) {
+        let mut previous_whole_column = None;
+        for batch in self.index.from(from).take_while(|batch| is_stable(batch.base)) {
+            // A batch without visible records remains only for the queues and cursors that pin it.
             if !page.limits.include_pinned && batch.hidden {
                 continue;
             }
@@ -900,13 +913,14 @@ impl<P: Location> Log<P> {
                 located.reserve(self.estimate_batches(batch.base, batch.last, bytes, page));
             }
 
+            // Look up the subjects of only the wanted records in the log's subject table.
             let (base, last) = wanted_offsets.narrow(batch.base, batch.last);
             let is_whole = base == batch.base && last == batch.last;
             let subjects = if !is_whole {
                 let indexes = batch.index(base)..batch.index(last) + 1;
                 self.subjects.subjects(&batch.column.part(indexes))
             } else if let Some(previous) = located.last()
-                && previous_column.as_ref() == Some(&batch.column)
+                && previous_whole_column.as_ref() == Some(&batch.column)
             {
                 // Share the subjects of the previous batch instead of copying them again. This is
                 // the usual case in a Kafka partition, whose batches all have one subject.
@@ -919,7 +933,7 @@ impl<P: Location> Log<P> {
             if wanted_offsets.ends_by(last) {
                 break;
             }
-            previous_column = is_whole.then_some(batch.column);
+            previous_whole_column = is_whole.then_some(batch.column);
         }
         located
     }

@@ -96,8 +96,10 @@ impl<P: Location> State<P> {
     }
 
     /// Returns the write that records the offset gaps after a crash, and the number of logs that
-    /// can have lost records. A lease is a range of offsets that a log may assign without an fsync.
-    /// After a crash, the log skips to the end of its lease, and its [`GapRow`] stores that end.
+    /// can have lost records.
+    ///
+    /// A lease is a range of offsets that a log may assign without an fsync. After a crash, the log
+    /// skips to the end of its lease, and its [`GapRow`] stores that end.
     pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         let table = unknown_gaps::TABLE;
         let last_boot_id = self.get(table, &BOOT_KEY);
@@ -110,9 +112,9 @@ impl<P: Location> State<P> {
         for &(log, lease_end) in &self.interrupted_logs {
             let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
             let mut row = GapRow::decode(self.get(table, &key));
-            // Skip a log whose row already has this lease end: an earlier start has handled it.
-            if row.lease_end != lease_end
-                && let Some(mode) = self.row(log).map(|row| row.mode)
+            let is_handled_by_earlier_start = row.lease_end == lease_end;
+            if !is_handled_by_earlier_start
+                && let Some(mode) = self.row(log).map(|log_row| log_row.mode)
             {
                 if has_rebooted && mode == WriteMode::Async {
                     // A changed gap mark tells readers that the log can have lost its last records.
@@ -252,7 +254,7 @@ impl<P: Location> State<P> {
             if self.retention(id).is_some_and(|policy| policy.max_per_subject.is_some()) {
                 self.restart_counting(id);
             }
-            self.trim_sizes(id, Offset::MAX);
+            self.clear_sizes(id);
             // This frees only the batches whose records are neither visible nor pinned.
             self.free(id, 0, Offset::MAX);
 
@@ -260,6 +262,7 @@ impl<P: Location> State<P> {
                 debug_assert!(false, "a log is removed only at the end of its own iteration");
                 continue;
             };
+            // A partial log has had mutations in the replay, but no creation.
             if log.row.status == RowStatus::Partial {
                 log.row.status = RowStatus::Complete;
             }

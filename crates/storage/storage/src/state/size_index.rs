@@ -118,9 +118,7 @@ impl SizeIndex {
         }
     }
 
-    /// Removes the records in `range`. If a delete takes part of a run that has only an average
-    /// size, the size of the rest becomes unknown, because deletes could take the largest records
-    /// of every run. A trim cuts only one run, so it keeps the average.
+    /// Removes the records in `range`, and rewrites the pages that had them.
     fn remove(&mut self, range: &Range<Offset>, removal: Removal) {
         let keys: Vec<_> = self.pages_in(range.clone()).map(|(key, _)| key).collect();
         if keys.is_empty() || range.is_empty() {
@@ -131,6 +129,9 @@ impl SizeIndex {
         let mut kept = Vec::with_capacity(PAGE_RUNS + 1);
         for key in keys {
             let mut runs = self.take_page(key);
+            // Some runs store only an average size. Deletes could take the largest records of each,
+            // so the size of the rest becomes unknown. A trim cuts only one run, and keeps its
+            // average.
             for run in &mut runs {
                 if removal == Removal::Delete && run.is_average && run.within(range).is_some() {
                     *run = run.to_unknown();
@@ -265,6 +266,11 @@ impl<P: Location> State<P> {
         }
     }
 
+    /// Removes the sizes of all records of a log.
+    pub(super) fn clear_sizes(&mut self, id: LogId) {
+        self.trim_sizes(id, Offset::MAX);
+    }
+
     /// Removes the sizes of the records below `end`.
     pub(super) fn trim_sizes(&mut self, id: LogId, end: Offset) {
         if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
@@ -279,7 +285,7 @@ impl<P: Location> State<P> {
             return;
         };
         let all = completed_sizes(log, measured);
-        self.trim_sizes(id, Offset::MAX);
+        self.clear_sizes(id);
         all.chunks(16 * PAGE_RUNS).for_each(|runs| self.add_sizes(id, runs));
     }
 

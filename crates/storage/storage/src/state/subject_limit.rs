@@ -45,7 +45,7 @@ struct PlannedHistory {
     older: Vec<Offset>,
     appended: Vec<Offset>,
     /// The records below this offset are superseded.
-    start: Offset,
+    superseded_below: Offset,
 }
 
 /// The ascending offsets of a subject that count toward its limit. They are borrowed, so the cost of
@@ -68,7 +68,8 @@ impl<'a> CountedOffsets<'a> {
         self.parts.iter().flat_map(|part| part.iter().copied())
     }
 
-    fn reject_further_below(&mut self, offset: Offset) {
+    /// Makes later additions skip the offsets below `offset`. Those already added stay.
+    fn skip_additions_below(&mut self, offset: Offset) {
         self.from = self.from.max(offset);
     }
 
@@ -116,41 +117,53 @@ impl<P: Location> Planner<'_, P> {
         let OffsetBounds { first, applied, .. } = self.offset_bounds(log);
         let mut counted = CountedOffsets { from: first, ..CountedOffsets::default() };
 
-        // Collect the offsets in ascending order from three sources. First come the old records
-        // that the pending groups start to count. Counting proceeds backward through the log, so
-        // those of this group (index 0) precede those of the previous one (index 1).
+        // Collect the offsets in ascending order from three sources. First come the records from
+        // before the limit was set, which the pending groups start to count. They count backward
+        // through the log, so those of this group (index 0) precede those of the previous one.
         let mut appended: [&[Offset]; 2] = Default::default();
         for (index, group) in self.pending_logs(log).enumerate() {
             counted.deleted[index] = &group.changes.deleted;
             // Skip a group in which the log has no retention policy.
             let Some(limits) = &group.limits else { continue };
             if let Some(history) = limits.histories.subjects.get(subject) {
-                counted.reject_further_below(history.start);
+                counted.skip_additions_below(history.superseded_below);
                 counted.extend(&history.older);
                 appended[index] = &history.appended;
             }
-            counted.reject_further_below(limits.histories.valid_from);
+            counted.skip_additions_below(limits.histories.valid_from);
         }
 
-        // The committed offsets follow. Without a history, at most the last record counts.
-        if let Some(stored) = self.state.existing(log)
-            && let Some(slot) = stored.subjects.find(subject).and_then(|at| stored.subjects.get(at))
-        {
-            if let Some(history) = slot.history {
-                let (front, back) = history.as_slices();
-                counted.extend(front);
-                counted.extend(back);
-            } else if let Some(last) = slot.last.filter(|last| !stored.uncounted().hides(*last)) {
-                counted.push(last);
-            }
-        }
+        self.add_committed_offsets(log, subject, &mut counted);
 
         // The newest offsets are the appends of the previous group, and then of this one.
-        counted.reject_further_below(applied);
-        for offsets in appended.into_iter().rev() {
-            counted.extend(offsets);
-        }
+        counted.skip_additions_below(applied);
+        let [newer_appends, older_appends] = appended;
+        counted.extend(older_appends);
+        counted.extend(newer_appends);
         counted
+    }
+
+    /// Adds the committed offsets of a subject that count toward its limit.
+    #[inline]
+    fn add_committed_offsets<'s>(
+        &'s self,
+        log: LogId,
+        subject: &Subject,
+        counted: &mut CountedOffsets<'s>,
+    ) {
+        // A new log or subject has no committed records.
+        let Some(stored) = self.state.existing(log) else { return };
+        let slot = stored.subjects.find(subject).and_then(|index| stored.subjects.get(index));
+        let Some(slot) = slot else { return };
+
+        if let Some(history) = slot.history {
+            let (front, back) = history.as_slices();
+            counted.extend(front);
+            counted.extend(back);
+        } else if let Some(last) = slot.last.filter(|last| !stored.uncounted().hides(*last)) {
+            // Without a history, at most the last record counts.
+            counted.push(last);
+        }
     }
 
     /// Counts appended records, and expires the oldest ones of their subject beyond `limit`.
@@ -176,7 +189,7 @@ impl<P: Location> Planner<'_, P> {
         let counted = self.counted_offsets(log, subject);
         let excess: Vec<_> = counted.iter().take(counted.len().saturating_sub(kept)).collect();
         if let Some(last) = excess.last() {
-            self.history_mut(log, subject).start = last + 1;
+            self.history_mut(log, subject).superseded_below = last + 1;
             self.expire_with_group(log, excess.into_iter(), reason);
         }
     }
@@ -199,24 +212,27 @@ impl<P: Location> Planner<'_, P> {
         let mut planned_removals = self.deleted(log);
         ranges::add(&mut planned_removals, 0..self.offset_bounds(log).first);
 
-        // Each subject keeps as many of its newest visible records as its limit has room for.
         let mut excess = Vec::new();
         for (subject, offsets) in &mut older.subjects {
-            let keep_count =
-                (limit as usize).saturating_sub(self.counted_offsets(log, subject).len());
-            let history = self.history_mut(log, subject);
-            // If this group has already dropped a newer record of the subject, no older one stays.
-            let has_dropped_newer = history.start > 0;
-            let keep_count = if has_dropped_newer { 0 } else { keep_count };
             offsets.retain(|offset| {
                 !committed_removals.hides(*offset) && !ranges::contains(&planned_removals, *offset)
             });
+
+            // The subject keeps as many of the newest ones as its limit has room for. But if this
+            // group has already dropped a newer record of the subject, no older one stays.
+            let room = (limit as usize).saturating_sub(self.counted_offsets(log, subject).len());
+            let history = self.history_mut(log, subject);
+            let has_dropped_newer = history.superseded_below > 0;
+            let keep_count = if has_dropped_newer { 0 } else { room };
             excess.extend(offsets.drain(..offsets.len().saturating_sub(keep_count)));
             history.older.splice(..0, offsets.iter().copied());
         }
 
         excess.sort_unstable();
         self.delete(log, ranges::of(excess), Some(RemovalReason::MaxPerSubject));
+
+        // `older` now has only the kept records. The rest of this group counts them at once, and
+        // the state does when the mutation is applied.
         older.subjects.retain(|(_, offsets)| !offsets.is_empty());
         self.limits_mut(log).histories.counted_from = older.range.start;
         self.push_mutation(Mutation::CountSubjects { log, older });
@@ -236,7 +252,7 @@ impl<P: Location> State<P> {
             cleared = log.subjects.clear_histories();
         });
         self.dirty.extend(cleared.into_iter().map(|subject| RowKey::Subject(id, subject)));
-        self.changed(id);
+        self.mark_log_dirty(id);
     }
 
     /// Applies [`Mutation::CountSubjects`].
@@ -256,7 +272,7 @@ impl<P: Location> State<P> {
         for (subject, _) in &older.subjects {
             self.dirty.mark_subject(id, subject.as_bytes());
         }
-        self.changed(id);
+        self.mark_log_dirty(id);
     }
 
     /// Removes expired records from the histories.

@@ -115,8 +115,7 @@ impl Repr {
                 });
 
                 map.index_last_offsets();
-                // Releasing no records only lists the slot for the next sweep, if it is idle.
-                map.release(slot, 0);
+                map.queue_for_sweep_if_idle(slot);
                 if unresolved {
                     map.mark_unresolved(slot);
                 }
@@ -195,8 +194,8 @@ impl SubjectTable {
         match subjects {
             Subjects::One(subject) => Column::One(self.acquire_slot(subject, as_u32(count))),
             Subjects::Each(subjects) => {
-                let none = Subject::NONE;
-                let subject_at = |index| subjects.get(index).unwrap_or(&none);
+                let no_subject = Subject::NONE;
+                let subject_at = |index| subjects.get(index).unwrap_or(&no_subject);
 
                 // Look up a slot once per run of equal subjects. Runs are common, because the
                 // records of one publisher are usually adjacent.
@@ -454,6 +453,7 @@ impl SubjectTable {
     }
 
     /// Records that this many records in WAL batches no longer refer to a slot.
+    /// The count can be too low, because [`Self::acquire_slot`] stops counting at `u32::MAX`.
     pub(super) fn release_slot(&mut self, slot: u32, records: u32) {
         match &mut self.0 {
             Repr::Empty => {}

@@ -76,15 +76,18 @@ impl<P: Location> Log<P> {
         // Cursors pin the records from `floor` on, except those in `unpinned`.
         let floor = self.floor().map_or(end, |floor| floor.clamp(base, end));
 
-        // First ignore the queues. An offset is expired if it is below `log_start` or deleted, and no
-        // cursor pins it if it is below `floor` or unpinned. Below both bounds, that holds for all
-        // offsets. Between them, one of the sets decides. Above them, an offset must be in both.
-        let low = log_start.min(floor);
-        let high = log_start.max(floor);
-        let deciding_set = if log_start < floor { deleted } else { unpinned };
-        let below = low - base;
-        let between = if low < high { deciding_set.count(low, high - 1) } else { 0 };
-        let above = std::iter::successors(unpinned.next(high), |offset| unpinned.next(offset + 1))
+        // First ignore the queues. Below both bounds, offsets are trimmed and no cursor pins them.
+        let below = log_start.min(floor) - base;
+        let between = match log_start.cmp(&floor) {
+            // No cursor pins these offsets, but only the deleted ones are expired.
+            std::cmp::Ordering::Less => deleted.count(log_start, floor - 1),
+            // These offsets are trimmed, but a cursor pins them unless they are unpinned.
+            std::cmp::Ordering::Greater => unpinned.count(floor, log_start - 1),
+            std::cmp::Ordering::Equal => 0,
+        };
+        // Above both bounds, an offset must be both unpinned and deleted.
+        let first_unpinned = unpinned.next(log_start.max(floor));
+        let above = std::iter::successors(first_unpinned, |offset| unpinned.next(offset + 1))
             .take_while(|offset| *offset < end)
             .filter(|offset| deleted.contains(*offset))
             .count() as u64;
@@ -94,12 +97,12 @@ impl<P: Location> Log<P> {
         }
 
         // Then subtract those that a queue references.
-        let is_candidate = |offset: &Offset| {
+        let is_dead_unless_queued = |offset: &Offset| {
             let is_expired = *offset < log_start || deleted.contains(*offset);
             is_expired && (*offset < floor || unpinned.contains(*offset))
         };
-        dead_unless_queued
-            - self.referenced_offsets(base, end - 1).filter(is_candidate).count() as u64
+        let queued = self.referenced_offsets(base, end - 1).filter(is_dead_unless_queued).count();
+        dead_unless_queued - queued as u64
     }
 }
 

@@ -377,12 +377,13 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
 
 /// Checks that the callbacks of one log run in offset order when several threads submit writes.
 pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
+    const THREADS: usize = 4;
     const WRITES: usize = 200;
     commit_ok(engine.as_ref(), [create(LOG)]);
 
     let order = Arc::new(Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
-        for _ in 0..4 {
+        for _ in 0..THREADS {
             scope.spawn(|| {
                 for _ in 0..WRITES {
                     let order = order.clone();
@@ -398,9 +399,10 @@ pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
         }
     });
 
+    // Closing waits for all submitted writes, and reads still work afterward.
     engine.close();
     let order = order.lock().unwrap_or_else(PoisonError::into_inner);
-    let expected: Vec<_> = (0..4 * WRITES as u64).map(Some).collect();
+    let expected: Vec<_> = (0..(THREADS * WRITES) as u64).map(Some).collect();
     assert_eq!(*order, expected);
     assert_eq!(values(engine.as_ref(), LOG, 0, READ_PINNED).len(), expected.len());
 }

@@ -384,6 +384,7 @@ impl Model {
         self.logs.get_mut(&id).filter(|log| !log.dropped).ok_or(SubmitError::NoLog(id))
     }
 
+    /// Applies an append. A duplicate stores nothing, and returns the offsets of the original.
     fn append(&mut self, append: &Append) -> Result<Appended, SubmitError> {
         let log = self.log(append.log)?;
         let base = log.next;
@@ -410,23 +411,18 @@ impl Model {
                 (batch::build(one, BuiltBy::Broker), &record.subject)
             }
             Body::Records(records) => {
-                for record in records {
-                    let body = Body::Record(record.clone());
-                    self.append(&Append { body, targets: Vec::new(), ..append.clone() })?;
-                }
-                let last = base + records.len() as u64 - 1;
-                let queue_offsets = self.add_references(append, base);
-                return Ok(Appended { base, last, queue_offsets, ..Appended::default() });
+                let bodies = records.iter().cloned().map(Body::Record);
+                return self.append_each(append, bodies, base);
             }
             Body::Batch { bytes, subject, producer } => {
                 if let Some(producer) = producer {
                     match ProducerState::check_sequence(log.windows.get(&producer.id), producer) {
                         SequenceCheck::Append => {
                             let last = base + u64::from(producer.count.cast_unsigned()) - 1;
-                            let entry = log.windows.get(&producer.id).cloned();
-                            let mut pushed = entry.unwrap_or_default();
-                            pushed.push(producer, base, last);
-                            updated_producer = Some((producer.id, pushed));
+                            let mut state =
+                                log.windows.get(&producer.id).cloned().unwrap_or_default();
+                            state.push(producer, base, last);
+                            updated_producer = Some((producer.id, state));
                         }
                         SequenceCheck::Duplicate(base, last) => return Ok(duplicate(base, last)),
                         SequenceCheck::Fenced => return Err(SubmitError::Fenced),
@@ -450,6 +446,22 @@ impl Model {
         log.apply_subject_limit(subject, base, last);
         let queue_offsets = self.add_references(append, base);
         Ok(Appended { base, last, queue_offsets, ..Appended::default() })
+    }
+
+    /// Applies an append of several records as one append per record, starting at `base`.
+    fn append_each(
+        &mut self,
+        append: &Append,
+        bodies: impl ExactSizeIterator<Item = Body>,
+        base: Offset,
+    ) -> Result<Appended, SubmitError> {
+        let count = bodies.len() as u64;
+        for body in bodies {
+            self.append(&Append { body, targets: Vec::new(), ..append.clone() })?;
+        }
+        // A queue target has the index of its record in the whole append, so add them all at once.
+        let queue_offsets = self.add_references(append, base);
+        Ok(Appended { base, last: base + count - 1, queue_offsets, ..Appended::default() })
     }
 
     /// Adds the records of an encoded batch to a log, and advances its end.

@@ -139,8 +139,8 @@ impl AuthState {
         }
 
         // `intern` shares equal values with the user's other connections, to save memory.
-        let known = self.users.get(&identity.user);
-        let identity = intern(known.map(|user| &user.identity), identity);
+        let connected_user = self.users.get(&identity.user);
+        let identity = intern(connected_user.map(|user| &user.identity), identity);
         // Copy the client id, so that it does not keep a read buffer alive.
         let principal = Principal { identity, client: Bytes::copy_from_slice(&client), address };
         let identity = &*principal.identity;
@@ -163,19 +163,19 @@ impl AuthState {
         };
 
         let permissions = self.captures.compile(&self.policy, identity, &client, address);
-        let permissions = intern(known.map(|user| &user.permissions), permissions);
-        let quota = intern(known.map(|user| &user.quota), quota);
+        let permissions = intern(connected_user.map(|user| &user.permissions), permissions);
+        let quota = intern(connected_user.map(|user| &user.quota), quota);
 
         // Report changed permissions only if the connection had a user. What it did anonymously
         // needs no new check, because it could also do that on another connection.
-        let before = self.connections.get(&conn);
-        let effect = match before {
+        let previous_login = self.connections.get(&conn);
+        let effect = match previous_login {
             Some(auth) if auth.user().is_some() && auth.permissions != permissions => {
                 LoginEffect::PermissionsChanged
             }
             Some(_) | None => LoginEffect::None,
         };
-        let session = before.and_then(|auth| auth.session);
+        let session = previous_login.and_then(|auth| auth.session);
         let principal = Some(Arc::new(principal));
         self.insert(conn, ConnectionAuth { principal, permissions, quota, session, membership });
         Ok(effect)
@@ -224,22 +224,22 @@ impl AuthState {
         let former_user = former.filter(|former| *former != conn).and_then(counted_user);
         let replaced = u64::from(former_user.as_ref() == Some(&identity.user));
 
-        let mut in_tenant = self.authenticated - replaced;
+        let mut others_in_tenant = self.authenticated - replaced;
         if current_user.is_some() {
-            in_tenant -= 1;
+            others_in_tenant -= 1;
         }
-        if is_reached(self.tenant_quota(&self.policy).connections, in_tenant) {
+        if is_reached(self.tenant_quota(&self.policy).connections, others_in_tenant) {
             return Err(RequestError::Limit(Limit::ConnectionsPerTenant));
         }
 
         self.check_account_quota(conn, identity)?;
 
         let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
-        let mut of_user = connected - replaced;
+        let mut others_of_user = connected - replaced;
         if current_user.as_ref() == Some(&identity.user) {
-            of_user -= 1;
+            others_of_user -= 1;
         }
-        if is_reached(quota.connections, of_user) {
+        if is_reached(quota.connections, others_of_user) {
             return Err(RequestError::Limit(Limit::ConnectionsPerUser));
         }
         Ok(())

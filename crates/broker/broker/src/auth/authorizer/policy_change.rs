@@ -1,11 +1,12 @@
 //! Applies a new policy to the connections that are logged in.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Action, Identity, Quota, ResourceKind};
+use security::{AccessPolicy, Action, Identity, Permissions, Quota, ResourceKind};
 
 use super::login::{can_select_tenant, has_grant_in_tenant};
-use super::{AffectedConnections, AuthState, intern, is_restricted};
+use super::{AffectedConnections, AuthState, ConnectedUser, ConnectionAuth, intern, is_restricted};
 use crate::auth::denies::has_deny;
 use crate::auth::principal::Principal;
 
@@ -18,6 +19,35 @@ pub(super) enum ChangeCause {
     Captures,
 }
 
+/// Finds the connections that a change cannot affect. Most changes concern few users, and all
+/// workers wait while permissions are compiled, so the others are skipped.
+struct ChangeScope<'a> {
+    old_policy: &'a AccessPolicy,
+    new_policy: &'a AccessPolicy,
+    /// The edited users, or `None` if the change is not known to be limited to them.
+    edited_users: Option<HashSet<Arc<str>>>,
+    has_new_default_quota: bool,
+    cause: ChangeCause,
+}
+
+impl ChangeScope<'_> {
+    /// Returns `true` if the change can affect a connection. A change of any quota in the policy,
+    /// such as the tenant's rates, affects all.
+    fn can_affect(&self, identity: &Identity, permissions: &Permissions) -> bool {
+        if self.has_new_default_quota {
+            return true;
+        }
+        // A deny for a stream also denies the subjects that the stream stores (captures).
+        if self.cause == ChangeCause::Captures && permissions.has_any_deny(ResourceKind::Stream) {
+            return true;
+        }
+        match &self.edited_users {
+            Some(users) => users.contains(&identity.user),
+            None => !self.new_policy.is_unchanged_for(identity, self.old_policy),
+        }
+    }
+}
+
 impl AuthState {
     /// Applies a new policy and returns the affected connections.
     pub(super) fn set_policy(
@@ -27,6 +57,14 @@ impl AuthState {
     ) -> AffectedConnections {
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
         let mut affected = self.update_connections(&policy, connection_quota, cause);
+        // The admin API serves anonymous clients only until the first user exists.
+        if policy.has_users() {
+            for (conn, auth) in self.connections.iter() {
+                if is_anonymous_admin_client(auth) {
+                    affected.to_kick.push(*conn);
+                }
+            }
+        }
 
         let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"", None);
         if anonymous != *self.anonymous {
@@ -46,81 +84,98 @@ impl AuthState {
         affected
     }
 
-    /// Gives each connection its permissions and its quota under the new `policy`, and returns the
-    /// connections to authorize again or to kick. `self` still has the previous policy and the
-    /// previous default quota, with which the new ones are compared.
+    /// Gives each connection its permissions and its quota under `new_policy`, and returns the
+    /// connections to authorize again or to kick. `connection_quota` is the new default for the
+    /// limits that a user's own quota leaves open.
     fn update_connections(
         &mut self,
-        policy: &AccessPolicy,
+        new_policy: &AccessPolicy,
         connection_quota: Quota,
         cause: ChangeCause,
     ) -> AffectedConnections {
-        let has_new_rates =
-            self.tenant_quota(policy).rates() != self.tenant_quota(&self.policy).rates();
-        let mut affected = AffectedConnections { anonymous: has_new_rates, ..Default::default() };
-        let changed_users = policy.changed_users(&self.policy);
-        let is_unchanged = |identity: &Identity| match &changed_users {
-            Some(users) => !users.contains(&identity.user),
-            None => policy.is_unchanged_for(identity, &self.policy),
+        let old_policy = &self.policy;
+        let scope = ChangeScope {
+            old_policy,
+            new_policy,
+            edited_users: new_policy.changed_users(old_policy),
+            has_new_default_quota: connection_quota != self.connection_quota,
+            cause,
         };
+        // The tenant's rates limit every connection, so new ones affect them all.
+        let has_new_rates =
+            self.tenant_quota(new_policy).rates() != self.tenant_quota(old_policy).rates();
 
+        // `anonymous` stands for the clients that need no login, and so are not in `connections`.
+        let mut affected = AffectedConnections { anonymous: has_new_rates, ..Default::default() };
         for (conn, auth) in self.connections.iter_mut() {
             // A client that has yet to log in has no permissions.
             let Some(principal) = auth.principal.as_deref() else { continue };
             let Principal { identity, client, address } = principal;
-            // Kick anonymous clients of the admin API, whose connections are not counted, because
-            // it serves them only until the first user exists.
-            if !auth.membership.is_counted && identity.is_anonymous() && policy.has_users() {
-                affected.to_kick.push(*conn);
-            }
-
-            // Skip unaffected users quickly: most changes affect few, and all workers wait for this
-            // lock.
-            let has_new_quota = connection_quota != self.connection_quota;
-            // A deny for a stream applies to the subjects that it captures, which can change.
-            let has_new_denies = cause == ChangeCause::Captures
-                && auth.permissions.has_any_deny(ResourceKind::Stream);
-            if !has_new_quota && !has_new_denies && is_unchanged(identity) {
+            if !scope.can_affect(identity, &auth.permissions) {
                 continue;
             }
 
-            // A new password kicks the connection only if the old one was a generated secret, which
-            // is revoked like a token. Otherwise the connection is just marked as affected: a leaf
-            // link then reconnects, and an ordinary client stays.
-            let has_new_password =
-                policy.password_id(identity) != self.policy.password_id(identity);
-            if has_new_password {
-                affected.conns.insert(*conn);
-            }
-            let is_revoked = has_new_password
-                && self.policy.user(&identity.user).is_some_and(|user| user.has_generated_secret());
-            let is_moved = policy.tenant(identity) != self.policy.tenant(identity);
             let has_lost_tenant = auth.membership.has_selected_tenant
-                && must_leave_tenant(policy, principal, &self.captures.tenant);
-            if is_moved || has_lost_tenant || is_revoked || !policy.is_active(identity) {
+                && must_leave_tenant(new_policy, principal, &self.captures.tenant);
+            if has_lost_tenant || is_login_revoked(old_policy, new_policy, identity) {
                 affected.to_kick.push(*conn);
             }
 
-            let permissions = self.captures.compile(policy, identity, client, *address);
-            let quota = policy.quota(identity).or(connection_quota);
-            if permissions != *auth.permissions || quota != *auth.quota || has_new_rates {
-                // The connections of a user share equal values through the user's entry.
-                let user = self.users.get_mut(&identity.user);
-                auth.permissions = intern(user.as_ref().map(|user| &user.permissions), permissions);
-                auth.quota = intern(user.as_ref().map(|user| &user.quota), quota);
-                if let Some(user) = user {
-                    user.permissions = auth.permissions.clone();
-                    user.quota = auth.quota.clone();
-                }
+            let permissions = self.captures.compile(new_policy, identity, client, *address);
+            let quota = new_policy.quota(identity).or(connection_quota);
+            let has_new_access =
+                permissions != *auth.permissions || quota != *auth.quota || has_new_rates;
+            // A new password counts too, because it makes a leaf link reconnect.
+            if has_new_access || has_new_password(old_policy, new_policy, identity) {
                 affected.conns.insert(*conn);
+            }
+            if has_new_access {
+                let user = self.users.get_mut(&identity.user);
+                set_access(auth, user, permissions, quota);
             }
         }
         affected
     }
 }
 
+/// Gives a connection new permissions and a new quota. To save memory, the connections of a user
+/// share equal values through the entry `user`.
+fn set_access(
+    auth: &mut ConnectionAuth,
+    user: Option<&mut ConnectedUser>,
+    permissions: Permissions,
+    quota: Quota,
+) {
+    auth.permissions = intern(user.as_ref().map(|user| &user.permissions), permissions);
+    auth.quota = intern(user.as_ref().map(|user| &user.quota), quota);
+    if let Some(user) = user {
+        user.permissions = auth.permissions.clone();
+        user.quota = auth.quota.clone();
+    }
+}
+
+/// Returns `true` for an anonymous client of the admin API. Such a client runs inside the server,
+/// so unlike a network client, it is not counted towards the connection quotas.
+fn is_anonymous_admin_client(auth: &ConnectionAuth) -> bool {
+    !auth.membership.is_counted
+        && auth.principal.as_ref().is_some_and(|principal| principal.identity.is_anonymous())
+}
+
 /// Returns `true` if a client could still act in a selected tenant that a new login would not
 /// reach. As in RabbitMQ, it stays connected if no grant applies there any more.
 fn must_leave_tenant(policy: &AccessPolicy, principal: &Principal, tenant: &str) -> bool {
     !can_select_tenant(policy, principal, tenant) && has_grant_in_tenant(policy, principal, tenant)
+}
+
+fn has_new_password(old: &AccessPolicy, new: &AccessPolicy, identity: &Identity) -> bool {
+    new.password_id(identity) != old.password_id(identity)
+}
+
+/// Returns `true` if a login from the time of the `old` policy must end under the `new` one.
+fn is_login_revoked(old: &AccessPolicy, new: &AccessPolicy, identity: &Identity) -> bool {
+    // Unlike a chosen password, a generated secret is revoked like a token when it is replaced.
+    let is_secret_revoked = has_new_password(old, new, identity)
+        && old.user(&identity.user).is_some_and(|user| user.has_generated_secret());
+    let has_other_tenant = new.tenant(identity) != old.tenant(identity);
+    is_secret_revoked || has_other_tenant || !new.is_active(identity)
 }

@@ -59,24 +59,24 @@ impl TenantBroker {
         let tenant_administrator = TenantAdministrator::of(&before, &actor.identity);
         let actor_tenant = before.tenant(&actor.identity);
 
-        let mut done = Vec::new();
+        let mut accepted = Vec::new();
         let mut results = Vec::with_capacity(changes.len());
         for change in changes {
             let action = change.to_string();
-            let changed = match &tenant_administrator {
+            let result = match &tenant_administrator {
                 Some(administrator) => administrator.change(&mut policy, change),
                 None => policy.change(change),
             };
-            if let Err(ChangeError::Denied(_)) = changed {
+            if let Err(ChangeError::Denied(_)) = result {
                 let event = AuditEvent::new(AuditKind::Denial, actor, unix_ms, action.clone());
                 self.record_audit(AuditEvent { tenant: actor_tenant.to_owned(), ..event });
             }
-            if let Ok(grantee) = &changed {
-                done.push((action, grantee.clone()));
+            if let Ok(grantee) = &result {
+                accepted.push((action, grantee.clone()));
             }
-            results.push(changed.map(|_| ()));
+            results.push(result.map(|_| ()));
         }
-        if done.is_empty() {
+        if accepted.is_empty() {
             return results;
         }
 
@@ -91,7 +91,7 @@ impl TenantBroker {
         };
         let stored = within_limits.and_then(|()| {
             policy.check_self_lockout(&actor.identity, &before)?;
-            self.store_changes(done, &before, &policy, actor, unix_ms)
+            self.store_changes(accepted, &before, &policy, actor, unix_ms)
         });
         if let Err(failed) = stored {
             // The accepted changes fail together. The rejected ones keep their own errors.

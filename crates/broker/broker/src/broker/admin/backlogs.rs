@@ -1,6 +1,9 @@
 //! The consumers of all protocols in one form, with their lag (ADR 139).
 //!
 //! These queries can wait for the disk and for other shards, so they need a thread that may block.
+//!
+//! A group commits its offsets, as in Kafka. For a shared consumer, the broker tracks the progress,
+//! as in JetStream. It is standalone or belongs to a group. The viewer is the client that asks.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -245,9 +248,8 @@ impl TenantBroker {
         visit_all().is_continue() && is_complete
     }
 
-    /// Returns the backlogs of the selected groups and shared consumers, and `true` if the list is
-    /// complete. A group's backlog adds up the lag of its committed offsets, of its shared
-    /// consumers, and of the assigned partitions for which it has not committed yet.
+    /// Returns the backlogs of the selected groups and shared consumers, and `true` if no limit or
+    /// missing shard has shortened the list.
     fn group_backlogs(
         &self,
         scope: &BacklogScope,
@@ -258,9 +260,9 @@ impl TenantBroker {
             scope.selects(key.kind, &key.name)
                 && permissions.is_none_or(|permissions| state.can_describe(permissions, key))
         };
-        let mut visible = BTreeMap::new();
-        let mut can_see = |stream: &Bytes| {
-            *visible.entry(stream.clone()).or_insert_with(|| {
+        let mut visibility_cache = BTreeMap::new();
+        let mut can_see_stream = |stream: &Bytes| {
+            *visibility_cache.entry(stream.clone()).or_insert_with(|| {
                 permissions.is_none_or(|permissions| {
                     can_see_positions(&self.lock().catalog, permissions, stream)
                 })
@@ -269,11 +271,12 @@ impl TenantBroker {
 
         let mut backlogs = self.empty_group_backlogs(scope, can_describe);
 
+        // Add the lag behind each committed offset to its group.
         let offsets = self.committed_offsets(|kind, name| scope.selects(kind, name));
         let has_all_groups = backlogs.len() < CONSUMERS_MAX && offsets.len() < POSITIONS_MAX;
         for Committed { kind, group, position, source, .. } in offsets {
             let key = ConsumerKey { kind, name: group, partition: None };
-            if can_see(&position.stream)
+            if can_see_stream(&position.stream)
                 && let Some(backlog) = backlogs.get_mut(&key)
             {
                 let lag = counter.partition(&source, position.offset);
@@ -281,14 +284,40 @@ impl TenantBroker {
             }
         }
 
+        let has_all_consumers = self.add_shared_backlogs(
+            &mut backlogs,
+            scope,
+            can_describe,
+            &mut can_see_stream,
+            counter,
+        );
+
+        // Add the partitions that are assigned to a group but have no committed offset yet.
+        let is_group = |key: &ConsumerKey| key.partition.is_none();
+        let groups = backlogs.values_mut().filter(|backlog| is_group(&backlog.key));
+        for group in groups.filter(|group| group.members > 0).take(ACTIVE_GROUPS_MAX) {
+            self.add_uncommitted(group, &mut can_see_stream, counter);
+        }
+        (backlogs, has_all_groups && has_all_consumers)
+    }
+
+    /// Gives each selected standalone consumer a backlog, and adds the other shared consumers to
+    /// the backlogs of their groups. Returns `false` if some consumers are missing.
+    fn add_shared_backlogs(
+        &self,
+        backlogs: &mut BTreeMap<ConsumerKey, Backlog>,
+        scope: &BacklogScope,
+        can_describe: impl Fn(&TenantState, &ConsumerKey) -> bool,
+        can_see_stream: &mut impl FnMut(&Bytes) -> bool,
+        counter: &mut LagCounter,
+    ) -> bool {
         let query = ConsumerQuery { name: scope.name.clone(), ..ConsumerQuery::default() };
-        let (consumers, has_all_consumers) =
-            self.shared_consumers(|_| Some(query.clone()), counter);
+        let (consumers, is_complete) = self.shared_consumers(|_| Some(query.clone()), counter);
+
         for ReportedConsumer { key, figures, .. } in consumers {
-            if !can_see(&figures.name.stream) {
+            if !can_see_stream(&figures.name.stream) {
                 continue;
             }
-            // A standalone consumer gets its own backlog. Any other adds to that of its group.
             let is_standalone = key.partition.is_some();
             if is_standalone && can_describe(&self.lock(), &key) {
                 backlogs.insert(key.clone(), Backlog::new(key.clone(), figures.member_count));
@@ -297,13 +326,7 @@ impl TenantBroker {
                 backlog.add_shared_consumer(figures);
             }
         }
-
-        let is_group = |key: &ConsumerKey| key.partition.is_none();
-        let groups = backlogs.values_mut().filter(|backlog| is_group(&backlog.key));
-        for group in groups.filter(|group| group.members > 0).take(ACTIVE_GROUPS_MAX) {
-            self.add_uncommitted(group, &mut can_see, counter);
-        }
-        (backlogs, has_all_groups && has_all_consumers)
+        is_complete
     }
 
     /// Returns an empty backlog for each selected group that the caller can describe, up to
@@ -354,8 +377,7 @@ impl TenantBroker {
         }
     }
 
-    /// Calls `visit` with the backlog of each selected queue, releasing the lock between pages. It
-    /// skips stream queues, because only their consumers know how far they have read.
+    /// Calls `visit` with the backlog of each selected queue, releasing the lock between pages.
     fn queue_backlogs(
         &self,
         scope: &BacklogScope,
@@ -367,47 +389,69 @@ impl TenantBroker {
             return ControlFlow::Continue(());
         }
 
-        let selected_backlog = |state: &TenantState, queue: &Queue| {
-            let backlog = Backlog::of_queue(queue);
-            // A viewer who names the queue needs no right to see that name in listings.
-            let is_listed = |viewer| {
-                scope.name.is_some() || self.can_list_queue(state, viewer, &queue.declaration.name)
-            };
-            let is_selected = scope.selects(backlog.key.kind, &backlog.key.name)
-                && scope.viewer.is_none_or(is_listed)
-                && !queue.declaration.options().is_stream
-                && permissions
-                    .is_none_or(|permissions| state.can_describe(permissions, &backlog.key));
-            is_selected.then_some(backlog)
-        };
-
         let mut next_page = Some(Bytes::new());
-        while let Some(from) = next_page.take() {
-            let state = self.lock();
-            let queues: Vec<&Queue> = match &scope.name {
-                Some(name) => {
-                    let id = state.queues.id(&queue_key(name));
-                    id.and_then(|id| state.queues.get(id)).into_iter().collect()
-                }
-                // The additional queue shows whether another page follows.
-                None => state.queues.after(&from).take(PAGE_ITEMS + 1).collect(),
-            };
-            let page = Page::collect(
-                queues.into_iter(),
-                PAGE_ITEMS,
-                |queue| {
-                    permissions
-                        .map_or(0, |granted| listing_steps(granted, &queue.declaration.name, &[]))
-                },
-                |queue| queue.declaration.name.clone(),
-                |queue| selected_backlog(&state, queue),
-            );
-            drop(state);
-
+        while let Some(after) = next_page.take() {
+            let page = self.queue_backlog_page(scope, permissions, &after);
             next_page = page.next;
             page.items.into_iter().try_for_each(&mut *visit)?;
         }
         ControlFlow::Continue(())
+    }
+
+    /// Returns one page of backlogs: that of the queue that `scope` names, or else those of the
+    /// queues whose names follow `after`.
+    fn queue_backlog_page(
+        &self,
+        scope: &BacklogScope,
+        permissions: Option<&Permissions>,
+        after: &Bytes,
+    ) -> Page<Backlog> {
+        let state = self.lock();
+        let queues: Vec<&Queue> = match &scope.name {
+            Some(name) => {
+                let id = state.queues.id(&queue_key(name));
+                Vec::from_iter(id.and_then(|id| state.queues.get(id)))
+            }
+            // The additional queue shows whether another page follows.
+            None => state.queues.after(after).take(PAGE_ITEMS + 1).collect(),
+        };
+
+        let permission_cost = |queue: &&Queue| {
+            permissions.map_or(0, |granted| listing_steps(granted, &queue.declaration.name, &[]))
+        };
+        let page_key = |queue: &&Queue| queue.declaration.name.clone();
+        Page::collect(queues.into_iter(), PAGE_ITEMS, permission_cost, page_key, |queue| {
+            self.visible_queue_backlog(&state, scope, permissions, queue)
+        })
+    }
+
+    /// Returns the backlog of a queue, if `scope` selects the queue and the viewer can see it.
+    fn visible_queue_backlog(
+        &self,
+        state: &TenantState,
+        scope: &BacklogScope,
+        permissions: Option<&Permissions>,
+        queue: &Queue,
+    ) -> Option<Backlog> {
+        let backlog = Backlog::of_queue(queue);
+        if !scope.selects(backlog.key.kind, &backlog.key.name) {
+            return None;
+        }
+        // A viewer who names the queue needs no right to see that name in listings.
+        if scope.name.is_none()
+            && let Some(viewer) = scope.viewer
+            && !self.can_list_queue(state, viewer, &queue.declaration.name)
+        {
+            return None;
+        }
+        // Only the consumers of a stream queue know how far they have read.
+        if queue.declaration.options().is_stream {
+            return None;
+        }
+
+        let can_describe =
+            permissions.is_none_or(|permissions| state.can_describe(permissions, &backlog.key));
+        can_describe.then_some(backlog)
     }
 
     /// Visits the shared subscriptions that have no queue.
@@ -490,26 +534,26 @@ impl TenantBroker {
         let shards = &self.shared.shards;
         let query = |host: ShardId| Some((host, Query::Consumers(query_of(host)?)));
         let queries: Vec<_> = self.hosts().into_iter().filter_map(query).collect();
-        let mut asked: Vec<_> = queries.iter().map(|(host, _)| *host).collect();
+        let mut asked_shards: Vec<_> = queries.iter().map(|(host, _)| *host).collect();
         let (sender, receiver) = mpsc::channel();
         // Ignore a failed send, which means that the wait below has timed out.
         shards.query_all(queries, move |answers| drop(sender.send(answers)));
 
-        // This shard counts its consumers while the hosts count theirs.
-        let (local, has_all_local) = match query_of(shards.own()) {
+        // Count the consumers of this shard while the other shards (hosts) count theirs.
+        let (local_consumers, has_all_local) = match query_of(shards.own()) {
             Some(query) => self.own_consumers(&query, counter),
             None => (Vec::new(), true),
         };
         let mut answers = match receiver.recv_timeout(HOST_WAIT) {
             Ok(answers) => answers,
-            Err(_) => asked.iter().map(|_| Err(RequestError::ShardUnavailable)).collect(),
+            Err(_) => asked_shards.iter().map(|_| Err(RequestError::ShardUnavailable)).collect(),
         };
-        asked.push(shards.own());
-        answers.push(Ok(Answer::Consumers(local, has_all_local)));
+        asked_shards.push(shards.own());
+        answers.push(Ok(Answer::Consumers(local_consumers, has_all_local)));
 
         let mut reported = Vec::new();
         let mut is_complete = true;
-        for (shard, answer) in asked.into_iter().zip(answers) {
+        for (shard, answer) in asked_shards.into_iter().zip(answers) {
             let Ok(Answer::Consumers(consumers, has_all)) = answer else {
                 is_complete = false;
                 continue;
@@ -531,31 +575,12 @@ impl TenantBroker {
         counter: &mut LagCounter,
     ) -> (Vec<ConsumerFigures>, bool) {
         let mut consumers = Vec::new();
-        // This is the name after which the next page starts. It stays `None` after an empty page.
-        let mut next_page = Some(ConsumerName::default());
+        let mut resume_after = Some(ConsumerName::default());
         while consumers.len() < CONSUMERS_MAX
-            && let Some(from) = next_page.take()
+            && let Some(from) = &resume_after
         {
-            let state = self.lock();
-            let mut page = Vec::new();
-            for (name, id) in state.consumers.after(&from).take(PAGE_ITEMS) {
-                next_page = Some(name.clone());
-                if query.name.as_ref().is_some_and(|wanted| *wanted != name.name) {
-                    continue;
-                }
-                if let Some(progress) = state.consumers.progress_of(id)
-                    && !progress.is_internal
-                    && let Some(figures) = self.consumer_figures(&state, query, name, &progress)
-                {
-                    page.push((figures, progress));
-                    if query.lists_members {
-                        // End the page after one consumer, because counting its members' records is
-                        // slow and holds the lock.
-                        break;
-                    }
-                }
-            }
-            drop(state);
+            let (page, last_examined) = self.consumer_page(query, from);
+            resume_after = last_examined;
 
             // Counting the lag can wait for the disk, so it happens without the lock.
             for (mut figures, progress) in page {
@@ -567,8 +592,39 @@ impl TenantBroker {
                 consumers.push(figures);
             }
         }
-        let is_complete = next_page.is_none();
+        let is_complete = resume_after.is_none();
         (consumers, is_complete)
+    }
+
+    /// Examines a page of the consumers after `from` under the lock. Returns the selected ones, and
+    /// the name of the last examined one, which is `None` if no consumer was left.
+    fn consumer_page(
+        &self,
+        query: &ConsumerQuery,
+        from: &ConsumerName,
+    ) -> (Vec<(ConsumerFigures, Progress)>, Option<ConsumerName>) {
+        let state = self.lock();
+        let mut page = Vec::new();
+        let mut last_examined = None;
+        for (name, id) in state.consumers.after(from).take(PAGE_ITEMS) {
+            last_examined = Some(name.clone());
+            if query.name.as_ref().is_some_and(|wanted| *wanted != name.name) {
+                continue;
+            }
+
+            if let Some(progress) = state.consumers.progress_of(id)
+                && !progress.is_internal
+                && let Some(figures) = self.consumer_figures(&state, query, name, &progress)
+            {
+                page.push((figures, progress));
+                if query.lists_members {
+                    // End the page after one consumer, because counting its members' records is
+                    // slow and holds the lock.
+                    break;
+                }
+            }
+        }
+        (page, last_examined)
     }
 
     /// Returns the figures of a shared consumer, without its undelivered records. Returns `None` if

@@ -105,12 +105,13 @@ impl TenantBroker {
     /// Returns the non-durable subscriptions of a connection.
     pub fn live_subscriptions(&self, conn: ConnId) -> Vec<SubscriptionStatus> {
         let state = self.lock();
-        let held = state.connections.get(conn).map_or(&[][..], |conn| conn.subscriptions());
-        let status = |held: &ActiveSubscription| SubscriptionStatus {
-            number: held.number,
-            exchange: held.exchange.name().map(str::to_owned),
-            filter: held.filter.to_string(),
-            group: match &held.target {
+        let subscriptions =
+            state.connections.get(conn).map_or(&[][..], |conn| conn.subscriptions());
+        let status = |active: &ActiveSubscription| SubscriptionStatus {
+            number: active.number,
+            exchange: active.exchange.name().map(str::to_owned),
+            filter: active.filter.to_string(),
+            group: match &active.target {
                 RouteTarget::Member { group, .. } => Some(group_label(group)),
                 RouteTarget::Live { .. }
                 | RouteTarget::Durable { .. }
@@ -119,7 +120,7 @@ impl TenantBroker {
                 | RouteTarget::Capture(_) => None,
             },
         };
-        let mut statuses: Vec<_> = held.iter().map(status).collect();
+        let mut statuses: Vec<_> = subscriptions.iter().map(status).collect();
 
         // Add the shared subscriptions that consume from a queue, which the list above lacks.
         let session = state.connections.session_of(conn);
@@ -166,6 +167,7 @@ impl TenantBroker {
         let direct = permissions.explain(action, kind, name.as_bytes());
 
         let state = self.lock();
+        // A deny for another name on the way to the same data overrides the grants for this name.
         if direct.decision != Decision::Denied
             && let Some(reason) = indirect_deny(&state.catalog, &permissions, action, kind, name)
         {
@@ -176,30 +178,42 @@ impl TenantBroker {
         }
 
         // No grant names this action on the stream, but other grants can imply it.
-        let is_allowed =
-            |action| can_access_stream(&state.catalog, &permissions, action, name.as_bytes());
-        if !is_allowed(action) {
-            let reason_suffix = match action == Action::Consume {
-                true => ", and the grants on subjects do not cover all subjects of the stream",
-                false => "",
-            };
-            return Explanation { reason: direct.reason + reason_suffix, ..direct };
+        if can_access_stream(&state.catalog, &permissions, action, name.as_bytes()) {
+            return explain_implied_access(&state.catalog, &permissions, action, name.as_bytes());
         }
+        if action == Action::Consume {
+            let hint = ", and the grants on subjects do not cover all subjects of the stream";
+            return Explanation { reason: direct.reason + hint, ..direct };
+        }
+        direct
+    }
+}
 
-        // The action is allowed indirectly, so find the action whose grant explains that. For
-        // `describe`, it can be any of the `STREAM_ACTIONS`, because each implies it.
-        let implying_action = match action == Action::Describe {
-            true => STREAM_ACTIONS.into_iter().find(|other| is_allowed(*other)).unwrap_or(action),
-            false => action,
-        };
-        let of_stream = permissions.explain(implying_action, kind, name.as_bytes());
-        match subject_of_stream(name.as_bytes(), state.catalog.stream(name.as_bytes())) {
-            // The grants on the stream's subjects decide, so explain one of those subjects.
-            Some(subject) if of_stream.decision != Decision::Allowed => {
-                permissions.explain(implying_action, ResourceKind::Subject, subject.as_bytes())
-            }
-            Some(_) | None => of_stream,
+/// Finds the grant that allows an action on a stream without naming both. It is a grant for another
+/// action on the stream, or one for the stream's subjects.
+fn explain_implied_access(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    stream: &[u8],
+) -> Explanation {
+    // Each of the `STREAM_ACTIONS` implies `describe`.
+    let granted_action = if action == Action::Describe {
+        let is_allowed = |other: &Action| can_access_stream(catalog, permissions, *other, stream);
+        STREAM_ACTIONS.into_iter().find(is_allowed).unwrap_or(action)
+    } else {
+        action
+    };
+
+    let by_stream_name = permissions.explain(granted_action, ResourceKind::Stream, stream);
+    if by_stream_name.decision == Decision::Allowed {
+        return by_stream_name;
+    }
+    match subject_of_stream(stream, catalog.stream(stream)) {
+        Some(subject) => {
+            permissions.explain(granted_action, ResourceKind::Subject, subject.as_bytes())
         }
+        None => by_stream_name,
     }
 }
 

@@ -186,10 +186,10 @@ impl TenantHandle {
         match found {
             StreamOrView::Stream(stream) => {
                 let state = self.broker.lock();
-                let is_view = state.catalog.filter_view(&stream.name).is_some();
+                let is_filter_view = state.catalog.filter_view(&stream.name).is_some();
                 // Hide the figures of a view from a caller who cannot consume it, because they are
                 // those of the streams that store its records.
-                let is_hidden = is_view
+                let hides_bounds = is_filter_view
                     && !can_access_stream(
                         &state.catalog,
                         permissions,
@@ -199,13 +199,13 @@ impl TenantHandle {
                 drop(state);
 
                 let visible_bounds = |log: &u64| match shards.bounds(engine, LogId(*log)) {
-                    Some(bounds) if !is_hidden => bounds,
+                    Some(bounds) if !hides_bounds => bounds,
                     Some(_) | None => Bounds::default(),
                 };
                 StreamSummary {
                     shards: stream.logs.iter().map(|log| shards.shard_of(LogId(*log))).collect(),
                     partitions: stream.logs.iter().map(visible_bounds).collect(),
-                    durability: if is_view { None } else { Some(stream.durability) },
+                    durability: if is_filter_view { None } else { Some(stream.durability) },
                     options: stream.options,
                     name: stream.name,
                     internal: stream.internal,

@@ -133,13 +133,15 @@ impl TenantBroker {
         let is_complete = has_all_consumers && members.len() <= MEMBERS_MAX;
         members.truncate(MEMBERS_MAX);
 
+        // Give each member its part of the lag, counting only the streams that the viewer can see.
         let backlogs = self.backlogs_of_members(viewer, &members);
-        let mut visible = BTreeMap::new();
+        let mut is_visible_by_stream = BTreeMap::new();
         for Membership { key, member, lag, .. } in &mut members {
             member.assignment.retain(|(stream, _)| {
-                *visible.entry(stream.clone()).or_insert_with(|| can_see(stream))
+                *is_visible_by_stream.entry(stream.clone()).or_insert_with(|| can_see(stream))
             });
-            *lag = backlogs.get(&*key).and_then(|backlog| share_of(backlog, &member.assignment));
+            *lag =
+                backlogs.get(&*key).and_then(|backlog| lag_of_member(backlog, &member.assignment));
         }
         Memberships { all: members, is_complete }
     }
@@ -254,7 +256,7 @@ fn merge_receivers(consumers: Vec<ReportedConsumer>) -> impl Iterator<Item = Mem
 
 /// Returns the part of a consumer's lag that a member has to consume. In a group that commits offsets,
 /// that depends on the member's assignment.
-fn share_of(backlog: &Backlog, assignment: &[(Bytes, u32)]) -> Option<Lag> {
+fn lag_of_member(backlog: &Backlog, assignment: &[(Bytes, u32)]) -> Option<Lag> {
     if assignment.is_empty() {
         return backlog.unacked.map(|_| backlog.lag);
     }

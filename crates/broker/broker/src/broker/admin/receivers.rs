@@ -67,24 +67,29 @@ impl TenantBroker {
 
         let state = self.lock();
         let subscription = |conn: ConnId, number: u32| {
-            state.connections.get(conn)?.subscriptions().iter().find(|held| held.number == number)
+            state
+                .connections
+                .get(conn)?
+                .subscriptions()
+                .iter()
+                .find(|active| active.number == number)
         };
-        let numbers = subscribers.live.iter().flat_map(|target| {
+        let subscription_ids = subscribers.live.iter().flat_map(|target| {
             target.matched.as_slice().iter().map(move |number| (target.conn, *number))
         });
-        let live = numbers.filter_map(|(conn, number)| {
-            let held = subscription(conn, number)?;
-            let no_local = matches!(held.target, RouteTarget::Live { no_local: true, .. });
-            Some(MessageReceiver::Subscription { conn, filter: held.filter.clone(), no_local })
+        let live = subscription_ids.filter_map(|(conn, number)| {
+            let active = subscription(conn, number)?;
+            let no_local = matches!(active.target, RouteTarget::Live { no_local: true, .. });
+            Some(MessageReceiver::Subscription { conn, filter: active.filter.clone(), no_local })
         });
 
         let groups = route.groups.iter().filter_map(|target| {
             let first = target.members.first()?;
-            let held = subscription(first.conn, first.number)?;
-            let RouteTarget::Member { group, .. } = &held.target else { return None };
+            let active = subscription(first.conn, first.number)?;
+            let RouteTarget::Member { group, .. } = &active.target else { return None };
             Some(MessageReceiver::Group {
                 name: group_label(group),
-                filter: held.filter.clone(),
+                filter: active.filter.clone(),
                 only_member: (target.members.len() == 1).then_some(first.conn),
             })
         });

@@ -81,6 +81,23 @@ enum HomeOffset {
     Missing(RecordState),
 }
 
+impl HomeOffset {
+    /// Corrects the status that a queue has reported. Without an offset, a queue can fail to find
+    /// the record.
+    fn correct(self, reported: RecordStatus) -> RecordStatus {
+        let Self::Missing(assumed) = self else { return reported };
+        if reported.state == RecordState::NotQueued {
+            return assumed.into();
+        }
+        // A queue cannot have skipped a record that has yet to reach the home.
+        let awaits_relay = assumed == RecordState::Pending;
+        if awaits_relay && reported.state == RecordState::Skipped {
+            return assumed.into();
+        }
+        reported
+    }
+}
+
 /// A lookup in progress.
 struct RecordSearch<'a> {
     broker: &'a TenantBroker,
@@ -152,17 +169,17 @@ impl TenantBroker {
         // Report a missing record as denied to a caller who cannot read the whole stream, so that
         // the error does not reveal which records exist.
         let whole_stream = Access::Read(&[]);
-        let (access, missing) = if allows(whole_stream) {
+        let (access, error_if_missing) = if allows(whole_stream) {
             (whole_stream, RequestError::NotFound)
         } else {
             (Access::Browse, RequestError::PermissionDenied)
         };
 
         let Some(reader) = self.reader_for(conn, stream, partition, access) else {
-            return Err(missing);
+            return Err(error_if_missing);
         };
         let (mut records, _) = reader.read(offset, 1)?;
-        let (_, message) = records.pop().filter(|(at, _)| *at == offset).ok_or(missing)?;
+        let (_, message) = records.pop().filter(|(at, _)| *at == offset).ok_or(error_if_missing)?;
 
         let subject_filter = message.subject().map(Filter::literal);
         if !allows(Access::Read(subject_filter.as_slice())) {
@@ -262,6 +279,8 @@ impl RecordSearch<'_> {
             if let Some(partition) = record_partitions.get(committed.stream)
                 && self.is_wanted(committed.group)
             {
+                // An offset in another partition shows only that the group reads the stream, and
+                // counts as pending. `add` never replaces `Consumed` with that.
                 let is_past =
                     committed.partition == *partition && committed.offset > self.query.offset;
                 let record_state =
@@ -321,7 +340,7 @@ impl RecordSearch<'_> {
     }
 
     /// Returns `true` if another message cannot be told from the record by its content.
-    fn is_same(&self, other: &Message) -> bool {
+    fn has_same_content(&self, other: &Message) -> bool {
         let own = &self.message.record;
         let record = &other.record;
         own.timestamp_ms == record.timestamp_ms
@@ -330,6 +349,20 @@ impl RecordSearch<'_> {
             && other.subject().is_none_or(|subject| {
                 subject == self.stored_subject || subject == self.published_subject
             })
+    }
+
+    /// Returns `true` if a queued message is the record, which has `home_offset` if that is known.
+    ///
+    /// It compares positions if both are known, and otherwise contents. A copy in the spool, the
+    /// internal stream of queues, has its own position, so it is compared by content too.
+    fn is_the_record(&self, queued: &Message, home_offset: Option<u64>) -> bool {
+        if let Some(position) = queued.position.get()
+            && let Some(offset) = home_offset
+            && !self.broker.shared.spools.contains(&LogId(position.source))
+        {
+            return position.source == self.log.0 && position.offset == offset;
+        }
+        self.has_same_content(queued)
     }
 
     fn find_home_offset(&self) -> HomeOffset {
@@ -351,22 +384,23 @@ impl RecordSearch<'_> {
         let timestamp_ms = self.message.record.timestamp_ms;
         for _ in 0..RELAY_READS_MAX {
             let batches = self.broker.shared.engine.read(self.log, from, RELAY_READ).ok()?;
-            let earlier_read_matched = !offsets.is_empty();
+            // Equal messages are close to each other, so one more read after the first match finds
+            // a second one if it exists.
+            let is_final_read = !offsets.is_empty();
             for stored in batches.iter().filter(|stored| stored.max_timestamp_ms >= timestamp_ms) {
                 let records = IndexedRecords::new(&stored.bytes).ok()?;
                 let built_by = batch::BuiltBy::of(&stored.bytes);
                 let equal = records.starting_at(from).filter(|(_, view)| {
                     view.timestamp_ms == timestamp_ms
-                        && message_of(stored, view, built_by).is_some_and(|it| self.is_same(&it))
+                        && message_of(stored, view, built_by)
+                            .is_some_and(|relayed| self.has_same_content(&relayed))
                 });
                 // Two matches are enough to show that the offset is ambiguous.
                 offsets.extend(equal.map(|(_, view)| view.offset).take(2));
             }
 
-            // Stop one read after the first match. Equal messages are close to each other, so
-            // that read finds a second one if it exists.
             match batches.last() {
-                Some(last_batch) if !earlier_read_matched => from = last_batch.last + 1,
+                Some(last_batch) if !is_final_read => from = last_batch.last + 1,
                 Some(_) | None => return Some(offsets),
             }
         }
@@ -415,31 +449,12 @@ impl RecordSearch<'_> {
 
         let offset = if let HomeOffset::At(offset) = home_offset { Some(offset) } else { None };
         let spools = &broker.shared.spools[..];
-        // Compare positions if both are known, and otherwise contents. A copy in the spool, the
-        // internal stream of queues, has its own position, so it is compared by content too.
-        let is_same = |other: &Message| {
-            if let Some(position) = other.position.get()
-                && let Some(offset) = offset
-                && !spools.contains(&LogId(position.source))
-            {
-                return position.source == log.0 && position.offset == offset;
-            }
-            self.is_same(other)
-        };
+        let is_same = |queued: &Message| self.is_the_record(queued, offset);
         let wanted = WantedMessage { log, offset, spools, is_same: &is_same };
 
         for (id, status) in state.queues.record_statuses(&*broker.shared.engine, &ids, &wanted) {
-            // Without an offset, the queue's "not queued" is not conclusive, so report the state in
-            // `home_offset`. Do the same for "skipped" if the record has yet to reach the home.
-            let status = match (status.state, home_offset) {
-                (RecordState::NotQueued, HomeOffset::Missing(state))
-                | (RecordState::Skipped, HomeOffset::Missing(state @ RecordState::Pending)) => {
-                    state.into()
-                }
-                (_, HomeOffset::At(_) | HomeOffset::Missing(_)) => status,
-            };
             if let Some(key) = key_of(id) {
-                self.found.insert(key, status);
+                self.found.insert(key, home_offset.correct(status));
             }
         }
     }

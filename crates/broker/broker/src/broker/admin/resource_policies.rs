@@ -113,19 +113,20 @@ impl TenantBroker {
         /// The memory limit is `MEMORY_MIB_MAX` for every this many permitted policies, rounded up.
         const POLICIES_PER_BLOCK: usize = 1024;
 
-        let max = self.shared.node.get().limits.max_policies;
+        let policies_max = self.shared.node.get().limits.max_policies;
         if after.all().len() > before.all().len()
-            && exceeds("policies per tenant", after.all().len(), max)
+            && exceeds("policies per tenant", after.all().len(), policies_max)
         {
-            return Err(UserError::TooMany("policies (limits.max_policies)", max).into());
+            return Err(UserError::TooMany("policies (limits.max_policies)", policies_max).into());
         }
 
+        // A removal cannot raise the cost, so allow it even if the rest exceeds the limit.
         if !is_removal && after.match_cost() > MATCH_COST_KIB_MAX << 10 {
             let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";
             return Err(UserError::TooMany(what, MATCH_COST_KIB_MAX).into());
         }
 
-        let memory_mib_max = MEMORY_MIB_MAX * max.div_ceil(POLICIES_PER_BLOCK).max(1);
+        let memory_mib_max = MEMORY_MIB_MAX * policies_max.div_ceil(POLICIES_PER_BLOCK).max(1);
         if after.memory() > before.memory() && after.memory().div_ceil(1 << 20) > memory_mib_max {
             let what = "MiB of memory for policy patterns";
             return Err(UserError::TooMany(what, memory_mib_max).into());
@@ -168,16 +169,18 @@ impl TenantBroker {
             after = last.name.clone();
 
             // The names are matched without the lock, because that can take long.
-            let effective = |(id, queue)| (id, policies.queue(&self.shared.protocols.0, &queue));
-            let slice: Vec<_> = slice.into_iter().map(effective).collect();
-            for (id, queue) in &slice {
+            let with_policies =
+                |(id, queue)| (id, policies.queue(&self.shared.protocols.0, &queue));
+            let effective_queues: Vec<_> = slice.into_iter().map(with_policies).collect();
+            // A byte limit needs the sizes of the messages that are already in the queue.
+            for (id, queue) in &effective_queues {
                 if queue.options().max_bytes.is_some() {
                     self.load_missing_sizes(*id);
                 }
             }
 
             let mut state = self.lock();
-            let changes = slice.iter().flat_map(|(id, queue)| {
+            let changes = effective_queues.iter().flat_map(|(id, queue)| {
                 state.topology_handler().set_effective_queue(cx, *id, queue)
             });
             let ops = changes.collect::<Vec<_>>();

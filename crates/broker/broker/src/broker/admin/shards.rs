@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use broker_api::{ConnId, Login, Now, RequestError, ShardId};
 use bytes::Bytes;
-use security::{Ban, Bans, Quota};
+use security::{Ban, Quota};
 use storage::{LogId, Op};
 
 use crate::auth::AuthEvent;
@@ -110,13 +110,15 @@ impl TenantBroker {
             return Ok(());
         }
 
-        // Add the changed bans to the current ones. If one was removed or cannot be added, the fold
-        // returns `None`, and all bans are loaded from the table instead.
-        let add = |mut bans: Bans, ban: &Option<Ban>| {
-            bans.put(ban.clone()?).ok()?;
+        // Bans can be added one by one. After a removal or a failure, load the whole table instead.
+        let with_additions = || {
+            let mut bans = self.bans();
+            for ban in &changed {
+                bans.put(ban.clone()?).ok()?;
+            }
             Some(bans)
         };
-        let bans = match changed.iter().try_fold(self.bans(), add) {
+        let bans = match with_additions() {
             Some(bans) => bans,
             None => restore_bans(engine)?,
         };
@@ -164,6 +166,8 @@ impl TenantHandle {
         });
         let login = NewLogin { identity, client: login.client, address: login.address, origin };
         let effect = shared.authorizer.log_in(conn, login, now.unix_ms)?;
+        // Check again now that the login is registered, so that it cannot miss a concurrent change
+        // of the settings.
         shared.recheck_login(conn);
 
         if effect == LoginEffect::PermissionsChanged {

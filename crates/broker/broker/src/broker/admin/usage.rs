@@ -87,8 +87,9 @@ impl TenantBroker {
         summary
     }
 
-    /// Attributes the tenant's `local_bytes` on disk to streams, queues and pinned records. The
-    /// records of queues are those pinned in the spool, which is their internal stream.
+    /// Divides the tenant's `local_bytes` on disk among streams, queues and pinned records, which
+    /// are kept only because a receiver still needs them. The records of queues are those pinned in
+    /// the spool, which is their internal stream.
     pub(crate) fn record_bytes(&self, local_bytes: u64) -> RecordBytes {
         let streams: Vec<_> = {
             let state = self.lock();
@@ -101,16 +102,17 @@ impl TenantBroker {
             for log in logs.into_iter().map(LogId) {
                 // The log can be on another shard, or deleted by now.
                 let Some(bounds) = self.shared.engine.bounds(log) else { continue };
-                // Held bytes are those kept for a receiver: normally the pinned ones. A relay log
-                // is held entirely, because all its records wait for a shard or for consumers.
+                // A relay log buffers the records of a partition on another shard. All of them wait
+                // for that shard or for consumers, so they count as pinned.
                 let is_relay = self.shared.shards.is_relay_log(log);
-                let held = if is_relay { bounds.stored_bytes } else { bounds.pinned_bytes };
+                let pinned_bytes = if is_relay { bounds.stored_bytes } else { bounds.pinned_bytes };
                 if is_spool {
-                    sum.queues += held;
+                    sum.queues += pinned_bytes;
                 } else {
-                    sum.pinned += held;
+                    sum.pinned += pinned_bytes;
                 }
-                sum.streams += bounds.stored_bytes.saturating_sub(held);
+                debug_assert!(pinned_bytes <= bounds.stored_bytes, "pinned records are stored");
+                sum.streams += bounds.stored_bytes.saturating_sub(pinned_bytes);
             }
         }
 

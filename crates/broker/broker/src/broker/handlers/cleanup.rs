@@ -120,22 +120,22 @@ impl QueueHandler<'_> {
         self.cleanup.deletions.push(deletion);
     }
 
-    /// Drops the log of each deleted queue whose dead letters are written. If storage stays full
-    /// for `FULL_STORAGE_WAIT`, the dead letters are given up, and the log is dropped too.
+    /// Continues the deletions of queues that wait for their dead letters to be written, because
+    /// those are read from the queue's log. The log is dropped when they are written, or when
+    /// storage has been full for `FULL_STORAGE_WAIT`, which loses them.
     pub(crate) fn finish_deletions(&mut self, cx: &mut RequestContext<'_>) {
         let is_storage_full = cx.shared.resources.storage_error().is_some();
         for mut deletion in std::mem::take(&mut self.cleanup.deletions) {
             let id = deletion.id;
             let has_unwritten_dead_letters =
                 self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
-            if is_storage_full {
-                deletion.full_since.get_or_insert(cx.now.instant);
+            let has_timed_out = if is_storage_full {
+                let full_since = *deletion.full_since.get_or_insert(cx.now.instant);
+                full_since + FULL_STORAGE_WAIT <= cx.now.instant
             } else {
                 deletion.full_since = None;
-            }
-            let has_timed_out = deletion
-                .full_since
-                .is_some_and(|since| since + FULL_STORAGE_WAIT <= cx.now.instant);
+                false
+            };
 
             // Finish the deletion if the work budget allows. Otherwise it is postponed below.
             let can_finish = !has_unwritten_dead_letters || has_timed_out;
@@ -147,16 +147,8 @@ impl QueueHandler<'_> {
                 continue;
             }
 
-            // While storage is full, free space for the dead letters by settling a part of the
-            // queue's other messages. `unsettled_from` is the offset at which to continue.
-            if let Some(from) = deletion.unsettled_from
-                && is_storage_full
-                && cx.work.spend(RESOURCE_STEPS)
-            {
-                deletion.unsettled_from = settle_other_messages(cx, id, from);
-                let examined = deletion.unsettled_from.map_or(0, |next| next - from);
-                let examined = usize::try_from(examined).unwrap_or(usize::MAX);
-                cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
+            if is_storage_full {
+                free_space_for_dead_letters(cx, &mut deletion);
             }
             self.postpone(cx, deletion);
         }
@@ -184,6 +176,21 @@ impl QueueHandler<'_> {
         cx.work.spend(steps);
         if has_more { Some(self.unbind(cx, &page)) } else { None }
     }
+}
+
+/// Settles the next page of a deleted queue's messages that are not dead letters, if any are left
+/// and the work budget allows it.
+fn free_space_for_dead_letters(cx: &mut RequestContext<'_>, deletion: &mut QueueDeletion) {
+    let Some(from) = deletion.unsettled_from else { return };
+    if !cx.work.spend(RESOURCE_STEPS) {
+        return;
+    }
+    deletion.unsettled_from = settle_other_messages(cx, deletion.id, from);
+
+    // The size of the page is known only now, so it is charged afterwards.
+    let examined = deletion.unsettled_from.map_or(0, |next| next - from);
+    let examined = usize::try_from(examined).unwrap_or(usize::MAX);
+    cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
 }
 
 impl SessionHandler<'_> {

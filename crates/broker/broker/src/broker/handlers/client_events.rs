@@ -40,8 +40,8 @@ fn sender(client: &[u8], user: &[u8]) -> Arc<Sender> {
 }
 
 impl TenantBroker {
-    /// Sets the capture of a rule (a pipeline or a connector), which says what the rule needs of
-    /// the tenant's messages. `None` removes it. It applies at once, and is stored in the
+    /// Sets which messages and client events the broker must store for a rule (a pipeline or a
+    /// connector). `None` removes that capture. It applies at once, and is stored in the
     /// background.
     pub fn set_capture(&self, rule: &str, capture: Option<Capture>) {
         let shared = &self.shared;
@@ -56,6 +56,7 @@ impl TenantBroker {
         });
 
         shared.router.update(|router| {
+            // Messages on a direct route bypass this broker, so revoke the routes that match.
             for filter in capture.iter().flat_map(|capture| &capture.filters) {
                 router.direct.on_change(&Exchange::SHARED, filter);
             }
@@ -63,9 +64,9 @@ impl TenantBroker {
             shared.presence.set_rules(&router.captures);
         });
         refresh(shared);
-        // Have a worker announce the direct routes that were revoked above. Any event does that,
-        // because a worker makes these announcements after each event.
-        shared.post(0, PresenceEvent::Write);
+        // Wake a worker, because it announces the revoked routes after handling any event.
+        let any_worker = 0;
+        shared.post(any_worker, PresenceEvent::Write);
     }
 
     /// Removes the captures of the rules that no longer exist.
@@ -105,7 +106,8 @@ impl TenantHandle {
         }
     }
 
-    /// Records a reported client, for the client events and as the sender of its messages.
+    /// Remembers the name and the user of a client that has connected, if they are needed to
+    /// publish client events or to label its messages with their sender.
     fn on_connected(&mut self, cx: &RequestContext<'_>, conn: ConnId, report: ConnectionReport) {
         let presence = &cx.shared.presence;
         refresh(cx.shared);

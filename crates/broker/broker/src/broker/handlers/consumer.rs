@@ -223,6 +223,7 @@ impl TenantHandle {
 
         self.publish_advisories(cx, advisories);
         self.read_for_request(cx, request_read);
+        // A read from memory returns its event at once. A read from disk posts it later.
         let completed_read = if let Some((id, plan)) = round {
             read_or_load(cx, plan, ReadPlan::run, move |_, read| {
                 ConsumerEvent::Read(id, read.into())
@@ -452,8 +453,8 @@ impl ConsumerHandler<'_> {
         }
     }
 
-    /// Creates or updates a consumer. A creation takes two calls: the first returns the read that
-    /// finds the consumer's start, and the second gets its result as `start`.
+    /// Creates or updates a consumer. An update takes effect at once. A creation first returns a
+    /// read that finds the start offset, and is called again with the result as `start`.
     fn put_consumer(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -468,16 +469,13 @@ impl ConsumerHandler<'_> {
             return Err(RequestError::ShardUnavailable);
         }
 
-        let conn = put.reply_to.conn;
-        let existing = self.consumers.find(&put.name);
         // If a different consumer has taken the name during the read, fail instead of updating it,
         // because the request was not authorized for that consumer.
-        let is_other_consumer = |(id, config): (ConsumerId, &ConsumerConfig)| {
-            *config != put.config
-                || (is_temporary(config) && !self.consumers.is_creator(id, put.creator.as_deref()))
-        };
-        let is_second_call = start.is_some();
-        if is_second_call && existing.is_some_and(is_other_consumer) {
+        let existing = self.consumers.find(&put.name);
+        let is_after_read = start.is_some();
+        if is_after_read
+            && existing.is_some_and(|(id, config)| !self.is_repeated_put(&put, id, config))
+        {
             return Err(RequestError::Exists);
         }
 
@@ -486,35 +484,53 @@ impl ConsumerHandler<'_> {
         let rules = StreamRules::of(stream);
         put.name.stream = stream.name.clone();
 
-        let id = existing.map(|(id, _)| id);
+        let existing_id = existing.map(|(id, _)| id);
         let is_changed = existing.is_none_or(|(_, config)| *config != put.config);
         if is_changed {
             let old_bytes = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
             self.admit_put(cx, &put, old_bytes, start.as_ref())?;
 
-            let is_update = id.is_some();
-            let takes_effect_now = is_update || is_second_call;
-            if takes_effect_now && !is_temporary(&put.config) {
-                let old = self.consumers.find(&put.name).map(|(_, config)| config);
-                let details = || details::of_consumer(old, &put.config);
-                cx.record_change(conn, "put consumer", &audit_name(&put.name), details);
+            let is_update = existing_id.is_some();
+            let takes_effect_now = is_update || is_after_read;
+            if takes_effect_now {
+                self.audit_put(cx, &put);
             }
         }
 
+        let conn = put.reply_to.conn;
         let memory_before = self.admission().memory.total(cx);
-        match (id, start) {
+        match (existing_id, start) {
             (Some(id), _) => self.consumers.update(cx, id, *put),
             (None, Some(start)) => self.consumers.create(cx, *put, start, rules),
             (None, None) => return Ok(NextRead::Start(put)),
         }
-        // Charge the memory to the connection only if that is still open. It is certainly open
-        // while its request executes, but may have closed during a background read.
+
+        // Charge the memory to the connection, unless it has closed during a background read. `cx`
+        // has permissions only while a request executes, and the connection is open then.
         let is_in_request = cx.permissions.is_some();
         if is_in_request || self.connections.get(conn).is_some() {
             let memory_after = self.admission().memory;
             account_request(self.connections, cx, conn, memory_before, memory_after);
         }
         Ok(NextRead::None)
+    }
+
+    /// Returns `true` if `put` asks for the existing consumer `id` as it is. A temporary one must
+    /// also have the same creator.
+    fn is_repeated_put(&self, put: &PendingPut, id: ConsumerId, config: &ConsumerConfig) -> bool {
+        *config == put.config
+            && (!is_temporary(config) || self.consumers.is_creator(id, put.creator.as_deref()))
+    }
+
+    /// Records a change that is about to be applied in the audit log, unless the consumer is
+    /// temporary.
+    fn audit_put(&self, cx: &RequestContext<'_>, put: &PendingPut) {
+        if is_temporary(&put.config) {
+            return;
+        }
+        let old = self.consumers.find(&put.name).map(|(_, config)| config);
+        let details = || details::of_consumer(old, &put.config);
+        cx.record_change(put.reply_to.conn, "put consumer", &audit_name(&put.name), details);
     }
 
     /// Admits the memory that a new or changed consumer needs beyond the `old_bytes` that it has.
@@ -533,9 +549,8 @@ impl ConsumerHandler<'_> {
         self.admission().admit(cx, Lifetime::Shared, added_bytes + row_bytes + start_bytes)
     }
 
-    /// Lists a page of the consumers that the client can describe. An `exact` listing is answered
-    /// after the returned read, and any other at once.
-    /// Only an exact listing counts the pending records, which is why it needs a read.
+    /// Lists a page of the consumers that the client can describe. An `exact` listing counts their
+    /// pending records, so it is answered after the returned read. Any other is answered at once.
     fn list_consumers(
         &self,
         cx: &mut RequestContext<'_>,
@@ -586,6 +601,7 @@ impl ConsumerHandler<'_> {
     ) -> Result<Option<ConsumerId>, String> {
         let existing = self.consumers.find(name);
         let id = existing.map(|(id, _)| id);
+        // The broker's internal work has no permissions, and needs none.
         let Some(permissions) = cx.permissions.as_deref() else { return Ok(id) };
         // If the consumer does not exist, the client counts as its creator.
         let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));

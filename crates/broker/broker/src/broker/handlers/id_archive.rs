@@ -1,4 +1,11 @@
 //! Moves transactional ids between their coordinator and the archive on disk (ADR 103).
+//!
+//! The archive keeps idle ids in pages. A request for an id that is not in memory waits for these
+//! steps:
+//!
+//! ```text
+//! read the id's page -> write its row back -> load it into memory -> repeat the request
+//! ```
 
 use broker_api::{IdleId, Request, RequestError};
 use bytes::Bytes;
@@ -14,6 +21,17 @@ use crate::id_archive::pages::{PAGE_BYTES, Page, Rewrite};
 use crate::id_archive::{ArchiveEvent, IdLookup};
 use crate::request_context::RequestContext;
 use crate::streams::source::read_error;
+
+/// Writes the row of an archived id back to its coordinator's table, and then continues the lookup.
+fn restore_row(cx: &RequestContext<'_>, put_row: Op, mut lookup: Box<IdLookup>) {
+    cx.submit(vec![put_row], WriteMode::Durable, cx.worker, move |result| {
+        match result {
+            Ok(_) => lookup.is_stored = true,
+            Err(error) => lookup.result = Err(write_error(&error)),
+        }
+        ArchiveEvent::Lookup(lookup)
+    });
+}
 
 impl TenantHandle {
     /// Makes a request wait if its transactional id may have been moved from memory to the archive
@@ -74,9 +92,10 @@ impl TenantHandle {
         }
     }
 
-    /// Restores an id that a lookup has found, and then repeats the requests that wait for it.
-    /// A found id passes here twice: before and after its row is stored again.
-    fn continue_lookup(&mut self, cx: &mut RequestContext<'_>, mut lookup: Box<IdLookup>) {
+    /// Handles the result of a search for a transactional id in the archive. If the id was found,
+    /// its row is written back first, and that write calls this again with `is_stored` set. The id
+    /// then returns to memory, and the requests that wait for it are repeated.
+    fn continue_lookup(&mut self, cx: &mut RequestContext<'_>, lookup: Box<IdLookup>) {
         let now = cx.now;
         let mut state = self.broker.lock();
         let TenantState { coordinators, timers, id_archive, .. } = &mut *state;
@@ -99,14 +118,7 @@ impl TenantHandle {
                 // the row to continue a transaction that a batch has begun.
                 let key = ids.row_key(&archived.id);
                 let value = Bytes::copy_from_slice(&archived.row);
-                let ops = vec![Op::Put { table, key, value }];
-                cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
-                    match result {
-                        Ok(_) => lookup.is_stored = true,
-                        Err(error) => lookup.result = Err(write_error(&error)),
-                    }
-                    ArchiveEvent::Lookup(lookup)
-                });
+                restore_row(cx, Op::Put { table, key, value }, lookup);
                 return;
             }
         }
@@ -115,15 +127,17 @@ impl TenantHandle {
         state.admission().account_memory(cx);
         drop(state);
 
+        if is_result_current && let Err(error) = &lookup.result {
+            for (reply_to, _) in waiting {
+                cx.reject(reply_to, error.clone());
+            }
+            return;
+        }
+
         // The flag keeps the repeated requests from beginning the same lookup again.
         self.has_searched_archive = is_result_current;
         for (reply_to, request) in waiting {
-            match &lookup.result {
-                Err(error) if is_result_current => cx.reject(reply_to, error.clone()),
-                Ok(_) | Err(_) => {
-                    self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink)
-                }
-            }
+            self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink);
         }
         self.has_searched_archive = false;
     }

@@ -179,6 +179,8 @@ impl TenantState {
         // Overwrite the engine's figures instead of adding this tenant's part, because all tenants
         // share one engine and report the same totals.
         let commits = budget.used_by(MemoryClass::Commits);
+        // Transactions have their own class. They are charged before they reach the engine, so they
+        // can exceed its pending bytes.
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes.saturating_sub(commits));
         let shards = &cx.shared.shards;
         // In a cluster, each replica has its own caches, which are not part of the budget.
@@ -246,11 +248,15 @@ impl TenantState {
         }
         self.queues.retry_unrouted(cx);
         self.sessions.retry_catch_up(cx);
+
+        // After a failover, keep the sessions reserved for their connections while those are still
+        // attaching again.
         let is_restoring = cx.shared.shards.shard_channels.restore.is_advancing(cx.now.instant);
         if !is_restoring {
             self.sessions.expire_claims(cx, &cx.shared.authorizer);
         }
         self.sessions.limit_expiry(cx, node.limits.max_session_expiry_ms);
+
         client_events::refresh(cx.shared);
         let needs_reports = cx.shared.presence.sweep(cx, is_restoring);
         if needs_reports {

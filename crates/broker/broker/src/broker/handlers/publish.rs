@@ -89,8 +89,9 @@ impl TenantHandle {
         }
     }
 
-    /// Admits a message, and looks up `route` if it is `None`. A delayed message gets no route.
-    /// Returns `false` if the message is rejected.
+    /// Checks a message against the limits, and prepares it for routing. Returns `false` if it has
+    /// rejected the message. Otherwise `route` is set afterwards, unless the message is delayed. A
+    /// route that the caller passes in is reused.
     #[inline(always)]
     pub(crate) fn prepare(
         &mut self,
@@ -109,10 +110,13 @@ impl TenantHandle {
             return false;
         }
 
+        // Clear the properties that only the broker may set. A record that schedules later
+        // publishes also gets the identity of its author.
         let is_schedule =
             publish.extras.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
-        let author = if is_schedule { reply_to.map(|reply_to| reply_to.conn) } else { None };
-        reset_broker_properties(cx, &mut publish.record, author);
+        let schedule_author =
+            if is_schedule { reply_to.map(|reply_to| reply_to.conn) } else { None };
+        reset_broker_properties(cx, &mut publish.record, schedule_author);
 
         if let Some(reply_to) = reply_to
             && publish.extras.delay_ms > 0

@@ -77,9 +77,14 @@ impl QueueHandler<'_> {
             return;
         };
 
+        // Keep the queue for a connected consumer that has lost its permission, which can return.
+        if queue.has_revoked_consumers() {
+            return;
+        }
+
         let name = queue.declaration.name.clone();
-        let unused = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
-        if !unused && !queue.should_auto_delete() {
+        let is_abandoned_share = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
+        if !is_abandoned_share && !queue.should_auto_delete() {
             self.queues.mark_used(cx, self.timers, id);
         } else if cx.work.spend(RESOURCE_STEPS) {
             let reason = "the queue was deleted with its last consumer";
@@ -96,6 +101,7 @@ impl QueueHandler<'_> {
         let queues = self.queues.requeue_connection(cx, self.timers, conn);
         for queue in &queues {
             self.queues.drop_consumers(*queue, |consumer, _| consumer == conn);
+            self.queues.forget_revoked(conn, *queue);
             self.on_consumer_left(cx, *queue);
         }
         self.remove_exclusive_queues(cx, conn);
@@ -259,30 +265,38 @@ impl QueueHandler<'_> {
         let Some(is_expired) = self.queues.on_timer(cx, id) else { return };
         if is_expired && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
-            if !self.groups.has_durable(&name) {
+            // The queue is kept for an offline durable member of a shared subscription, and for a
+            // connected consumer that has lost its permission.
+            let is_awaited = self.groups.has_durable(&name) || queue.has_revoked_consumers();
+            if !is_awaited {
                 let dropped = queue.len();
                 self.remove_queue(cx, &name);
-                let reason = if is_shared_queue(&name) {
-                    "the queue was deleted, because it has had no subscriber for \
-                     shared_queue_expiry; raise that setting to keep such queues"
-                } else {
-                    "the queue was deleted, because it was not used within its expiry time"
-                };
+                let location = DropLocation::Queue(&name);
                 count_drops(
                     cx,
                     DropKind::QueueExpired,
                     dropped,
-                    DropLocation::Queue(&name),
-                    reason,
+                    location,
+                    Self::expiry_reason(&name),
                 );
                 return;
             }
-            // A durable member of a shared subscription keeps the queue while it is offline.
+            // Start the expiry time again.
             self.queues.mark_used(cx, self.timers, id);
         }
 
         // Dispatch the queue and enforce its limits, as after a requeue.
         self.queues.after_requeue(cx, self.timers, self.connections, id);
+    }
+
+    /// Returns the explanation that is logged for the messages of an expired queue.
+    fn expiry_reason(name: &[u8]) -> &'static str {
+        if is_shared_queue(name) {
+            "the queue was deleted, because it has had no subscriber for shared_queue_expiry; \
+             raise that setting to keep such queues"
+        } else {
+            "the queue was deleted, because it was not used within its expiry time"
+        }
     }
 
     pub(crate) fn consume(

@@ -55,6 +55,14 @@ const ITERATION_BYTES: usize = 1 << 20;
 /// Maximum number of reads of one session per event-loop iteration.
 const ITERATION_READS: usize = 256;
 
+/// The generation of a session that an attach gets.
+struct GrantedGeneration {
+    id: SessionId,
+    is_resumed: bool,
+    /// The generation that it replaces, if that can have left state rows.
+    replaced: Option<SessionId>,
+}
+
 impl SessionHandler<'_> {
     /// Writes the rows that a protocol keeps for the attached session, and settles the given queue
     /// deliveries in the same write. A row without a value is removed.
@@ -86,8 +94,9 @@ impl SessionHandler<'_> {
             self.sessions.take_cursors_of(id, self.commits, &mut ops);
         }
 
+        // Settle the deliveries that came from queues. A tag names its source, which is a stream's
+        // log if the session has a cursor on it, and otherwise a queue.
         let cursors = self.sessions.get(id).map(|session| &session.cursors);
-        // The source of a tag is a queue unless the session has a cursor on it.
         let is_from_queue = |tag: &DeliveryTag| {
             cursors.and_then(|cursors| cursors.get(&LogId(tag.source))).is_none()
         };
@@ -119,16 +128,16 @@ impl SessionHandler<'_> {
         mut attach: AttachSession,
     ) {
         let conn = reply_to.conn;
-        let known = self.sessions.id_of(&attach.name);
+        let existing = self.sessions.id_of(&attach.name);
         let user = user_of(cx, conn);
-        if let Some(id) = known
+        if let Some(id) = existing
             && let Err(denied_action) = self.check_takeover(cx, conn, id, &attach.name)
         {
             cx.deny(conn, denied_action);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
 
-        let creator = known.and_then(|id| self.sessions.get(id)?.user.as_ref());
+        let creator = existing.and_then(|id| self.sessions.get(id)?.user.as_ref());
         let changes_user = creator.is_some() && creator != user.as_ref();
         if changes_user {
             // The session's contents belong to the other user, so start clean.
@@ -136,8 +145,8 @@ impl SessionHandler<'_> {
         }
 
         let admitted = self
-            .check_session_quotas(cx, conn, &attach, user, known, changes_user)
-            .and_then(|()| self.admit_session(cx, known, &attach))
+            .check_session_quotas(cx, conn, &attach, user, existing, changes_user)
+            .and_then(|()| self.admit_session(cx, existing, &attach))
             .and_then(|()| self.admit_will(cx, conn, &mut attach.will))
             .and_then(|()| self.sessions.check_replay(&attach));
         if let Err(error) = admitted {
@@ -147,7 +156,7 @@ impl SessionHandler<'_> {
         if !is_replay(&attach) {
             self.sessions.cancel_earlier_attaches(conn, &attach.name);
         }
-        if let Some(id) = known
+        if let Some(id) = existing
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {
             // Another connection has the session, so the request waits for its `detach_session`.
@@ -162,14 +171,14 @@ impl SessionHandler<'_> {
     }
 
     /// Counts an attach against the connect rate, and checks the limits on the number of sessions.
-    /// `known` is the existing session of its name.
+    /// `existing` is the existing session of its name.
     fn check_session_quotas(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         attach: &AttachSession,
         user: Option<Arc<str>>,
-        known: Option<SessionId>,
+        existing: Option<SessionId>,
         changes_user: bool,
     ) -> Result<(), RequestError> {
         if let Some(limit) = cx.shared.authorizer.quota(conn).connects
@@ -181,7 +190,7 @@ impl SessionHandler<'_> {
             }
         }
 
-        let is_new_for_user = known.is_none() || changes_user;
+        let is_new_for_user = existing.is_none() || changes_user;
         if is_new_for_user
             && let Some(limit) = cx.shared.authorizer.quota(conn).sessions
             && let Some(user) = user
@@ -191,7 +200,8 @@ impl SessionHandler<'_> {
         }
 
         let tenant_limit = cx.shared.authorizer.tenant_quota().sessions;
-        if known.is_none() && tenant_limit.is_some_and(|limit| self.sessions.len() as u64 >= limit)
+        if existing.is_none()
+            && tenant_limit.is_some_and(|limit| self.sessions.len() as u64 >= limit)
         {
             return Err(RequestError::Limit(Limit::SessionsPerTenant));
         }
@@ -227,12 +237,7 @@ impl SessionHandler<'_> {
         attach: AttachSession,
     ) {
         let conn = reply_to.conn;
-        let mut ops = Vec::new();
         let existing = self.sessions.id_of(&attach.name);
-        let is_durable = |id: &SessionId| {
-            self.sessions.get(*id).is_some_and(|session| session.expiry.is_durable())
-        };
-        let resumed = existing.filter(|id| !attach.clean && is_durable(id));
 
         // A connection that attaches again after a failover reuses the stored row of its will.
         let is_after_failover = is_replay(&attach);
@@ -242,29 +247,25 @@ impl SessionHandler<'_> {
             will_row = existing.and_then(|id| self.sessions.cancel_timers(id));
         }
 
-        let ended_generation = match existing {
-            Some(id) if resumed.is_none() => self.end_generation(cx, id, &mut ops),
-            Some(_) | None => None,
-        };
-        let id = match resumed {
-            Some(id) => id,
-            None => self.sessions.begin_generation(&attach.name, attach.expiry),
-        };
+        let mut ops = Vec::new();
+        let GrantedGeneration { id, is_resumed, replaced } =
+            self.resume_or_begin_generation(cx, existing, &attach, &mut ops);
         self.sessions.set_user(id, user_of(cx, conn));
 
-        // While storage rejects writes, keep the stored row, so that the client can still connect.
-        let keeps_row = resumed.is_some() && must_keep_row(cx, id);
-        if resumed.is_some() {
+        // The session's row is not written again while storage rejects writes, or in a replay.
+        let keeps_row = (is_resumed && must_keep_row(cx, id)) || is_after_failover;
+        if is_resumed {
             self.sessions.cancel_will(id, cx.shared.engine.clock_ms(), &mut ops);
         }
-        let Some((persisted, subscriptions)) =
-            self.sessions.attach(id, conn, &attach, keeps_row || is_after_failover, &mut ops)
+        let Some((is_persisted, subscriptions)) =
+            self.sessions.attach(id, conn, &attach, keeps_row, &mut ops)
         else {
             debug_assert!(false, "the session was just found or created");
             return;
         };
 
-        let claim_number = self.new_claim_number(cx, &attach, resumed);
+        // Give the connection the number with which it can attach again after a failover.
+        let claim_number = self.new_claim_number(cx, &attach, is_resumed);
         let claim = self.sessions.claim(cx, id, attach.claim, claim_number, &mut ops);
         ops.extend(match attach.will {
             Some(will) => self.store_will(cx, id, conn, &attach.name, *will, will_row),
@@ -272,23 +273,19 @@ impl SessionHandler<'_> {
         });
 
         let attached = Box::new(SessionAttached {
-            present: resumed.is_some(),
+            present: is_resumed,
             subscriptions,
             claim,
             publishes_at_home: self.must_publish_at_home(cx, id),
             ..SessionAttached::default()
         });
+        self.link_to_connection(cx, id, conn);
 
-        if cx.shared.authorizer.set_session_owner(id, conn) {
-            cx.shared.router.invalidate_matching(self.sessions.filters(id));
-        }
-        let is_waiting = false;
-        self.connections.entry(conn).attach(id, is_waiting);
-
-        // Reply after a write if the session is persisted or rows have changed. The result goes to
-        // the connection's own worker, because messages would overtake a reply from another one.
-        if (persisted && !is_after_failover) || !ops.is_empty() {
-            // Submit even an empty write, so that the previous connection's writes complete first.
+        // A persisted session waits even for an empty write, so that the writes of its previous
+        // connection complete first. A replay continues the same connection.
+        let awaits_earlier_writes = is_persisted && !is_after_failover;
+        if awaits_earlier_writes || !ops.is_empty() {
+            // Reply on the connection's worker, or messages would overtake the reply.
             cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
                 Ok(_) => SessionEvent::Stored { reply_to, attached, session: id }.into(),
                 Err(error) => {
@@ -299,9 +296,43 @@ impl SessionHandler<'_> {
             self.on_attach_stored(cx, id, reply_to, attached);
         }
 
-        if let Some(ended_generation) = ended_generation {
-            schedule_state_removal(cx, ended_generation);
+        if let Some(replaced) = replaced {
+            schedule_state_removal(cx, replaced);
         }
+    }
+
+    /// Resumes the `existing` session if it is durable and the client wants no clean start.
+    /// Otherwise ends it, and begins a new generation.
+    fn resume_or_begin_generation(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        existing: Option<SessionId>,
+        attach: &AttachSession,
+        ops: &mut Vec<Op>,
+    ) -> GrantedGeneration {
+        let mut replaced = None;
+        if let Some(id) = existing {
+            let is_durable =
+                self.sessions.get(id).is_some_and(|session| session.expiry.is_durable());
+            if is_durable && !attach.clean {
+                return GrantedGeneration { id, is_resumed: true, replaced: None };
+            }
+            replaced = self.end_generation(cx, id, ops);
+        }
+
+        let id = self.sessions.begin_generation(&attach.name, attach.expiry);
+        GrantedGeneration { id, is_resumed: false, replaced }
+    }
+
+    /// Tells the authorizer and the table of connections that `conn` now owns a session.
+    fn link_to_connection(&mut self, cx: &RequestContext<'_>, id: SessionId, conn: ConnId) {
+        // Cached routes are filtered by the permissions of each session's connection.
+        let are_routes_outdated = cx.shared.authorizer.set_session_owner(id, conn);
+        if are_routes_outdated {
+            cx.shared.router.invalidate_matching(self.sessions.filters(id));
+        }
+        let is_waiting = false;
+        self.connections.entry(conn).attach(id, is_waiting);
     }
 
     /// Returns a random number for the claim that `attach` requests, or `None` if it gets none.
@@ -309,13 +340,13 @@ impl SessionHandler<'_> {
         &mut self,
         cx: &RequestContext<'_>,
         attach: &AttachSession,
-        resumed: Option<SessionId>,
+        is_resumed: bool,
     ) -> Option<u64> {
         // Grant a claim only if it can be stored. Grant none for a resumed session that is no
         // longer durable, because a failover would end its stored subscriptions.
         let can_claim = attach.claim.is_some()
             && cx.shared.resources.storage_error().is_none()
-            && (resumed.is_none() || attach.expiry.is_durable());
+            && (!is_resumed || attach.expiry.is_durable());
         // The lowest bit keeps the number from being zero.
         can_claim.then(|| next_random(self.random) | 1)
     }
@@ -402,15 +433,16 @@ impl SessionHandler<'_> {
             return;
         };
 
-        let shared = |(number, durable): (&u32, &StoredSubscription)| {
+        let if_shared = |(number, durable): (&u32, &StoredSubscription)| {
             let binding = (durable.exchange.clone(), durable.filter.clone());
             Some((*number, durable.queue()?, binding))
         };
-        let shares: Vec<_> = session.subscriptions.iter().filter_map(shared).collect();
+        let shared_subscriptions: Vec<_> =
+            session.subscriptions.iter().filter_map(if_shared).collect();
 
         let permissions = cx.shared.authorizer.permissions(conn);
         let mut ops = Vec::new();
-        for (number, queue, (exchange, filter)) in shares {
+        for (number, queue, (exchange, filter)) in shared_subscriptions {
             // Join each shared queue that the client may still consume. Create the queue again if
             // it was deleted.
             if can_consume(&permissions, &queue)
@@ -451,6 +483,8 @@ impl SessionHandler<'_> {
         // Drop the blocked publishes, because the client sends them again on its next connection.
         drop_blocked(self.blocked, cx, conn);
 
+        // The handover is the protocol state for the session's next connection. It is kept with
+        // the current version (epoch) of the access policy.
         let handover =
             detach.handover.map(|handover| Box::new((cx.shared.authorizer.epoch(), handover)));
         let was_owner = self.sessions.detach(self.commits, id, conn, handover, detach.expiry);
@@ -463,8 +497,8 @@ impl SessionHandler<'_> {
         cx.reply_when_stored(reply_to, will_removal.into_iter().collect(), Reply::Done);
 
         if let Some(waiting) = self.sessions.take_waiting(id) {
-            let (reply_to, attach) = *waiting;
-            self.grant_session(cx, reply_to, attach);
+            let (next_owner, attach) = *waiting;
+            self.grant_session(cx, next_owner, attach);
         } else {
             self.go_offline(cx, id, cx.shared.engine.clock_ms());
             self.timers.flush_soon(cx);
@@ -623,21 +657,7 @@ impl SessionHandler<'_> {
         let steps = batch.limit_to_turn(&permissions);
         self.sessions.charge_read(cx, steps);
 
-        // Leave out the records that were copied from other streams, if the client is denied them.
-        if batch.messages.iter().any(|(_, message)| is_copy(message))
-            && denies_copies(self.catalog, &permissions, plan.log)
-        {
-            batch.messages.retain(|(_, message)| !is_copy(message));
-        }
-
-        // Also leave out the copies that an edge site keeps only to upload them.
-        let is_sync_buffer = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM]
-            .into_iter()
-            .filter_map(|name| self.catalog.stream(name.as_bytes()))
-            .any(|buffer| buffer.logs.contains(&plan.log.0));
-        if is_sync_buffer {
-            batch.messages.retain(|(_, message)| !broker_api::is_buffered_copy(&message.record));
-        }
+        self.remove_hidden_copies(&permissions, plan.log, &mut batch);
 
         self.sessions.apply_catch_up(
             cx,
@@ -648,6 +668,30 @@ impl SessionHandler<'_> {
             plan,
             batch,
         )
+    }
+
+    /// Removes the records of `log` from a batch that are copies which the client must not get.
+    fn remove_hidden_copies(
+        &self,
+        permissions: &security::Permissions,
+        log: LogId,
+        batch: &mut CatchUpBatch,
+    ) {
+        // Leave out the records that were copied from other streams, if the client is denied them.
+        if batch.messages.iter().any(|(_, message)| is_copy(message))
+            && denies_copies(self.catalog, permissions, log)
+        {
+            batch.messages.retain(|(_, message)| !is_copy(message));
+        }
+
+        // Also leave out the copies that an edge site keeps only to upload them.
+        let is_sync_buffer = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM]
+            .into_iter()
+            .filter_map(|name| self.catalog.stream(name.as_bytes()))
+            .any(|buffer| buffer.logs.contains(&log.0));
+        if is_sync_buffer {
+            batch.messages.retain(|(_, message)| !broker_api::is_buffered_copy(&message.record));
+        }
     }
 }
 
@@ -674,7 +718,7 @@ impl ReadHandler<'_> {
     fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
         let mut reads = 0;
         let mut bytes = 0;
-        let mut more = false;
+        let mut has_more = false;
         while bytes < ITERATION_BYTES && reads < ITERATION_READS {
             let plan = {
                 let state = &mut *self.broker.lock();
@@ -682,12 +726,13 @@ impl ReadHandler<'_> {
                 let connections = &state.connections;
                 state.sessions.plan_catch_up(cx, catalog, connections, &state.commits, id, reads)
             };
-            let Some(plan) = plan else { return more };
+            let Some(plan) = plan else { return has_more };
 
             reads += 1;
             let batch = match plan.read(cx.engine(), cx.batches(), &cx.shared.router) {
                 Ok(batch) => batch,
                 Err(ReadError::NotResident) => {
+                    // The records are not in memory, so repeat the read on a thread that can wait.
                     self.broker.lock().sessions.begin_catch_up_load(id);
                     let shared = cx.shared.clone();
                     cx.load(plan.max_bytes, move |engine, cache| {
@@ -701,7 +746,7 @@ impl ReadHandler<'_> {
                 Err(_) => continue,
             };
             bytes += batch.bytes;
-            more |= self.broker.lock().session_handler().apply_catch_up(cx, plan, batch);
+            has_more |= self.broker.lock().session_handler().apply_catch_up(cx, plan, batch);
         }
         true
     }

@@ -137,8 +137,9 @@ impl StreamHandler<'_> {
         }
     }
 
-    /// Describes the given streams, or all of them if `streams` is `None`. `remote` has the
-    /// subjects that have records on other shards.
+    /// Describes the given streams, or all of them if `streams` is `None`. Looking up a name can
+    /// create its stream or view: see [`Self::find_or_create`]. `remote` has the subjects that have
+    /// records on other shards.
     pub(super) fn describe_found(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -150,7 +151,8 @@ impl StreamHandler<'_> {
         let mut ops = Vec::new();
         let statuses = match streams {
             None => {
-                // A listing that includes the stored subjects replies when it has read them.
+                // In a listing, `create` asks for views of the stored subjects too. If
+                // `list_subjects` starts to read those, it replies when it has them.
                 let is_listing_subjects = create && self.list_subjects(cx, reply_to);
                 if is_listing_subjects {
                     return;
@@ -180,8 +182,8 @@ impl StreamHandler<'_> {
 
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
-            // The lookup of a view starts to capture its subject. Reply only when the direct routes
-            // that bypass the capture are closed.
+            // Looking up a view makes the broker store the messages of its subject. Publishers with
+            // a direct route bypass the broker, so reply only when those routes are revoked.
             self.confirmation_handler().reply_after_revocations(cx, reply_to, reply, None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
@@ -325,22 +327,9 @@ impl StreamHandler<'_> {
 
         let subject =
             render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?.detached();
-        let target = cx.shared.router.target_stream(&subject);
-        let is_captured = target.is_some();
-        let log = match &target {
-            Some(target) => target.log(&subject, None, None),
-            None => cx.shared.default_stream.log(&subject, None, None),
-        };
-        let has_records = match cx.is_local(log) {
-            true => views::has_records(cx.shared.engine.as_ref(), log, &subject),
-            // A listing finds only subjects that have records.
-            false => listed.is_some() || remote.contains(&subject),
-        };
-        // Create no view of a subject that is spread over several partitions. A view reads one log,
-        // so it would miss most of the records.
-        let spans_partitions =
-            target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
-        if !spans_partitions && (has_records || (is_captured && create)) {
+        // A listing finds only subjects that have records.
+        let has_remote_records = || listed.is_some() || remote.contains(&subject);
+        if let Some(log) = log_for_new_view(cx, &subject, create, has_remote_records) {
             return self
                 .create_subject_view(cx, name, &subject, log, listed, ops)
                 .map(StreamOrView::View);
@@ -397,13 +386,7 @@ impl StreamHandler<'_> {
         if declaration.dry_run {
             let reply = match self.catalog.check_stream(declaration) {
                 Ok(_) => {
-                    // There is no stream to describe. Use `error_status` only to get an empty
-                    // status, clear its error, and fill in the declared settings.
-                    let mut status = error_status(requested, RequestError::NotFound);
-                    status.error = None;
-                    status.partitions = self.partitions(cx, declaration);
-                    status.retention = declaration.retention.clone();
-                    self.coordinators.apply_stream_defaults(&mut status.retention);
+                    let status = self.dry_run_status(cx, requested, declaration);
                     Reply::Declared(Declared::Stream(Box::new(status)))
                 }
                 Err(error) => Reply::Error(error),
@@ -425,6 +408,20 @@ impl StreamHandler<'_> {
         }
     }
 
+    /// Returns a status that has only the partition count and the retention of a declared stream.
+    fn dry_run_status(
+        &self,
+        cx: &RequestContext<'_>,
+        requested: StreamRef,
+        declaration: &StreamDeclaration,
+    ) -> StreamStatus {
+        let missing_stream = error_status(requested, RequestError::NotFound);
+        let partitions = self.partitions(cx, declaration);
+        let mut retention = declaration.retention.clone();
+        self.coordinators.apply_stream_defaults(&mut retention);
+        StreamStatus { error: None, partitions, retention, ..missing_stream }
+    }
+
     fn partitions(&self, cx: &RequestContext<'_>, declaration: &StreamDeclaration) -> u32 {
         match declaration.partitions {
             0 => cx.shared.node.get().default_partitions,
@@ -444,14 +441,15 @@ impl StreamHandler<'_> {
         let retention = self.check_creation(cx, declaration, &filters)?;
 
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
-        let sessions = self.sessions_overlapping(cx, &filters);
+        let subscribed_sessions = self.sessions_overlapping(cx, &filters);
         let partitions = self.partitions(cx, declaration) as usize;
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
         let mut options = StreamOptions { metadata, ..declaration.options.clone() };
         let creator = || encoded_requester(cx);
         sources::resolve(self.catalog, &declaration.name, None, &mut options, creator)?;
 
-        let bytes = creation_memory(&filters, &options, &retention, partitions, sessions.len());
+        let bytes =
+            creation_memory(&filters, &options, &retention, partitions, subscribed_sessions.len());
         self.admission().admit(cx, Lifetime::Shared, bytes)?;
 
         // The predecessor is the log from which views have read the stream's subjects so far. The
@@ -470,15 +468,8 @@ impl StreamHandler<'_> {
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
 
-        let mut logs = Vec::new();
         let mut create_ops = Vec::new();
-        for _ in 0..self.partitions(cx, declaration) {
-            let log = allocate_log(self.catalog, &mut create_ops);
-            let mode = durability_of(declaration.durability);
-            create_ops.push(Op::CreateLog { log, mode, first });
-            logs.push(log.0);
-        }
-
+        let logs = self.create_logs(cx, declaration, first, &mut create_ops);
         let mut stream = Stream {
             name: Bytes::copy_from_slice(&declaration.name),
             id: random_id(self.random),
@@ -500,12 +491,20 @@ impl StreamHandler<'_> {
         stream.shards = cx.shared.shards.place(&stream);
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut create_ops);
         self.record_stream_creator(cx, &stream, &mut create_ops);
+        // Give the subscribed sessions a cursor at the start of the stream. Streams that the same
+        // request has created earlier may have used up the limit.
         let cursors_max = CURSORS_MAX.saturating_sub(ops.len());
-        self.sessions.open_cursors(&stream, &sessions, first, cursors_max, &mut create_ops);
+        self.sessions.open_cursors(
+            &stream,
+            &subscribed_sessions,
+            first,
+            cursors_max,
+            &mut create_ops,
+        );
 
         // Other clients can publish to the stream as soon as it is in the router, and their
-        // acknowledged messages must survive even if this request fails. Submit everything that
-        // recovery needs first.
+        // acknowledged messages must survive even if this request fails. The creation is
+        // therefore written twice: at once, and again in `ops`, for which the caller waits.
         submit_creation(cx, &stream, create_ops.clone());
         ops.extend(create_ops);
 
@@ -514,6 +513,23 @@ impl StreamHandler<'_> {
         let stream = self.catalog.stream(&stream.name).expect("the stream was just added").clone();
         self.activate_stream(cx, &stream);
         Ok(stream)
+    }
+
+    /// Adds to `ops` the creation of one log per partition, each starting at the offset `first`.
+    fn create_logs(
+        &mut self,
+        cx: &RequestContext<'_>,
+        declaration: &StreamDeclaration,
+        first: u64,
+        ops: &mut Vec<Op>,
+    ) -> Vec<u64> {
+        let mut logs = Vec::new();
+        for _ in 0..self.partitions(cx, declaration) {
+            let log = allocate_log(self.catalog, ops);
+            ops.push(Op::CreateLog { log, mode: durability_of(declaration.durability), first });
+            logs.push(log.0);
+        }
+        logs
     }
 
     /// Checks a new stream against reserved names and limits. Returns its completed retention.
@@ -710,14 +726,16 @@ impl StreamHandler<'_> {
 
         // Drop the logs that this shard has. The home has one for every partition, and any other
         // shard only for the partitions that it stores.
-        let exists = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
-        ops.extend(stream.logs.iter().map(|log| LogId(*log)).filter(exists).map(Op::DropLog));
+        let is_on_this_shard = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
+        let logs = stream.logs.iter().map(|log| LogId(*log));
+        ops.extend(logs.filter(is_on_this_shard).map(Op::DropLog));
         if stream.retention.cleanup.compacts() {
             ops.extend(stream.logs.iter().map(|log| remove_cleaner_state_op(LogId(*log))));
         }
         for log in &stream.logs {
             self.bookmarks.remove_log(cx.engine(), LogId(*log), ops);
-            self.commits.on_log_deleted(|log| cx.engine().bounds(log).is_some());
+            // Commits can still be in flight, so `commits` forgets logs only once they are gone.
+            self.commits.on_log_deleted(|known_log| cx.engine().bounds(known_log).is_some());
             self.compactor.forget_log(LogId(*log));
             self.pins.forget_log(LogId(*log));
             self.expiry.forget_log(self.timers, LogId(*log));
@@ -759,9 +777,10 @@ impl StreamHandler<'_> {
 
         // If a byte limit was added or removed, or the limit per subject has changed, reply only
         // after the stored records have been measured for it.
-        let limits =
+        let measured_limits =
             |retention: &Retention| (retention.max_bytes.is_some(), retention.max_per_subject);
-        let needs_measurement = limits(&old.retention) != limits(&stream.retention);
+        let needs_measurement =
+            measured_limits(&old.retention) != measured_limits(&stream.retention);
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(
             StreamOrView::Stream(stream).status(&cx.shared.shards, requested),
@@ -872,6 +891,30 @@ impl TopologyHandler<'_> {
         self.coordinators.on_streams_deleted(cx, self.timers, &names, &mut ops);
         cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }
+}
+
+/// Returns the log that a new view of `subject` reads, or `None` if the subject gets no view.
+/// It gets one if it has records or, with `create`, if a stream captures it.
+fn log_for_new_view(
+    cx: &RequestContext<'_>,
+    subject: &Subject,
+    create: bool,
+    has_remote_records: impl FnOnce() -> bool,
+) -> Option<LogId> {
+    let target = cx.shared.router.target_stream(subject);
+    let log = target.as_ref().unwrap_or(&cx.shared.default_stream).log(subject, None, None);
+    let has_records = match cx.is_local(log) {
+        true => views::has_records(cx.shared.engine.as_ref(), log, subject),
+        false => has_remote_records(),
+    };
+
+    let gets_view = match target {
+        // The subject is spread over several partitions, but a view reads only one log.
+        Some(target) if target.single_subject && target.logs.len() > 1 => false,
+        Some(_) => has_records || create,
+        None => has_records,
+    };
+    gets_view.then_some(log)
 }
 
 /// Submits the write that creates a stream. A promotion is announced when it has succeeded.

@@ -2,6 +2,10 @@
 //!
 //! A push consumer has a binding while it has a subscriber. The binding holds the flow control
 //! window and the time of the next heartbeat. A pin reserves a pull consumer for one client.
+//!
+//! A record is pending until it is settled, and ready while it is due for redelivery. The backlog
+//! is the number of new records that the consumer has yet to take. A no-wait pull request ends as
+//! soon as no record is available. A turn is the work that a worker does before it serves others.
 
 use std::sync::Arc;
 
@@ -62,6 +66,25 @@ struct Candidate {
     backlog: u64,
 }
 
+/// The state that the deliveries of one read share.
+struct DeliveryPass {
+    /// The consumer's sequence number before these deliveries.
+    start_sequence: u64,
+    /// The delivery subject of a push consumer and its subscribers, if it has any.
+    push_target: Option<(Inbox, Receivers)>,
+    /// The pull requests that were taken from the queue, but must keep waiting.
+    skipped_pulls: Vec<WaitingPull>,
+}
+
+/// What a consumer can still deliver after a round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Remaining {
+    Nothing,
+    /// There are only new records, and no further record can become pending.
+    BlockedByPendingLimit,
+    Deliverable,
+}
+
 impl Consumer {
     /// Handles the deadlines that have passed, and plans the read for the waiting receivers.
     pub(in crate::consumers) fn begin_round(
@@ -85,7 +108,8 @@ impl Consumer {
             self.active_ms = clock_ms;
         }
 
-        if self.pause_ms(unix_ms) > 0 {
+        let is_paused = self.pause_ms(unix_ms) > 0;
+        if is_paused {
             self.end_no_wait_pulls(round);
             return RoundStart::Idle;
         }
@@ -99,18 +123,8 @@ impl Consumer {
         }
         let Some(bounds) = round.cx.engine().bounds(self.log()) else { return RoundStart::Idle };
 
-        // Unacknowledged records count against the pending limit even after the log has removed
-        // them. If the limit is reached or the log's start has passed one, let the read check
-        // which of them still exist.
         let free_pending_slots = self.pending_room(round.cx);
-        let mut possibly_removed = Vec::new();
-        let has_pending_before_log_start =
-            || self.acks.lowest().is_some_and(|lowest| lowest < bounds.first);
-        if free_pending_slots == 0 || has_pending_before_log_start() {
-            possibly_removed = self.suspects(&bounds);
-            // Save the log's count of removed records, to skip the check until it changes.
-            self.checked_removals = removals(&bounds);
-        }
+        let possibly_removed = self.begin_removal_check(&bounds, free_pending_slots);
 
         // Redeliveries go first. They are already pending, so only new records need a free slot.
         let redeliveries: Vec<u64> = self.acks.ready().take(wanted_records).collect();
@@ -120,6 +134,28 @@ impl Consumer {
             limit: new_records,
             ..self.plan(possibly_removed, unix_ms)
         })
+    }
+
+    /// Returns the unacknowledged records whose existence the next read must check.
+    ///
+    /// Such records count against the pending limit even after the log has removed them. They are
+    /// checked only if that limit is reached, or if the log's start has passed one of them.
+    #[inline]
+    fn begin_removal_check(
+        &mut self,
+        bounds: &storage::Bounds,
+        free_pending_slots: usize,
+    ) -> Vec<u64> {
+        let needs_check = free_pending_slots == 0
+            || self.acks.lowest().is_some_and(|lowest| lowest < bounds.first);
+        if !needs_check {
+            return Vec::new();
+        }
+
+        let possibly_removed = self.suspects(bounds);
+        // Save the log's count of removed records, to skip the check until it changes.
+        self.checked_removals = removals(bounds);
+        possibly_removed
     }
 
     /// Handles the deadlines of acknowledgements, the pin, the throttle and the pull requests. A
@@ -238,8 +274,8 @@ impl Consumer {
         Some((to, receivers))
     }
 
-    /// Finds out whether a push consumer has a subscriber, and sends a heartbeat if one is due.
-    /// Returns `true` if a record can be pushed now.
+    /// Creates or removes the binding of a push consumer, and sends the heartbeat and the flow
+    /// control requests that are due. Returns `true` if a record can be pushed now.
     fn update_binding(&mut self, round: &mut Round<'_, impl Context>) -> bool {
         let Some((to, receivers)) = self.push_receivers(round) else {
             // Inactivity is measured from the loss of the last subscriber.
@@ -249,17 +285,20 @@ impl Consumer {
             return false;
         };
 
+        // A consumer that needs a single partition is stopped once its stream has several.
         if self.is_stopped() {
             self.bind_stopped(round, &to, &receivers);
             return false;
         }
 
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
-        let heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
-        let new_binding = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
+        let next_heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
+        let new_binding = || {
+            Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms: next_heartbeat_ms })
+        };
         let binding = self.binding.get_or_insert_with(new_binding);
         if binding.heartbeat_ms <= round.clock_ms {
-            binding.heartbeat_ms = heartbeat_ms;
+            binding.heartbeat_ms = next_heartbeat_ms;
             self.send_status(round.cx, &to, &receivers, self.heartbeat());
             self.ask_for_acks(round, &to, &receivers);
         }
@@ -268,8 +307,7 @@ impl Consumer {
             // Note the paused connections, so that the consumer is woken when they resume.
             round.effects.paused.extend(&receivers.paused);
         }
-        // Count 0 bytes, in order to check the window and send a flow control request that is due.
-        let is_window_open = self.count_pushed(round, &to, &receivers, 0);
+        let is_window_open = self.apply_flow_control(round, &to, &receivers);
         is_window_open && receivers.is_ready
     }
 
@@ -305,21 +343,23 @@ impl Consumer {
         }
     }
 
-    /// Adds pushed bytes to the flow control window. Returns `false` if the window is full.
-    fn count_pushed(
+    fn has_flow_control(&self) -> bool {
+        self.push_config().is_some_and(|push| push.flow_control)
+    }
+
+    /// Sends a flow control request if one is due. Returns `false` if the window is full.
+    fn apply_flow_control(
         &mut self,
         round: &mut Round<'_, impl Context>,
         to: &Inbox,
         receivers: &Receivers,
-        bytes: u64,
     ) -> bool {
-        let has_flow_control = self.push_config().is_some_and(|push| push.flow_control);
-        if !has_flow_control {
+        if !self.has_flow_control() {
             return true;
         }
         let Some(binding) = &mut self.binding else { return true };
 
-        let is_due = binding.window.add(bytes, self.sequence);
+        let is_due = binding.window.ask_if_half_full(self.sequence);
         let is_open = !binding.window.is_full();
         if is_due {
             self.send_status(round.cx, to, receivers, ConsumerOutput::FlowControl(self.sequence));
@@ -346,15 +386,15 @@ impl Consumer {
         }
         self.deliver_output(round, output);
 
-        let has_records_left = self.position.backlog() > 0 || self.acks.ready().len() > 0;
-        let pending_limit_allows_more =
-            self.acks.ready().len() > 0 || self.pending_room(round.cx) > 0;
-        // End the no-wait requests if no record is left. In key order, also end them at the pending
-        // limit, because records that wait for their key can keep the consumer there for long.
-        let is_exhausted =
-            !has_records_left || (self.config.is_ordered_by_key && !pending_limit_allows_more);
-        // After a wake during the read, leave that to the next round, because a new request must
-        // see the records that were appended before it.
+        let remaining = self.remaining(round.cx);
+        let is_exhausted = match remaining {
+            Remaining::Nothing => true,
+            // Records that wait for their key can keep the consumer at the limit for long.
+            Remaining::BlockedByPendingLimit => self.config.is_ordered_by_key,
+            Remaining::Deliverable => false,
+        };
+        // A request that arrived during the read has woken the consumer, and the read can have
+        // missed records that precede it. In that case, leave the decision to the next round.
         let was_woken = self.phase == Phase::Reading { again: true };
         if is_exhausted && !was_woken {
             self.end_no_wait_pulls(round);
@@ -364,99 +404,144 @@ impl Consumer {
             self.position.next > old_next || self.sequence > old_sequence || has_removed;
         // Ask for another round only after progress. A request that arrived after the read was
         // planned is not missed, because it wakes the consumer itself.
-        has_records_left && has_made_progress && pending_limit_allows_more && self.has_demand()
+        remaining == Remaining::Deliverable && has_made_progress && self.has_demand()
+    }
+
+    #[inline]
+    fn remaining(&self, cx: &impl Context) -> Remaining {
+        if self.acks.ready().len() > 0 {
+            // A redelivery is already pending, so the limit does not apply.
+            return Remaining::Deliverable;
+        }
+
+        if self.position.backlog() == 0 {
+            Remaining::Nothing
+        } else if self.pending_room(cx) == 0 {
+            Remaining::BlockedByPendingLimit
+        } else {
+            Remaining::Deliverable
+        }
     }
 
     /// Delivers the redeliveries and then the new records of a read, until one cannot be sent.
     /// The position moves to the first new record that was not taken.
     #[inline]
     fn deliver_output(&mut self, round: &mut Round<'_, impl Context>, output: ReadOutput) {
+        // `position` is already past all records of the read, and is rewound if some are not sent.
+        // Rewinding needs `is_exact`, which is `false` if the read has skipped a matching record.
         let ReadOutput { mut position, redeliveries, records, is_exact, .. } = output;
-        let unread = position.backlog();
-        let mut new_records_left = records.len();
-
-        let old_sequence = self.sequence;
-        let push_target = self.push_receivers(round);
-        let mut skipped_pulls = Vec::new();
-        let mut try_deliver = |consumer: &mut Self, candidate: Candidate| {
-            // Stop when the worker's turn is spent, but not before the first delivery, because a
-            // round that delivers nothing is not followed by another one.
-            let has_delivered = consumer.sequence > old_sequence;
-            let is_turn_over = round.cx.turn_steps().is_spent() && has_delivered;
-            !is_turn_over
-                && consumer.deliver(round, push_target.as_ref(), candidate, &mut skipped_pulls)
+        let backlog_after_read = position.backlog();
+        let mut pass = DeliveryPass {
+            start_sequence: self.sequence,
+            push_target: self.push_receivers(round),
+            skipped_pulls: Vec::new(),
         };
 
-        let mut are_redeliveries_sent = true;
-        for (offset, message) in redeliveries {
-            // Skip a record that was acknowledged during the read.
-            if are_redeliveries_sent && self.acks.is_ready(offset) {
-                let backlog = unread + new_records_left as u64;
-                are_redeliveries_sent = try_deliver(self, Candidate { offset, message, backlog });
-            }
-        }
+        let mut new_records_left = records.len();
+        let whole_backlog = backlog_after_read + new_records_left as u64;
+        let are_redeliveries_sent = self.redeliver(round, &mut pass, redeliveries, whole_backlog);
 
         for (offset, message) in records {
-            let key = self.config.is_ordered_by_key.then(|| KeyHash::of(&message.record));
-            let is_taken = if !are_redeliveries_sent {
-                false
-            } else if let Some(key) = key
-                && self.acks.hold_back(offset, key, self.sequence + 1)
-            {
-                // The record is now pending, and waits for an earlier one with its key.
-                true
-            } else {
-                let backlog = unread + (new_records_left - 1) as u64;
-                try_deliver(self, Candidate { offset, message, backlog })
-            };
+            let backlog = backlog_after_read + (new_records_left - 1) as u64;
+            // New records must not overtake a redelivery.
+            let is_taken = are_redeliveries_sent
+                && self.take_new_record(round, &mut pass, Candidate { offset, message, backlog });
             if !is_taken {
                 position.rewind(offset, new_records_left, is_exact);
                 break;
-            }
-
-            if let Some(key) = key {
-                self.acks.set_key(offset, key);
             }
             new_records_left -= 1;
         }
 
         // The requests that were passed over return to the front, in their original order.
-        for pull in skipped_pulls.into_iter().rev() {
+        for pull in pass.skipped_pulls.into_iter().rev() {
             self.pulls.push_front(pull);
         }
         self.advance(position, &mut round.effects);
     }
 
-    /// Delivers a record, unless it must wait or has no receiver. Returns `true` if it was sent.
+    /// Sends redeliveries in order. Returns `false` at the first one that cannot be sent.
+    #[inline]
+    fn redeliver(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        pass: &mut DeliveryPass,
+        redeliveries: Vec<(u64, Arc<Message>)>,
+        backlog: u64,
+    ) -> bool {
+        for (offset, message) in redeliveries {
+            // Skip a record that was acknowledged during the read.
+            if !self.acks.is_ready(offset) {
+                continue;
+            }
+            let is_sent = self.deliver(round, pass, Candidate { offset, message, backlog });
+            if !is_sent {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Sends a new record. In key order, it can instead become pending without a delivery, to wait
+    /// for an earlier record with its key. Returns `false` if neither has happened.
+    #[inline]
+    fn take_new_record(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        pass: &mut DeliveryPass,
+        candidate: Candidate,
+    ) -> bool {
+        if !self.config.is_ordered_by_key {
+            return self.deliver(round, pass, candidate);
+        }
+
+        let offset = candidate.offset;
+        let key = KeyHash::of(&candidate.message.record);
+        let waits_for_key = self.acks.hold_back(offset, key, self.sequence + 1);
+        let is_taken = waits_for_key || self.deliver(round, pass, candidate);
+        if is_taken {
+            self.acks.set_key(offset, key);
+        }
+        is_taken
+    }
+
+    /// Sends a record to the push target, or else to a waiting pull request. Returns `false` if the
+    /// worker's turn is over, the throttle delays the record, or no receiver can take it.
     fn deliver(
         &mut self,
         round: &mut Round<'_, impl Context>,
-        push: Option<&(Inbox, Receivers)>,
+        pass: &mut DeliveryPass,
         candidate: Candidate,
-        skipped: &mut Vec<WaitingPull>,
     ) -> bool {
+        // The first delivery ignores the turn, because a round that delivers nothing is not
+        // followed by another one.
+        let has_delivered = self.sequence > pass.start_sequence;
+        if round.cx.turn_steps().is_spent() && has_delivered {
+            return false;
+        }
+
         // With `original_pace`, records are sent at the intervals of their timestamps. That applies
         // only to the first delivery of a record that is older than the consumer.
         let record = &candidate.message.record;
         let is_replayed = self.config.original_pace
             && record.timestamp_ms <= self.created_ms
             && candidate.offset >= self.position.next;
-        let replayed_ms = is_replayed.then_some(record.timestamp_ms);
+        let replay_timestamp_ms = is_replayed.then_some(record.timestamp_ms);
         if self.is_paced() {
             let throttle = self.throttle.get_or_insert_default();
-            if !throttle.admit(replayed_ms, round.clock_ms) {
+            if !throttle.admit(replay_timestamp_ms, round.clock_ms) {
                 return false;
             }
         }
 
         let has_rate_limit = self.config.max_rate.is_some();
         let bytes = if has_rate_limit { record.size() as u64 + RECORD_OVERHEAD } else { 0 };
-        let is_sent = match push {
+        let is_sent = match &pass.push_target {
             Some((to, receivers)) => self.push(round, to, receivers, candidate),
-            None => self.answer_pull(round, candidate, skipped),
+            None => self.answer_pull(round, candidate, &mut pass.skipped_pulls),
         };
         if is_sent && let Some(throttle) = &mut self.throttle {
-            throttle.count(&self.config, bytes, replayed_ms, round.clock_ms);
+            throttle.count(&self.config, bytes, replay_timestamp_ms, round.clock_ms);
         }
         is_sent
     }
@@ -511,17 +596,35 @@ impl Consumer {
         let member = chosen.iter().find(|receiver| receiver.is_member);
         let holder = member.map(|member| Holder::of(member.conn, 0));
         self.send_record(round, offset, message, &chosen, holder.unwrap_or_default());
+        self.after_push(round, to, receivers, bytes);
+        true
+    }
 
+    /// Postpones the next heartbeat after a push of `bytes`, and sends the flow control
+    /// requests that are now due.
+    #[inline]
+    fn after_push(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        to: &Inbox,
+        receivers: &Receivers,
+        bytes: u64,
+    ) {
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         if let Some(binding) = &mut self.binding {
             binding.heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         }
-        self.count_pushed(round, to, receivers, bytes);
+        if self.has_flow_control()
+            && let Some(binding) = &mut self.binding
+        {
+            binding.window.add(bytes);
+            self.apply_flow_control(round, to, receivers);
+        }
+
         // Asking at half of the pending limit lets the answer arrive before delivery has to stop.
         if self.config.max_pending.is_some_and(|max| 2 * self.acks.len() >= max as usize) {
             self.ask_for_acks(round, to, receivers);
         }
-        true
     }
 
     /// Gives a record to the next pull request that can take it. Returns `false` if there is none.
@@ -680,11 +783,11 @@ impl Consumer {
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
         }
-        let omitted = if self.config.headers_only {
-            Some(record.value.take().unwrap_or_default())
-        } else {
-            None
-        };
+        let mut omitted_bytes = None;
+        if self.config.headers_only {
+            let payload = record.value.take().unwrap_or_default();
+            omitted_bytes = Some(payload.len() as u64);
+        }
 
         let delivery = ConsumedRecord {
             retain,
@@ -693,7 +796,7 @@ impl Consumer {
             sequence: self.sequence + 1,
             deliveries: self.acks.next_delivery(offset),
             backlog,
-            omitted_bytes: omitted.map(|payload| payload.len() as u64),
+            omitted_bytes,
             pin,
         };
         *envelope = Some(self.envelope(ConsumerOutput::Record(delivery)));

@@ -188,9 +188,9 @@ impl RelayEnd {
     /// back. Returns the next read if the log has further records below `end`.
     pub(crate) fn next_read(&mut self, log: LogId, mut end: u64) -> Option<StepRead> {
         // Each mark is a range of offsets whose records came from the other end.
-        let first = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
+        let first_mark_ahead = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let mut skipped = Vec::new();
-        for Mark { offsets, .. } in self.marks.range(first..) {
+        for Mark { offsets, .. } in self.marks.range(first_mark_ahead..) {
             if offsets.start >= end {
                 break;
             } else if offsets.start <= self.position {
@@ -227,8 +227,9 @@ impl RelayEnd {
         true
     }
 
-    /// Returns the write that stores the relay floor and removes the marks below the position, or
-    /// `None` if nothing would change. `stable_end` is the last stable offset of the log.
+    /// Returns the write that saves the relay's progress, or `None` if nothing would change. It
+    /// stores the floor, from which the log must keep its records for the other end, and removes
+    /// obsolete marks. `stable_end` is the last stable offset of the log.
     pub(crate) fn store_floor_ops(&mut self, log: LogId, stable_end: u64) -> Option<Vec<Op>> {
         let peer_needs_records = self.is_kept;
         if !peer_needs_records {
@@ -236,15 +237,14 @@ impl RelayEnd {
         }
 
         // A mark is a range of records that the relay skips. Those below the position are obsolete.
-        let passed = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
-        // The floor tells which records the log must keep for the relay.
+        let obsolete_marks = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let floor = if peer_needs_records {
             KeptRecords::From(self.position)
         } else {
             KeptRecords::Nothing
         };
         let old_floor = self.stored_floor.replace(floor);
-        if old_floor == Some(floor) && passed == 0 {
+        if old_floor == Some(floor) && obsolete_marks == 0 {
             return None;
         }
 
@@ -252,7 +252,9 @@ impl RelayEnd {
         let mut ops = vec![Op::UseReserve];
         ops.extend(floor_ops(log, peer_needs_records.then_some(self.position)));
         ops.extend(
-            self.marks.drain(..passed.min(REMOVED_MARKS_MAX)).map(|mark| mark.remove_op(log)),
+            self.marks
+                .drain(..obsolete_marks.min(REMOVED_MARKS_MAX))
+                .map(|mark| mark.remove_op(log)),
         );
         Some(ops)
     }

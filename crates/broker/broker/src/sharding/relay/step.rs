@@ -1,4 +1,7 @@
 //! Reads the next step of a relay from a log.
+//!
+//! A relay copies the records of a partition between two shards, which are its ends. A step is the
+//! records that it sends at once. It skips those that came from the other end.
 
 use std::ops::Range;
 
@@ -26,6 +29,13 @@ pub(crate) struct StepRead {
     pub(crate) records_max: usize,
 }
 
+/// The records and bytes that a step has so far.
+#[derive(Default)]
+struct StepSize {
+    records: usize,
+    bytes: usize,
+}
+
 impl StepRead {
     /// Reads records from the start of `offsets` until the step is full. The step has no entry if
     /// all records that were read are skipped.
@@ -41,48 +51,71 @@ impl StepRead {
         let next = batches.last().map_or(end, |last| end.min(last.last + 1));
         let mut step = RelayStep { log: self.log.0, entries: Vec::new(), next };
 
-        let mut records = 0;
-        let mut bytes = 0;
-        let is_full = |records, bytes| records >= self.records_max || bytes >= STEP_BYTES;
+        let mut size = StepSize::default();
         for stored in batches.iter().filter(|stored| stored.last >= start && stored.base < end) {
             let wanted = stored.base.max(start)..end.min(stored.last + 1);
             let is_all_skipped = ranges::gaps(&wanted, &self.skipped).is_empty();
             if is_all_skipped {
                 continue;
             }
-            if is_full(records, bytes) {
-                return Ok(RelayStep { next: wanted.start, ..step });
+            if self.is_full(&size) {
+                step.next = wanted.start;
+                break;
             }
 
             // A client's batch is sent as a whole, and any other batch record by record.
             if let Some((entry, count)) = client_batch(stored) {
-                records += count;
-                bytes += stored.bytes.len();
+                size.records += count;
+                size.bytes += stored.bytes.len();
                 step.entries.push(entry);
                 continue;
             }
-
-            let Ok(tails) = batch::tails(&stored.bytes) else {
-                add(&counters.undecodable, 1);
-                continue;
-            };
-            for EncodedRecord { offset, timestamp_ms, tail } in tails {
-                if !wanted.contains(&offset) || ranges::contains(&self.skipped, offset) {
-                    continue;
-                }
-                if is_full(records, bytes) {
-                    return Ok(RelayStep { next: offset, ..step });
-                }
-
-                let index = usize::try_from(offset - stored.base).unwrap_or(usize::MAX);
-                // A record cannot be relayed without its subject.
-                let Some(subject) = stored.subjects.of(index) else { continue };
-                records += 1;
-                bytes += tail.len() + subject.as_bytes().len();
-                push_record(&mut step.entries, subject, offset, timestamp_ms, tail);
+            let first_left = self.add_records(counters, stored, &wanted, &mut step, &mut size);
+            if let Some(offset) = first_left {
+                step.next = offset;
+                break;
             }
         }
         Ok(step)
+    }
+
+    /// Adds the `wanted` records of a batch to a step, except the skipped ones. Returns the offset
+    /// of the first that does not fit, if any.
+    #[inline]
+    fn add_records(
+        &self,
+        counters: &Counters,
+        stored: &StoredBatch,
+        wanted: &Range<u64>,
+        step: &mut RelayStep,
+        size: &mut StepSize,
+    ) -> Option<u64> {
+        let Ok(records) = batch::tails(&stored.bytes) else {
+            add(&counters.undecodable, 1);
+            return None;
+        };
+
+        for EncodedRecord { offset, timestamp_ms, tail } in records {
+            if !wanted.contains(&offset) || ranges::contains(&self.skipped, offset) {
+                continue;
+            }
+            if self.is_full(size) {
+                return Some(offset);
+            }
+
+            let index = usize::try_from(offset - stored.base).unwrap_or(usize::MAX);
+            // A record cannot be relayed without its subject.
+            let Some(subject) = stored.subjects.of(index) else { continue };
+            size.records += 1;
+            size.bytes += tail.len() + subject.as_bytes().len();
+            push_record(&mut step.entries, subject, offset, timestamp_ms, tail);
+        }
+        None
+    }
+
+    #[inline]
+    fn is_full(&self, size: &StepSize) -> bool {
+        size.records >= self.records_max || size.bytes >= STEP_BYTES
     }
 }
 

@@ -129,18 +129,18 @@ fn read_changes(
     updates
 }
 
-/// Reads the next page of rows, and advances the position: the `index` of a table and the key
-/// `from` in it. If a table ends before the page is full, the page continues with the next table.
-fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
+/// Reads the next page of rows, and advances the position past it. If a table ends before the page
+/// is full, the page continues with the next table.
+fn scan(source: &FeedSource, (table_index, from): &mut ScanPosition) -> Vec<Rows> {
     let mut tables = Vec::new();
     let mut bytes = 0;
-    while let Some(&(table, name)) = source.tables.get(*index) {
+    while let Some(&(table, name)) = source.tables.get(*table_index) {
         let mut rows = Vec::new();
-        let mut end = None;
+        let mut next_page_key = None;
         // The extra row provides the first key of the next page.
         for (key, value) in source.engine.scan(name, from, PAGE_ROWS + 1) {
             if rows.len() == PAGE_ROWS || bytes > UPDATE_BYTES {
-                end = Some(key);
+                next_page_key = Some(key);
                 break;
             }
             bytes += key.len() + value.len();
@@ -148,49 +148,65 @@ fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
         }
 
         // Taking `from` leaves the empty key, at which the scan of the next table starts.
-        tables.push(Rows { table, range: Some((std::mem::take(from), end.clone())), rows });
-        if let Some(end) = end {
-            *from = end;
+        tables.push(Rows {
+            table,
+            range: Some((std::mem::take(from), next_page_key.clone())),
+            rows,
+        });
+        if let Some(next_page_key) = next_page_key {
+            *from = next_page_key;
             break;
         }
-        *index += 1;
+        *table_index += 1;
     }
     tables
 }
 
-/// Returns the rows that must change in the table `name` of a copy. For a page of a scan, these are
-/// the differences from the stored rows.
+/// Returns the changes that bring this shard's copy of the table `name` up to date with received
+/// rows. A value of `None` removes its row. If the rows come with a range of keys, they are all
+/// that the sender has in that range.
 pub(crate) fn differences(
     engine: &dyn Engine,
     name: Table,
     Rows { range, rows, .. }: Rows,
 ) -> Vec<(Bytes, Option<Bytes>)> {
     // An update without a range already consists of changes.
-    let Some((mut from, end)) = range else { return rows };
+    let Some((from, end)) = range else { return rows };
 
     // A stored row in the range that the sender has not listed must be removed.
     let mut changes = Vec::new();
-    loop {
-        let mut page = engine.scan(name, &from, PAGE_ROWS);
-        page.retain(|(key, _)| end.as_ref().is_none_or(|end| key < end));
-        let next = match page.last() {
-            // Appending a zero byte gives the smallest key after the last one.
-            Some((last, _)) if page.len() == PAGE_ROWS => {
-                Some(Bytes::from([&last[..], &[0]].concat()))
-            }
-            // A page that is not full is the last one of the range.
-            Some(_) | None => None,
-        };
-
-        let is_gone = |key: &Bytes| rows.binary_search_by(|(row_key, _)| row_key.cmp(key)).is_err();
-        changes.extend(page.into_iter().map(|(key, _)| key).filter(is_gone).map(|key| (key, None)));
-        let Some(next) = next else { break };
-        from = next;
-    }
+    for_each_key(engine, name, from, end.as_ref(), |key| {
+        let is_listed = rows.binary_search_by(|(row_key, _)| row_key.cmp(&key)).is_ok();
+        if !is_listed {
+            changes.push((key, None));
+        }
+    });
 
     // A received row must be stored if it is new or has another value.
     changes.extend(rows.into_iter().filter(|(key, value)| engine.get(name, key) != *value));
     changes
+}
+
+/// Visits the stored keys of a table from `from` on, and stops before `end` if that is given.
+fn for_each_key(
+    engine: &dyn Engine,
+    name: Table,
+    mut from: Bytes,
+    end: Option<&Bytes>,
+    mut visit: impl FnMut(Bytes),
+) {
+    loop {
+        let mut page = engine.scan(name, &from, PAGE_ROWS);
+        page.retain(|(key, _)| end.is_none_or(|end| key < end));
+        let last_of_full_page = page.get(PAGE_ROWS - 1).map(|(key, _)| key.clone());
+        for (key, _) in page {
+            visit(key);
+        }
+
+        let Some(last) = last_of_full_page else { return };
+        // Appending a zero byte gives the smallest key after the last one.
+        from = Bytes::from([&last[..], &[0]].concat());
+    }
 }
 
 /// Returns the operation that stores a copied row. It does not keep the shard channel's buffer

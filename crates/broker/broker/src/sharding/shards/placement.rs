@@ -88,7 +88,8 @@ impl Shards {
         distribute(placed, total, &candidates)
     }
 
-    /// Returns the placement of a stream or view that has a partition of a spread stream.
+    /// Returns the shards of the partitions of a stream or view, for the routers. Returns `None`
+    /// unless one of the partitions belongs to a stream that is spread over several shards.
     fn placement(&self, row: &StreamRow) -> Option<StreamPlacement> {
         let (name, logs) = match row {
             StreamRow::Stream(stream) => {

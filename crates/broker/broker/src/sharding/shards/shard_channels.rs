@@ -400,7 +400,7 @@ impl ShardChannels {
     /// of some seconds, the new placements are announced and `then` runs on any thread. If the
     /// shard channels are closed, `then` is called at once with `false`.
     pub(crate) fn commit(&self, scope: Scope, change: CatalogChange, then: OnApplied) {
-        // These shards have yet to apply the change.
+        // `missing` lists the shards that have yet to apply the change.
         let mut missing = self.data_shards();
         missing.retain(|shard| *shard != self.own);
         let mut state = self.lock();
@@ -413,6 +413,8 @@ impl ShardChannels {
         state.changes += 1;
         // Versions start at 1 before any change, so they are one ahead of the count.
         let version = state.changes + 1;
+        // A feed sends the rows of one scope to one shard. Mark the keys, so that it sends them
+        // again.
         for shard_channel in state.shard_channels.values_mut() {
             if let Some(feed) = shard_channel.feeds.get_mut(&scope) {
                 feed.mark(&change.keys, version);

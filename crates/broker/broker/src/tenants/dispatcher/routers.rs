@@ -1,5 +1,9 @@
 //! The requests of routers: logins from other shards, placement watchers and shard channels (ADR
 //! 91).
+//!
+//! A router is the part of a worker that sends each request to its shard. It watches the
+//! placements, which name the shard of each partition. It also carries the shard channels (`Pipe`
+//! in the requests), over which the brokers of two shards exchange frames.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -45,6 +49,21 @@ struct ShardChannelEnd {
     /// The handled bytes for which the other end has no credit yet.
     handled_bytes: usize,
     meta: ReceivedRows,
+}
+
+impl ShardChannelEnd {
+    /// Counts a received frame of `bytes` bytes. Once enough have accumulated, returns the credit
+    /// that lets the peer send as many again.
+    #[inline]
+    fn count_received(&mut self, frame: &Frame, bytes: usize) -> Option<u64> {
+        if !matches!(frame, Frame::Credit(_)) {
+            self.handled_bytes += bytes;
+        }
+        if self.handled_bytes < CREDIT_BYTES {
+            return None;
+        }
+        Some(std::mem::take(&mut self.handled_bytes) as u64)
+    }
 }
 
 impl TenantDispatcher {
@@ -163,7 +182,7 @@ impl TenantDispatcher {
             return Err(RequestError::ShardUnavailable);
         }
 
-        let anonymous_limits = self.rate_limits(conn);
+        let old_limits = self.rate_limits(conn);
         if self.tenant_of(conn) != login.tenant {
             self.leave_tenant(now, conn, sink);
             self.assign(conn, login.tenant, |_| ()).ok_or(RequestError::ShardUnavailable)?;
@@ -182,7 +201,7 @@ impl TenantDispatcher {
         })?;
 
         let limits = self.rate_limits(conn);
-        if limits != anonymous_limits {
+        if limits != old_limits {
             sink.set_rate_limit(conn, &limits);
         }
         Ok(())
@@ -305,8 +324,11 @@ impl TenantDispatcher {
         // The connection has no shard channel if its opening was refused.
         let Some(end) = self.routers.shard_channels.get_mut(&conn) else { return };
         let id = end.id;
-        let handling_lock = end.handling_lock.clone();
         let shard_channels = self.tenants.shard_channels().clone();
+
+        // Another worker can open a channel that replaces this one. It takes the same lock, so no
+        // message of this channel is handled after that.
+        let handling_lock = end.handling_lock.clone();
         let _handling_guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if !shard_channels.is_open(id) {
             return;
@@ -325,14 +347,10 @@ impl TenantDispatcher {
             }
         };
 
-        // Return credit for the handled bytes, so that the peer can send more. Credit frames are
-        // not counted and bypass the queue, so that two full windows cannot wait for each other.
-        if !matches!(frame, Frame::Credit(_)) {
-            end.handled_bytes += bytes.len();
-        }
-        if end.handled_bytes >= CREDIT_BYTES {
-            let credit = Frame::Credit(std::mem::take(&mut end.handled_bytes) as u64);
-            sink.notice(conn, ShardNotice::Pipe(credit.encode()).into());
+        // Credit frames need no credit and bypass the channel's queue, so that two ends without
+        // credit cannot wait for each other.
+        if let Some(credit) = end.count_received(&frame, bytes.len()) {
+            sink.notice(conn, ShardNotice::Pipe(Frame::Credit(credit).encode()).into());
         }
 
         let epoch = end.epoch;
@@ -377,7 +395,7 @@ impl TenantDispatcher {
     }
 
     /// Asks the initiator of a shard channel for all rows that it owns.
-    fn join_all(&self, initiator: ShardId) {
+    fn request_all_rows(&self, initiator: ShardId) {
         if initiator == ShardId::META {
             self.tenants.shard_channels().join(initiator, Scope::Meta);
         }
@@ -439,7 +457,8 @@ impl TenantDispatcher {
         }
     }
 
-    /// Sends the next output of a shard channel or a placement watcher.
+    /// Sends the next output of a shard channel or a placement watcher. It then tells the tenants
+    /// for which the channel has become ready, or closes the channel if it has failed.
     fn send_output(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
         let shard_channels = self.tenants.shard_channels().clone();
         if self.routers.watchers.contains(&conn) {
@@ -455,6 +474,7 @@ impl TenantDispatcher {
         let _handling_guard = handling_lock.lock().unwrap_or_else(PoisonError::into_inner);
 
         let send = |bytes| sink.notice(conn, ShardNotice::Pipe(bytes).into());
+        // The router copies each `Pipe` notice to the other end of the shard channel.
         let Some(ready_tenants) = shard_channels.flush(id, send) else {
             // The shard channel has failed or ended.
             self.close_shard_channel(now, id, sink);
@@ -488,7 +508,7 @@ impl TenantDispatcher {
             }
             ShardEvent::Accepted { shard_channel, is_stored: true } => {
                 shard_channels.accept(shard_channel);
-                self.join_all(shard_channel.peer);
+                self.request_all_rows(shard_channel.peer);
             }
             ShardEvent::MetaWritten(update) => self.tenants.on_meta_written(self.worker, *update),
             // Only an update that completes a version is confirmed.
@@ -509,7 +529,8 @@ impl TenantDispatcher {
                 }
             }
             ShardEvent::Tick => {
-                add(&self.tenants.first.shared.counters.shard_changes_late, shard_channels.tick());
+                let late_changes = shard_channels.tick();
+                add(&self.tenants.first.shared.counters.shard_changes_late, late_changes);
                 self.tenants.retry_tenants();
             }
         }

@@ -35,20 +35,22 @@ pub(super) fn settle(
 
     for stream in catalogs[&home].streams().filter(|stream| !stream.internal) {
         // These are the versions of the stream's catalog row, by shard.
-        let mut copies = copies_of(stream, &catalogs);
-        if copies.values().all(|row| row.moves.all().is_empty()) {
+        let mut row_by_shard = copies_of(stream, &catalogs);
+        if row_by_shard.values().all(|row| row.moves.all().is_empty()) {
             continue;
         }
         // Fill in the home for each partition, because the row of a stream that is not spread lists
         // no shards.
-        copies.values_mut().for_each(|row| row.shards.resize(row.logs.len(), home));
+        row_by_shard.values_mut().for_each(|row| row.shards.resize(row.logs.len(), home));
 
         let mut writes = BTreeMap::<ShardId, Vec<Op>>::new();
         for (index, &log) in stream.logs.iter().enumerate() {
-            let Some(owner) = choose_owner(&copies, index, log) else {
+            let Some(owner) = choose_owner(&row_by_shard, index, log) else {
                 debug_assert!(false, "the row of the home has all its partitions");
                 continue;
             };
+            // If a move has brought the partition to its owner, it is stored there under the log id
+            // `arrival.copy`.
             if let Some(arrival) = owner.arrival {
                 aliases.set(LogId(log), LogId(arrival.copy));
                 if !owner.is_complete {
@@ -60,14 +62,14 @@ pub(super) fn settle(
                     ));
                 }
             }
-            assign_partition(&mut copies, index, log, &owner, home, engines, &mut writes);
+            assign_partition(&mut row_by_shard, index, log, &owner, home, engines, &mut writes);
         }
 
         for (shard, mut ops) in writes {
-            ops.extend(catalog_ops([copies[&shard].row()]));
+            ops.extend(catalog_ops([row_by_shard[&shard].row()]));
             write_pages(&*engines[&shard], &ops)?;
         }
-        catalog.insert(StreamRow::Stream(copies[&home].clone()));
+        catalog.insert(StreamRow::Stream(row_by_shard[&home].clone()));
     }
     Ok(aliases)
 }

@@ -128,6 +128,7 @@ fn logs_with_own_offsets(
         }
 
         for (index, &log) in stream.logs.iter().enumerate() {
+            // A move copies the partition into a new log, `moving.copy`, on the shard `moving.to`.
             if let Some(moving) = stream.moves.current(log)
                 && is_complete(moving.copy)
             {

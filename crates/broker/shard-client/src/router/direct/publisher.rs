@@ -123,7 +123,7 @@ impl Publisher {
     }
 
     /// Updates the charged memory in `total`.
-    fn recharge(&mut self, total: &mut usize) {
+    fn update_memory_charge(&mut self, total: &mut usize) {
         let bytes = self.memory();
         debug_assert!(*total >= self.bytes, "the total includes every publisher");
         *total = *total - self.bytes + bytes;
@@ -131,7 +131,7 @@ impl Publisher {
     }
 
     /// Starts the pause before the next route.
-    fn begin_pause(&mut self, now: Instant) {
+    fn begin_backoff(&mut self, now: Instant) {
         self.repeats = 0;
         self.paused_until = now + self.pause;
         self.pause = PAUSE_MAX.min(2 * self.pause);
@@ -254,7 +254,7 @@ impl ShardRouter {
             idle_intervals: 0,
             bytes: 0,
         };
-        publisher.recharge(&mut self.direct.bytes);
+        publisher.update_memory_charge(&mut self.direct.bytes);
         self.direct.timers.insert((publisher.timer, conn));
         self.direct.publishers.insert(conn, publisher);
     }
@@ -271,6 +271,7 @@ impl ShardRouter {
         }
 
         if subject_count < DIRECT_SUBJECTS_MAX && self.direct.bytes <= BYTES_MAX {
+            // The value is the subject's position, by which a route finds its receivers.
             publisher.subjects.insert(subject.detached(), subject_count);
             publisher.repeats = 0;
             let bytes = SUBJECT_BYTES + subject.as_bytes().len();
@@ -279,8 +280,8 @@ impl ShardRouter {
         } else {
             // The subjects exceed a limit, so the observation starts again after a pause.
             publisher.subjects = HashMap::new();
-            publisher.begin_pause(now);
-            publisher.recharge(&mut self.direct.bytes);
+            publisher.begin_backoff(now);
+            publisher.update_memory_charge(&mut self.direct.bytes);
         }
         false
     }
@@ -308,7 +309,7 @@ impl ShardRouter {
             .get(home)
             .is_some_and(|path| path.gateway.is_available() && path.gateway.epoch().is_none());
         if !is_connected_to_leader || !connection.is_attached(home) || connection.is_held() {
-            publisher.begin_pause(now);
+            publisher.begin_backoff(now);
             return Some(outgoing);
         }
 
@@ -389,7 +390,7 @@ impl ShardRouter {
 
         // Setting `peers` marks the route as open.
         route.peers = Some(distinct(&route.joined));
-        publisher.recharge(&mut self.direct.bytes);
+        publisher.update_memory_charge(&mut self.direct.bytes);
         self.stats.direct_routes_opened += 1;
         self.set_publisher_timer(conn, cx.now.instant + REPORT_INTERVAL);
         self.end_hold(cx, conn, HoldReason::Route);
@@ -403,7 +404,8 @@ impl ShardRouter {
         conn: ConnId,
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
-        let Some((number, mut copies)) = self.choose_receivers(conn, &outgoing.request) else {
+        let Some((route_number, mut copies)) = self.choose_receivers(conn, &outgoing.request)
+        else {
             self.close_route(cx, conn);
             return Some(outgoing);
         };
@@ -419,10 +421,34 @@ impl ShardRouter {
         }
 
         let matched = u32::try_from(copies.len()).unwrap_or(u32::MAX);
-        // Group the copies by worker. Put this worker last, because its delivery consumes the
+        // `send_copies` fills in the receivers for each worker.
+        let receivers = Vec::new();
+        let frame = PeerFrame::Message(route_number, subject, record, receivers);
+        self.send_copies(cx, conn, frame, &mut copies);
+
+        self.stats.direct_messages += 1;
+        // The home never sees the message, so reply in its place.
+        if !matches!(waiter, Waiter::None) {
+            let home = self.connections.get(conn)?.home();
+            let reply = Reply::Published(Published { matched, queues: 0 });
+            self.complete(cx, home, conn, waiter, reply);
+        }
+        None
+    }
+
+    /// Sends a message of the publisher `conn` once to each worker that has receivers in `copies`.
+    #[inline]
+    fn send_copies(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        mut frame: PeerFrame,
+        copies: &mut [(Peer, (u16, Matched))],
+    ) {
+        // Sort by worker. The reverse order puts this worker last, whose delivery consumes the
         // frame.
         copies.sort_by_key(|(peer, _)| std::cmp::Reverse(*peer));
-        let mut frame = PeerFrame::Message(number, subject, record, Vec::new());
+
         // Each worker gets the same frame, with the list of its own receivers.
         for of_peer in copies.chunk_by(|(peer, _), (next_peer, _)| peer == next_peer) {
             if let PeerFrame::Message(.., receivers) = &mut frame {
@@ -439,19 +465,12 @@ impl ShardRouter {
                 self.suspend_for_backlog(cx, conn, peer);
             }
         }
-
-        self.stats.direct_messages += 1;
-        // The home never sees the message, so reply in its place.
-        if !matches!(waiter, Waiter::None) {
-            let home = self.connections.get(conn)?.home();
-            let reply = Reply::Published(Published { matched, queues: 0 });
-            self.complete(cx, home, conn, waiter, reply);
-        }
-        None
     }
 
-    /// Returns the number of the route and the receivers of a message, and counts the message.
-    /// Returns `None` if the route is not open or cannot carry this message.
+    /// Chooses who gets a message, and adds it to the route's traffic. Returns the number of the
+    /// route and an entry per copy: the receiver's worker, its position in the route, and its
+    /// matching subscriptions. Returns `None` if the route is not open or cannot carry this
+    /// message.
     #[expect(clippy::type_complexity, reason = "the list has the form of a frame's")]
     fn choose_receivers(
         &mut self,
@@ -467,6 +486,8 @@ impl ShardRouter {
         let grant = route.grant.as_ref()?;
         let peers = route.peers.as_ref()?;
 
+        // The grant is the home's answer to the request for the route. It has the limits for a
+        // message, and lists the subscribers and queue groups of each subject.
         let subject_position = *publisher.subjects.get(subject)?;
         let targets = grant.targets.get(subject_position)?;
         if record.value.as_ref().map_or(0, Bytes::len) > grant.max_message_bytes
@@ -535,8 +556,8 @@ impl ShardRouter {
             // that is no longer in use does not prevent the next route.
             publisher.subjects = HashMap::new();
         }
-        publisher.begin_pause(cx.now.instant);
-        publisher.recharge(&mut self.direct.bytes);
+        publisher.begin_backoff(cx.now.instant);
+        publisher.update_memory_charge(&mut self.direct.bytes);
 
         self.direct.by_number.remove(&route.number);
         let mut was_held = false;

@@ -13,12 +13,12 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 
 use crate::error::ShardConnectionError;
-use crate::host::{Output, WorkerSink};
 use crate::peers::{Peer, PeerConnections, PeerFrame};
 use crate::router::ShardRouter;
 use crate::router::connection::ConnectionKind;
 use crate::router::path::{Context, Event, QueuedEvent};
 use crate::transport::ShardConnectionId;
+use crate::worker::{Output, WorkerSink};
 
 /// The value of [`ConnId::worker`] for a publisher behind a peer connection. The slot is the number
 /// of its route, and the generation that of the peer connection.
@@ -72,12 +72,12 @@ impl Receivers {
         record: Record,
         publisher: Option<ConnId>,
         receivers: Vec<(u16, Matched)>,
-        host: &mut dyn WorkerSink,
+        worker: &mut dyn WorkerSink,
     ) {
         let message = Arc::new(Message::new(Address::shared(subject), record, publisher));
         for (position, matched) in receivers {
             if let Some(receiver) = self.by_route.get(&(route, position)) {
-                host.deliver(receiver.conn, Delivery::live(message.clone(), matched));
+                worker.deliver(receiver.conn, Delivery::live(message.clone(), matched));
             }
         }
     }

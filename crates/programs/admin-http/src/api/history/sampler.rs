@@ -114,7 +114,7 @@ pub(in crate::api) async fn sample_totals(
 
 async fn sample_connections(services: &Services, store: &HistoryStore) {
     let began_ms = store.now_ms();
-    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut scan = ConnectionScan::all(services);
     let measure = |snapshot: &ConnectionSnapshot| {
         Measurement::new(Key::of_connection(snapshot.conn), values(figures::CONNECTION, snapshot))
     };

@@ -61,6 +61,7 @@ struct Options {
 }
 
 impl Options {
+    /// Parses the JSON options of a `$SYS` request. `server` is the description of this server.
     fn parse(body: &[u8], server: &Value) -> Result<Self, Failure> {
         if body.len() > OPTIONS_BYTES_MAX {
             return Err((400, format!("the options exceed {OPTIONS_BYTES_MAX} bytes")));
@@ -73,19 +74,26 @@ impl Options {
         let options = serde_json::from_slice::<Option<Self>>(body);
         let options = options.map_err(|error| (400, error.to_string()))?.unwrap_or_default();
 
-        // Clients send every option with its zero value. The account is always that of the caller.
-        let zero = [json!(null), json!(false), json!(0), json!(""), json!([])];
-        let without_effect = ["acc", "accounts", "include_unused", "exact_match"];
-        let unsupported = options.others.iter().find(|(name, value)| {
-            !zero.contains(value) && !without_effect.contains(&name.as_str())
-        });
-        if let Some((name, _)) = unsupported {
+        if let Some(name) = options.first_unsupported() {
             return Err((400, format!("the option {name} is not supported by RobustMQ")));
         }
         if !options.domain.is_empty() && server["domain"] != options.domain {
             return Err((400, format!("this server is not in the domain {}", options.domain)));
         }
         Ok(options)
+    }
+
+    /// Returns the name of an option that the client has set and this server does not implement.
+    fn first_unsupported(&self) -> Option<&str> {
+        // Clients also send the options that they have not set, with one of these values.
+        let unset = [json!(null), json!(false), json!(0), json!(""), json!([])];
+        // These are harmless, because a response always covers exactly the caller's account.
+        let ignored = ["acc", "accounts", "include_unused", "exact_match"];
+        let (name, _) = self
+            .others
+            .iter()
+            .find(|(name, value)| !unset.contains(value) && !ignored.contains(&name.as_str()))?;
+        Some(name.as_str())
     }
 }
 
@@ -229,7 +237,7 @@ async fn statistics(services: &Services, caller: &Caller) -> Value {
     let mut conns = 0_usize;
     let mut leafnodes = 0_usize;
     let mut subscriptions = 0;
-    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut scan = ConnectionScan::all(services);
     while let Some(mut snapshots) = scan.next().await {
         snapshots.retain(|snapshot| {
             let protocol = usize::from(snapshot.protocol);

@@ -91,7 +91,8 @@ impl Download {
     /// unknown, and the download starts at the first chunk.
     async fn seek(&mut self) -> ApiResult<()> {
         // `offset` counts records in the stream, and `position` counts bytes in the object.
-        self.offset = self.check_complete().await?;
+        let first_offset = self.check_complete().await?;
+        self.offset = first_offset;
         let chunk_bytes = self.meta.options.as_ref().and_then(|options| options.max_chunk_size);
         let Some(chunk_bytes) = chunk_bytes else { return Ok(()) };
         if chunk_bytes == 0 || self.wanted.start < chunk_bytes {
@@ -107,11 +108,23 @@ impl Download {
         }
 
         let index = (self.wanted.start / chunk_bytes).min(self.meta.chunks - 1);
+        self.offset = self.offset_of_chunk(index, first_offset, last.offset).await?;
+        self.position = index * chunk_bytes;
+        Ok(())
+    }
+
+    /// Returns the stream offset from which a read finds the object's chunk number `index`. Records
+    /// of other objects can lie between the chunks, so this is a binary search for the chunk that
+    /// has the right number of chunks after it.
+    async fn offset_of_chunk(
+        &self,
+        index: u64,
+        first_offset: u64,
+        last_offset: u64,
+    ) -> ApiResult<u64> {
         let chunks_after = self.meta.chunks - 1 - index;
-        // A binary search finds the chunk that has this many after it. The bounds are equal unless
-        // other records lie between the chunks.
-        let mut low = self.offset + index;
-        let mut high = last.offset.saturating_sub(chunks_after);
+        let mut low = first_offset + index;
+        let mut high = last_offset.saturating_sub(chunks_after);
         while low < high {
             let middle = low + (high - low) / 2;
             let (chunk, remaining) = self.chunk_and_count_after(middle).await?;
@@ -121,21 +134,21 @@ impl Download {
                 high = middle;
             }
         }
-
-        self.offset = low;
-        self.position = index * chunk_bytes;
-        Ok(())
+        Ok(low)
     }
 
     /// Returns the next wanted bytes, or `None` after the last.
     async fn next(&mut self) -> ApiResult<Option<Bytes>> {
         while !self.wanted.is_empty() {
+            // `offset` counts records in the stream. `position` and `wanted` count bytes in the
+            // object.
             let from = RecordSelector::From(self.chunks.clone(), RecordBound::Offset(self.offset));
             let chunk = self.store.records(from, None).await?.records.pop();
             let chunk = chunk.ok_or_else(|| self.incomplete())?;
             let chunk_start = self.position;
             self.offset = chunk.offset + 1;
             self.position = chunk_start + length(&chunk);
+            // The download can start before the wanted range if `seek` could not locate its chunk.
             if self.position <= self.wanted.start {
                 continue;
             }

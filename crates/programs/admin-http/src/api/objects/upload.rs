@@ -145,7 +145,8 @@ impl Upload {
         let user = self.limits.user();
         let mut hash = Sha256::new();
         while !reader.is_ended {
-            // The first chunk goes alone, so that a caller without permission sends no more.
+            // Several chunks are written concurrently if the user has memory to spare. The first
+            // one goes alone, so that a caller without permission fails before it sends more.
             let can_use_full_window =
                 meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);
             let window = if can_use_full_window { WINDOW } else { 1 };

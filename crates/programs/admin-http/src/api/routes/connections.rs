@@ -68,7 +68,12 @@ pub(in crate::api) struct ConnectionScan<'a> {
 }
 
 impl<'a> ConnectionScan<'a> {
-    pub(in crate::api) fn from(services: &'a Services, worker: u16, slot: u32) -> Self {
+    /// Starts a scan of all connections of all workers.
+    pub(in crate::api) fn all(services: &'a Services) -> Self {
+        Self::starting_at(services, 0, 0)
+    }
+
+    pub(in crate::api) fn starting_at(services: &'a Services, worker: u16, slot: u32) -> Self {
         Self { services, worker, slot }
     }
 
@@ -116,7 +121,8 @@ async fn list(
     let SortedPage { items: rows, next, total, matched } =
         scan_page(&cx, &paginator, request.filter).await?;
 
-    // Each connection is described once, however many of its parts are on the page.
+    // With `each`, a row is a channel or a consumer, so adjacent rows can have the same connection.
+    // Describe that connection once, and split the description into its rows afterward.
     let groups: Vec<_> =
         rows.chunk_by(|one, other| Arc::ptr_eq(&one.connection, &other.connection)).collect();
     let mut described = Vec::new();
@@ -231,7 +237,7 @@ async fn scan_page(
         }
     };
 
-    let mut scan = ConnectionScan::from(services, worker, slot);
+    let mut scan = ConnectionScan::starting_at(services, worker, slot);
     let mut pager = paginator.pager(FIELDS);
     let mut budget = paginator.budget();
     let mut scan_cursor = None;
@@ -294,10 +300,11 @@ pub(super) async fn find(
             }
         }
 
-        // A wanted connection that this batch should have contained is closed.
-        let is_later =
+        // The batch has covered this worker's slots up to `next`, or all of them for `None`. A
+        // wanted connection in that range that was not found has closed.
+        let is_after_batch =
             |conn: &ConnId| next.is_some_and(|next| conn.slot >= next && conn.slot > first.slot);
-        wanted.retain(|conn| conn.worker != first.worker || is_later(conn));
+        wanted.retain(|conn| conn.worker != first.worker || is_after_batch(conn));
     }
 
     let clients = client_infos(services, &found);

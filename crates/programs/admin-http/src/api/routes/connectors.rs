@@ -202,6 +202,7 @@ async fn test(
     let rules = rules::rules(&cx)?;
     let key = rules::key(&cx, KIND, &name);
     let running = rules.all().await.into_iter().find(|rule| rule.key == key);
+    // Without a definition in the request, test the connector as it runs now.
     let definition = match running.and_then(|rule| rule.connector()) {
         Some(running) if definition.is_none() => running,
         _ => {

@@ -74,6 +74,8 @@ fn view(status: &ConsumerStatus) -> Consumer {
         },
         stored: config.is_stored,
         created_ms: status.created_ms,
+        // The API uses JetStream's terms, in which "pending" means not yet delivered. In the
+        // broker, it means delivered but not acknowledged.
         pending: status.backlog,
         unacked: status.pending,
         redelivered: status.redelivered,
@@ -137,7 +139,8 @@ impl PageBuilder<'_> {
         Ok(false)
     }
 
-    /// Adds the consumers of a partition. Returns `true` if one more does not fit.
+    /// Adds the JetStream consumers of the partition that `partition` names; its consumer name is
+    /// empty. Returns `true` if the page is full and another consumer follows.
     async fn add_partition(&mut self, partition: &ConsumerName) -> ApiResult<bool> {
         let mut skip = 0;
         loop {
@@ -145,12 +148,13 @@ impl PageBuilder<'_> {
             let list = |partition| {
                 Call::list_consumers(partition, skip, usize::MAX, ConsumerCounts::Estimated)
             };
-            let page = call_consumer(self.cx, partition.clone(), list).await?;
-            skip += page.consumers.len();
-            let is_last = page.consumers.is_empty() || skip >= page.total;
+            let batch = call_consumer(self.cx, partition.clone(), list).await?;
+            skip += batch.consumers.len();
+            let is_last = batch.consumers.is_empty() || skip >= batch.total;
 
-            for ConsumerStatus { consumer, config, .. } in page.consumers {
-                if consumer <= self.last
+            for ConsumerStatus { consumer, config, .. } in batch.consumers {
+                let is_already_listed = consumer <= self.last;
+                if is_already_listed
                     || !is_jetstream_consumer(&config.metadata)
                     || !self.paginator.matches(&text(&consumer.name))
                 {
@@ -162,6 +166,7 @@ impl PageBuilder<'_> {
 
                 match describe(self.cx, consumer.clone()).await {
                     Ok(item) => self.items.push(item),
+                    // The consumer was deleted meanwhile.
                     Err(error) if error.is(Code::NotFound) => {}
                     Err(error) => return Err(error),
                 }

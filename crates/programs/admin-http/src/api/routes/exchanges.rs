@@ -1,4 +1,8 @@
 //! `/exchanges` and `/bindings`.
+//!
+//! The *shared exchange* carries the subjects that all protocols have in common. Its routing keys
+//! that start with `$` go through a *private* exchange instead. A binding key that starts with a
+//! wildcard is therefore bound on both, and the API shows such a pair as one binding.
 
 #[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
@@ -135,13 +139,6 @@ async fn bindings(
 ) -> ApiResult<Json<SortedPage<Binding>>> {
     let paginator = Paginator::sortable(request.page, request.order)?;
     let queue = request.filter.queue.as_deref().map(queue_key);
-    let is_from_source = |binding: &broker_api::Binding| {
-        request.filter.source.as_deref().is_none_or(|source| {
-            let name =
-                if is_private(binding) { None } else { broker::exchange_name(&binding.source) };
-            source == name.unwrap_or(protocols::SHARED_EXCHANGE)
-        })
-    };
 
     let mut after =
         if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
@@ -149,15 +146,14 @@ async fn bindings(
     let next_batch = |_: &[u8], limit| {
         cx.with_handle(|handle, conn| {
             let mut page = handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit);
+            if let Some(source) = request.filter.source.as_deref() {
+                page.items.retain(|binding| has_source(binding, source));
+            }
+            // Of a pair of bindings, list only the one on the shared exchange.
             page.items.retain(|binding| {
-                // A private binding is hidden if the shared exchange has the same one.
-                let shared = || broker_api::Binding {
-                    source: model::record::Exchange::SHARED,
-                    ..binding.clone()
-                };
-                is_from_source(binding)
-                    && (!is_private(binding) || handle.binding(conn, &shared()).is_none())
+                !is_private(binding) || handle.binding(conn, &on_shared_exchange(binding)).is_none()
             });
+
             after = page.next;
             BrokerPage { items: page.items, next: after.as_ref().map(|last| id(last).into()) }
         })
@@ -166,6 +162,19 @@ async fn bindings(
     let page =
         paginator.scan_by(BINDING_FIELDS, next_batch, |last| paginator.opaque(id(last))).await?;
     Ok(Json(page.map(|binding| binding_view(&binding))))
+}
+
+/// Returns `true` if the API shows `source` as the source exchange of a binding.
+fn has_source(binding: &broker_api::Binding, source: &str) -> bool {
+    if is_private(binding) {
+        return source == protocols::SHARED_EXCHANGE;
+    }
+    source == broker::exchange_name(&binding.source).unwrap_or(protocols::SHARED_EXCHANGE)
+}
+
+/// Returns the binding that would form a pair with a private one.
+fn on_shared_exchange(private: &broker_api::Binding) -> broker_api::Binding {
+    broker_api::Binding { source: model::record::Exchange::SHARED, ..private.clone() }
 }
 
 /// Binds a queue to a filter, so that it receives the matching messages of all protocols, or binds a
@@ -187,9 +196,12 @@ async fn bind(
         || spec.exchange.is_some()
         || !spec.key.is_empty()
         || !spec.arguments.is_empty();
-    let (Some(queue), Some(given), false) = (spec.queue, spec.filter, has_source_fields) else {
-        let reason = "specify either a queue and a filter, or a source and its destination";
-        return Err(HttpError::invalid(reason));
+    let (queue, given) = match (spec.queue, spec.filter) {
+        (Some(queue), Some(filter)) if !has_source_fields => (queue, filter),
+        _ => {
+            let reason = "specify either a queue and a filter, or a source and its destination";
+            return Err(HttpError::invalid(reason));
+        }
     };
 
     let filter = binding_filter(&given)?;

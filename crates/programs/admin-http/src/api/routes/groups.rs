@@ -83,6 +83,8 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Group>
     Ok(Json(Group { clients: members::of_group(&cx, kind, &name).await?, ..group }))
 }
 
+/// Describes a group with its lag, from its committed offsets and from the positions of its shared
+/// consumers. `clients` stays empty.
 pub(super) async fn describe(
     cx: &ApiContext,
     admin: &dyn GroupAdmin,
@@ -158,20 +160,22 @@ async fn shared_offset(
         Err(error) if is_hidden(&error) => return Ok(None),
         Err(error) => return Err(error),
     };
-    // The consumers of a share group have no metadata, so this one only has the same name.
+    // The consumers of a share group have no metadata. One with metadata belongs to another
+    // protocol, and has the group's name by coincidence.
     if !status.config.metadata.is_empty() {
         return Ok(None);
     }
 
-    let offset =
-        if status.pending == 0 { status.delivered.offset } else { status.ack_floor.offset };
+    // The counterpart of a committed offset is the point below which all deliveries are settled.
+    let unacked = status.pending;
+    let offset = if unacked == 0 { status.delivered.offset } else { status.ack_floor.offset };
     let position = GroupPosition { stream, partition, offset };
     Ok(Some(GroupOffset {
         stream: text(&position.stream),
         partition,
         offset,
         end_offset: cache.of(cx, &position).map(|bounds| bounds.end),
-        lag: status.backlog + status.pending,
+        lag: status.backlog + unacked,
         lag_is_upper_bound: false,
     }))
 }

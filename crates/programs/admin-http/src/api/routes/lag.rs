@@ -40,42 +40,57 @@ async fn list(cx: ApiContext, request: ListQuery<LagFilter>) -> ApiResult<Json<C
     run_blocking(cx, move |cx| rank(cx, &paginator, request.filter)).await.map(Json)
 }
 
+/// Returns the consumers that the broker must visit to find the `count` with the highest lag.
+fn scope_of(
+    cx: &ApiContext,
+    paginator: &Paginator,
+    filter: &LagFilter,
+    count: usize,
+) -> ApiResult<BacklogScope> {
+    let mut scope = BacklogScope {
+        // A stream selects only groups and JetStream consumers.
+        has_sessions: filter.stream.is_none() && cx.can_describe("connections"),
+        kind: filter.kind.map(ConsumerKind::as_str),
+        name: filter.name.clone().map(Bytes::from),
+        ..BacklogScope::default()
+    };
+
+    // Counting the lag of a session can read the logs, so visit only the slowest instead of all.
+    let selects_all_sessions =
+        filter.name.is_none() && filter.kind.is_none_or(|kind| kind == ConsumerKind::Session);
+    if scope.has_sessions && selects_all_sessions {
+        scope.sessions = Some(super::sessions::slowest(cx.broker(), paginator, count)?);
+    }
+
+    scope.viewer = Some(cx.with_handle(|_, conn| conn));
+    Ok(scope)
+}
+
+/// Checks the conditions of a request that its [`BacklogScope`] cannot express.
+fn is_selected(backlog: &Backlog, paginator: &Paginator, filter: &LagFilter) -> bool {
+    let reads_stream =
+        |wanted: &String| backlog.streams.iter().any(|name| name == wanted.as_bytes());
+    backlog.lag.records >= filter.min_lag.unwrap_or(0)
+        && filter.stream.as_ref().is_none_or(reads_stream)
+        && paginator.matches(&text(&backlog.key.name))
+}
+
+/// Returns one page of the consumers that match the filter, highest lag first.
 fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<ConsumerLags> {
-    let LagFilter { kind, name, stream, min_lag } = filter;
     // The cursor is the number of consumers that rank before the page.
     let skipped = usize::try_from(paginator.number_after()?).unwrap_or(usize::MAX);
     if skipped >= LIMIT_MAX as usize {
         return Err(HttpError::invalid(format!("the ranking ends after {LIMIT_MAX} consumers")));
     }
-    let end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
-
-    let has_sessions = stream.is_none() && cx.can_describe("connections");
-    // Preselect the sessions with the highest lag, so that `backlogs` visits only those.
-    let ranks_sessions =
-        has_sessions && name.is_none() && kind.is_none_or(|kind| kind == ConsumerKind::Session);
-    let sessions = if ranks_sessions {
-        Some(super::sessions::slowest(cx.broker(), paginator, end + 1)?)
-    } else {
-        None
-    };
-    let scope = BacklogScope {
-        viewer: Some(cx.with_handle(|_, conn| conn)),
-        has_sessions,
-        sessions,
-        kind: kind.map(ConsumerKind::as_str),
-        name: name.map(Bytes::from),
-    };
+    let page_end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
 
     // One more entry than the page needs shows whether another page follows.
-    let mut ranking = Ranking::new(end + 1);
+    let ranking_size = page_end + 1;
+    let scope = scope_of(cx, paginator, &filter, ranking_size)?;
+    let mut ranking = Ranking::new(ranking_size);
     let mut tie_breaker = 0_usize;
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
-        let reads_stream =
-            |wanted: &String| backlog.streams.iter().any(|name| name == wanted.as_bytes());
-        if backlog.lag.records >= min_lag.unwrap_or(0)
-            && stream.as_ref().is_none_or(reads_stream)
-            && paginator.matches(&text(&backlog.key.name))
-        {
+        if is_selected(&backlog, paginator, &filter) {
             tie_breaker += 1;
             ranking.offer((Reverse(backlog.lag.records), backlog.key.kind, tie_breaker), backlog);
         }
@@ -83,11 +98,11 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
     });
 
     let ranked = ranking.into_items();
-    let has_more = ranked.len() > end;
-    let is_at_limit = end == LIMIT_MAX as usize;
+    let has_more = ranked.len() > page_end;
+    let is_at_limit = page_end == LIMIT_MAX as usize;
     Ok(ConsumerLags {
-        items: ranked.iter().take(end).skip(skipped).filter_map(view).collect(),
-        next: (has_more && !is_at_limit).then(|| end.to_string()),
+        items: ranked.iter().take(page_end).skip(skipped).filter_map(view).collect(),
+        next: (has_more && !is_at_limit).then(|| page_end.to_string()),
         is_partial: !is_complete || (has_more && is_at_limit),
     })
 }

@@ -52,7 +52,8 @@ pub(super) async fn check_unused_names(
         .hint("delete them, or give them to the new user with --adopt (`?adopt=true` in the API)"))
 }
 
-/// Asks the home of a tenant for one of the user names to which mailboxes or agents belong.
+/// Returns the first of `users` that owns mailboxes or agents in a tenant. Only the tenant's home
+/// shard knows that, so another shard asks it.
 async fn find_owner(
     cx: &ApiContext,
     tenant: &str,

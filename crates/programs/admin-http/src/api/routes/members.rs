@@ -2,6 +2,8 @@
 //!
 //! The broker knows a member by the id of its connection. Its name and address come from the worker that
 //! has the connection, as in `/connections`.
+//!
+//! A *token* is a number that identifies a group member in its requests for records.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,28 +123,29 @@ async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
         .all
         .iter()
         .filter_map(|membership| Some((membership.shard, membership.member.conn?)));
-    let (local, others): (BTreeSet<_>, BTreeSet<_>) =
+    let (local, on_other_shards): (BTreeSet<_>, BTreeSet<_>) =
         ids.partition(|(shard, _)| *shard == services.tenants.shard());
     let mut snapshots = BTreeMap::new();
-    let mut open = BTreeMap::new();
+    let mut open_connections = BTreeMap::new();
     for (snapshot, connection) in
         connections::find(services, local.iter().map(|(_, conn)| *conn).collect()).await
     {
-        open.insert((services.tenants.shard(), snapshot.conn), connection);
+        open_connections.insert((services.tenants.shard(), snapshot.conn), connection);
         snapshots.insert(snapshot.conn, snapshot);
     }
     #[cfg(feature = "standard")]
-    home::complete(cx, &others, &mut open).await;
+    home::complete(cx, &on_other_shards, &mut open_connections).await;
     #[cfg(not(feature = "standard"))]
-    drop(others);
+    drop(on_other_shards);
 
-    let mut items = merge_members(&memberships.all, &open, &snapshots);
+    let mut items = merge_members(&memberships.all, &open_connections, &snapshots);
     items.sort_by_key(|member| Reverse((member.lag, member.unacked)));
     Ok(Members { items, is_partial: !memberships.is_complete })
 }
 
-/// Describes each member once. A receiver is a client that has taken records from the shared
-/// consumers of a group. The coordinator can list it too, with the same token or connection.
+/// Describes each client of a consumer once. A client can be known from two sides: listed as a
+/// member, and as a receiver that has taken records from the shared consumers of a group. The
+/// counts of a receiver are added to the entry of the same client.
 fn merge_members(
     memberships: &[Membership],
     open: &BTreeMap<(ShardId, ConnId), Connection>,
@@ -151,34 +154,38 @@ fn merge_members(
     let (receivers, listed): (Vec<_>, Vec<_>) =
         memberships.iter().partition(|membership| membership.is_receiver);
 
-    let mut merged: Vec<(u32, Member)> = Vec::new();
-    for membership in listed.into_iter().chain(receivers) {
+    let with_token = |membership: &Membership| {
         let conn = membership.member.conn;
         let connection = conn.and_then(|conn| open.get(&(membership.shard, conn)));
         let snapshot = conn.and_then(|conn| snapshots.get(&conn));
-        let Some(member) = view(membership, connection, snapshot) else { continue };
-        let token = membership.member.token;
-        if !membership.is_receiver {
-            merged.push((token, member));
-            continue;
-        }
+        Some((membership.member.token, view(membership, connection, snapshot)?))
+    };
 
-        // The token 0 stands for none, so the connection identifies such a client.
+    let mut merged: Vec<(u32, Member)> = listed.into_iter().filter_map(with_token).collect();
+    for (token, member) in receivers.into_iter().filter_map(with_token) {
         let same_client = merged.iter_mut().find(|(known_token, known)| {
-            known.consumer == member.consumer
-                && *known_token == token
-                && (token != 0 || known.connection == member.connection)
+            *known_token == token && is_same_client(token, known, &member)
         });
         if let Some((_, known)) = same_client {
-            if let Some(unacked) = member.unacked {
-                known.unacked = Some(known.unacked.unwrap_or(0) + unacked);
-            }
-            known.prefetch = known.prefetch.max(member.prefetch);
+            add_counts(known, &member);
         } else if member.connection.is_some() {
             merged.push((token, member));
         }
     }
     merged.into_iter().map(|(_, member)| member).collect()
+}
+
+/// Returns `true` if two entries with the same `token` describe one client of one consumer.
+fn is_same_client(token: u32, one: &Member, other: &Member) -> bool {
+    // A client without a token has 0, and only its connection identifies it.
+    one.consumer == other.consumer && (token != 0 || one.connection == other.connection)
+}
+
+fn add_counts(member: &mut Member, receiver: &Member) {
+    if let Some(unacked) = receiver.unacked {
+        member.unacked = Some(member.unacked.unwrap_or(0) + unacked);
+    }
+    member.prefetch = member.prefetch.max(receiver.prefetch);
 }
 
 /// Describes a member. Returns `None` for a kind of consumer that the API does not know.

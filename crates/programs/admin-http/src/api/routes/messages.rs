@@ -65,6 +65,7 @@ async fn send(
     publish.mandatory = is_for_queue;
     let published = cx.request(Call::publish(publish)).await;
     let published = published.map_err(|error| match &request.queue {
+        // A mandatory message without a receiver is a conflict, so the queue does not exist.
         Some(queue) if error.is(Code::Conflict) => HttpError::not_found("queue", queue),
         Some(_) | None => error.for_resource(kind, &name),
     })?;
@@ -171,6 +172,7 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
                 | Notice::LameDuck
                 | Notice::BrokersChanged
                 | Notice::ReportClient
+                | Notice::ShareSuspended
                 | Notice::Shard(_)
                 | Notice::PublishDenied(_)
                 | Notice::PermissionsReduced(_) => {}

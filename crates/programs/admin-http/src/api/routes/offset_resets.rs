@@ -43,12 +43,12 @@ enum OffsetStore {
 async fn reset_offsets(
     cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<ResetOffsets>,
+    Body(request): Body<ResetOffsets>,
 ) -> ApiResult<Json<ResetOffsetsResult>> {
-    let (store, mut positions) = read_positions(&cx, &name, &to).await?;
+    let (store, mut positions) = read_positions(&cx, &name, &request).await?;
     positions.retain(|position| {
-        to.stream.as_ref().is_none_or(|stream| stream.as_bytes() == position.stream)
-            && to.partition.is_none_or(|partition| partition == position.partition)
+        request.stream.as_ref().is_none_or(|stream| stream.as_bytes() == position.stream)
+            && request.partition.is_none_or(|partition| partition == position.partition)
     });
     if positions.is_empty() {
         let message = format!(
@@ -57,7 +57,7 @@ async fn reset_offsets(
         let error = HttpError::new(Code::NotFound, message);
         let hint = "a JetStream consumer needs the kind consumer, and a RocketMQ group the kind \
                     rocketmq_group";
-        return Err(if to.kind.is_none() { error.hint(hint) } else { error });
+        return Err(if request.kind.is_none() { error.hint(hint) } else { error });
     }
 
     let mut cache = BoundsCache::default();
@@ -66,7 +66,7 @@ async fn reset_offsets(
         let stream = text(&position.stream);
         let bounds =
             cache.of(&cx, position).ok_or_else(|| HttpError::not_found("stream", &stream))?;
-        let offset = match to.to {
+        let offset = match request.to {
             OffsetSpec::Earliest => bounds.first,
             OffsetSpec::Latest => bounds.end,
             OffsetSpec::Offset(offset) => offset,
@@ -85,10 +85,10 @@ async fn reset_offsets(
         position.offset = offset;
     }
 
-    if !to.dry_run {
+    if !request.dry_run {
         store.write(&cx, &name, positions).await?;
     }
-    Ok(Json(ResetOffsetsResult { done: !to.dry_run, items }))
+    Ok(Json(ResetOffsetsResult { done: !request.dry_run, items }))
 }
 
 /// Returns the first offset that a group has not consumed in each partition.
@@ -142,17 +142,17 @@ async fn coordinator_positions(
 async fn consumer_positions(
     cx: &ApiContext,
     name: &str,
-    to: &ResetOffsets,
+    request: &ResetOffsets,
 ) -> ApiResult<(OffsetStore, Vec<GroupPosition>)> {
     let unnamed = || HttpError::invalid("specify the stream of the consumer");
-    let stream = Bytes::from(to.stream.clone().ok_or_else(unnamed)?);
+    let stream = Bytes::from(request.stream.clone().ok_or_else(unnamed)?);
     let summary = cx.with_handle(|handle, conn| handle.stream(conn, &stream));
     let summary = summary.ok_or_else(|| HttpError::not_found("stream", &text(&stream)))?;
     let partitions = u32::try_from(summary.partitions.len()).unwrap_or(u32::MAX);
 
     let mut positions = Vec::new();
     for partition in 0..partitions {
-        if to.partition.is_some_and(|selected| selected != partition) {
+        if request.partition.is_some_and(|selected| selected != partition) {
             continue;
         }
         let consumer = consumer_at(&stream, partition, name);
@@ -160,8 +160,8 @@ async fn consumer_positions(
             Err(error) if error.is(Code::NotFound) => continue,
             found => found?,
         };
-        let offset =
-            if status.pending == 0 { status.delivered.offset } else { status.ack_floor.offset };
+        let is_all_acked = status.pending == 0;
+        let offset = if is_all_acked { status.delivered.offset } else { status.ack_floor.offset };
         positions.push(GroupPosition { stream: stream.clone(), partition, offset });
     }
 
@@ -176,7 +176,12 @@ fn consumer_at(stream: &Bytes, partition: u32, name: &str) -> ConsumerName {
 }
 
 impl OffsetStore {
-    async fn write(self, cx: &ApiContext, name: &str, to: Vec<GroupPosition>) -> ApiResult<()> {
+    async fn write(
+        self,
+        cx: &ApiContext,
+        name: &str,
+        positions: Vec<GroupPosition>,
+    ) -> ApiResult<()> {
         let with_hint = |error: HttpError| match error.is(Code::Conflict) {
             true => {
                 error.hint("stop the group's consumers first; they would overwrite the new offsets")
@@ -186,20 +191,20 @@ impl OffsetStore {
 
         match self {
             Self::Committed => {
-                require_readable(cx, &to).await?;
+                require_readable(cx, &positions).await?;
                 let admin = group_admin()?;
-                let command = admin.reset_offsets(name, &to);
+                let command = admin.reset_offsets(name, &positions);
                 let stored =
                     call_coordinator(cx, command, |reply| admin.decode_reset_offsets(reply));
                 stored.await.map_err(with_hint)
             }
-            Self::ShareGroup { members: 0 } => move_consumers(cx, name, to).await,
+            Self::ShareGroup { members: 0 } => move_consumers(cx, name, positions).await,
             Self::ShareGroup { .. } => {
                 let message = format!("group {name:?} has members");
                 Err(with_hint(HttpError::conflict(message)))
             }
             Self::Consumers { partitions } => {
-                for GroupPosition { stream, partition, offset } in to {
+                for GroupPosition { stream, partition, offset } in positions {
                     let consumer = consumer_at(&stream, partition, name);
                     let consumer = JetStreamConsumer::new(&consumer, partitions)?;
                     consumer.reset(cx, offset).await?;
@@ -207,7 +212,7 @@ impl OffsetStore {
                 Ok(())
             }
             #[cfg(feature = "standard")]
-            Self::RocketMq => super::rocketmq_groups::reset(cx, name, &to).await,
+            Self::RocketMq => super::rocketmq_groups::reset(cx, name, &positions).await,
         }
     }
 }

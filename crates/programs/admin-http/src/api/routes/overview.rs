@@ -97,10 +97,12 @@ pub(in crate::api) fn view(
     services: &Services,
     totals: &Totals,
 ) -> Overview {
-    // The protocol of links is shown once it is used.
     let shown = services.protocols.iter().copied().filter(|name| {
-        public_name(name) == *name
-            && (serves_clients(name) || totals.of_protocol("connections_accepted_total", name) > 0)
+        // A protocol with two listeners is shown once, under its public name.
+        let is_public_name = public_name(name) == *name;
+        // A protocol that only other servers speak is shown once it is used.
+        let was_used = || totals.of_protocol("connections_accepted_total", name) > 0;
+        is_public_name && (serves_clients(name) || was_used())
     });
     let protocols: Vec<_> =
         shown.chain([LOCAL_PROTOCOL]).map(|name| traffic(services, name, totals)).collect();

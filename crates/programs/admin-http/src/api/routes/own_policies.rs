@@ -1,7 +1,9 @@
 //! `/queues/{name}/policy` and `/exchanges/{name}/policy`: change the settings of one resource.
 //!
 //! The arguments of a declaration are permanent, because clients declare a resource again with them.
-//! As in RabbitMQ, a change is therefore a policy. This one matches only the name of its resource.
+//! As in RabbitMQ, a change is therefore a policy. A resource's *own policy* matches only its name.
+//! Any other user policy is called *shared* here. Only the user policy with the highest priority
+//! applies to a resource, and an operator policy can override its settings.
 
 use admin_api::{AppliedPolicies, PolicyChanges};
 use broker_api::{Call, Declare, PolicyKind, ResourcePolicy};
@@ -36,60 +38,83 @@ fn exact_pattern(name: &str) -> ApiResult<NameRegex> {
     NameRegex::parse_small(&(pattern + "$")).map_err(|error| HttpError::invalid(error.to_string()))
 }
 
-/// Applies changes to the own policy of a resource. `kind` is `queue` or `exchange`.
+/// The user policy that applies to a resource before a change.
+#[derive(Clone, Copy)]
+enum CurrentPolicy<'a> {
+    Absent,
+    Own(&'a ResourcePolicy),
+    Shared(&'a ResourcePolicy),
+}
+
+impl<'a> CurrentPolicy<'a> {
+    fn of(policy: Option<&'a ResourcePolicy>, own_name: &str) -> Self {
+        match policy {
+            None => Self::Absent,
+            Some(policy) if policy.name == own_name => Self::Own(policy),
+            Some(policy) => Self::Shared(policy),
+        }
+    }
+
+    /// Returns the priority that the own policy needs in order to apply instead of this one.
+    fn priority_to_replace(self) -> Result<i64, String> {
+        match self {
+            Self::Absent => Ok(0),
+            Self::Own(policy) => Ok(policy.priority),
+            Self::Shared(policy) => policy
+                .priority
+                .checked_add(1)
+                .ok_or_else(|| "its policy has the top priority".to_owned()),
+        }
+    }
+}
+
+/// Changes settings of one resource through its own policy. A null removes a setting. `kind` is
+/// `queue` or `exchange`.
 async fn edit(
     cx: &ApiContext,
     (kind, name): (&str, &str),
     declared: &Declare,
     PolicyChanges(changes): PolicyChanges,
 ) -> ApiResult<Json<AppliedPolicies>> {
-    let all = cx.broker().resource_policies();
+    let all_policies = cx.broker().resource_policies();
     let own_name = policy_name(kind, name);
-    let current = applied(cx, declared);
-    let policies = || all.iter().map(|policy| &**policy);
+    let applied_names = applied(cx, declared);
+    let find_policy = |kind: PolicyKind, name: Option<&String>| {
+        let mut policies = all_policies.iter().map(|policy| &**policy);
+        policies.find(|policy| policy.kind == kind && Some(&policy.name) == name)
+    };
+    let user_policy = find_policy(PolicyKind::User, applied_names.policy.as_ref());
+    let operator_policy = find_policy(PolicyKind::Operator, applied_names.operator_policy.as_ref());
 
-    // Start from the settings of the policy that applies now, because only one policy applies to
-    // a resource, and its own policy will replace that one.
-    let applying = policies().find(|policy| {
-        policy.kind == PolicyKind::User && Some(&policy.name) == current.policy.as_ref()
-    });
-    let mut definition = applying.map(|policy| policy.definition.clone()).unwrap_or_default();
-    let mut changed = Vec::new();
+    // Start from the settings that apply now, because the own policy will replace their policy.
+    let mut definition = user_policy.map(|policy| policy.definition.clone()).unwrap_or_default();
+    let mut assigned_keys = Vec::new();
     for (key, value) in changes {
         if value.is_null() {
             definition.remove(&key);
         } else {
-            changed.push(key.clone());
+            assigned_keys.push(key.clone());
             definition.extend([setting((key, value))?]);
         }
     }
 
-    let shared_policy = applying.filter(|policy| policy.name != own_name);
+    let current = CurrentPolicy::of(user_policy, &own_name);
     let conflict =
         |reason: String| HttpError::conflict(format!("cannot change {kind} {name:?}: {reason}"));
     // If no setting remains, delete the own policy. A shared one cannot be removed here.
     if definition.is_empty() {
-        if let Some(shared_policy) = shared_policy {
-            return Err(conflict(format!(
-                "it has these settings from policy {}",
-                shared_policy.name
-            )));
-        }
-        if applying.is_some() {
-            change(cx, own_name, PolicyKind::User, None).await?;
+        match current {
+            CurrentPolicy::Absent => {}
+            CurrentPolicy::Own(_) => change(cx, own_name, PolicyKind::User, None).await?,
+            CurrentPolicy::Shared(policy) => {
+                return Err(conflict(format!("it has these settings from policy {}", policy.name)));
+            }
         }
         return Ok(Json(applied(cx, declared)));
     }
 
-    let priority = match shared_policy {
-        // The own policy applies only if it outranks the one that applies now.
-        Some(shared_policy) => shared_policy
-            .priority
-            .checked_add(1)
-            .ok_or_else(|| conflict("its policy has the top priority".to_owned()))?,
-        None => applying.map_or(0, |policy| policy.priority),
-    };
-    let own = ResourcePolicy {
+    let priority = current.priority_to_replace().map_err(conflict)?;
+    let own_policy = ResourcePolicy {
         name: own_name.clone(),
         kind: PolicyKind::User,
         pattern: exact_pattern(name)?,
@@ -98,18 +123,16 @@ async fn edit(
         definition,
     };
 
-    protocols::check_policy(&own).map_err(HttpError::invalid)?;
-    let operator = policies().find(|policy| {
-        policy.kind == PolicyKind::Operator
-            && Some(&policy.name) == current.operator_policy.as_ref()
-    });
-    let matching: Vec<_> = std::iter::once(&own).chain(operator).collect();
-    for key in changed {
+    protocols::check_policy(&own_policy).map_err(HttpError::invalid)?;
+    // Reject a setting that would have no effect, because the resource's type, its arguments or an
+    // operator policy override it.
+    let matching: Vec<_> = std::iter::once(&own_policy).chain(operator_policy).collect();
+    for key in assigned_keys {
         protocols::check_policy_effect(declared, &matching, &key).map_err(conflict)?;
     }
 
-    if applying.is_none_or(|policy| policy.definition != own.definition) {
-        change(cx, own_name, PolicyKind::User, Some(own)).await?;
+    if user_policy.is_none_or(|policy| policy.definition != own_policy.definition) {
+        change(cx, own_name, PolicyKind::User, Some(own_policy)).await?;
     }
     Ok(Json(applied(cx, declared)))
 }

@@ -126,6 +126,7 @@ async fn test(
             rules::find(&cx, KIND, &name).await?.definition().unwrap_or_default()
         }
     };
+    // The definition's tenant must match only if the test reads stored messages.
     let tenant = (recent > 0).then(|| &**cx.broker().tenant());
     let text = RuleText::of_draft(&name, tenant, &definition).map_err(HttpError::invalid)?;
 
@@ -134,9 +135,9 @@ async fn test(
         let input = text.pipeline_input().map_err(HttpError::invalid)?;
         messages = rules::recent(&cx, &input, recent as usize).await?;
     }
-    let recent = messages.iter().map(|message| Candidate::of(message)).collect();
+    let candidates = messages.iter().map(|message| Candidate::of(message)).collect();
 
-    let job = TestJob { definition: text.public, recent, samples: records };
+    let job = TestJob { definition: text.public, recent: candidates, samples: records };
     job.run(&sandbox::slot(&cx).await).await.map(Json)
 }
 

@@ -87,24 +87,25 @@ async fn place(
     let to = Address::shared(subject_in(stream, given.subject.as_deref())?);
     let new = NewRecord::new(to, record);
 
-    let selected = find_partition(cx, &new).await.map_err(name_stream)?;
-    // The partition is free to choose only in a stream that stores a single subject itself.
-    let can_choose = selected.name == stream.name && only_subject(stream).is_some();
+    let routed = find_partition(cx, &new).await.map_err(name_stream)?;
+    // Usually the subject determines the partition. The caller can choose one only if this stream
+    // stores the record itself, unlike a view, and has a single subject.
+    let can_choose = routed.name == stream.name && only_subject(stream).is_some();
     let partition = match given.partition {
-        Some(partition) if partition >= selected.partitions => {
+        Some(partition) if partition >= routed.partitions => {
             return Err(name_stream(HttpError::new(
                 Code::NotFound,
                 format!("no partition {partition}"),
             )));
         }
-        Some(partition) if can_choose || partition == selected.partition => partition,
+        Some(partition) if can_choose || partition == routed.partition => partition,
         Some(_) => {
             return Err(name_stream(HttpError::invalid("the subject selects the partition")));
         }
-        None if can_choose && new.record.key.is_none() => round_robin % selected.partitions.max(1),
-        None => selected.partition,
+        None if can_choose && new.record.key.is_none() => round_robin % routed.partitions.max(1),
+        None => routed.partition,
     };
-    Ok((TargetPartition { partition, ..selected }, new))
+    Ok((TargetPartition { partition, ..routed }, new))
 }
 
 /// Writes records to the partitions of a stream. They are also delivered to the subscribers and
@@ -133,17 +134,18 @@ async fn produce(
     }
 
     let mut items = vec![ProducedRecord::default(); count];
-    let mut stored = 0;
+    let mut has_stored_any = false;
     for ((id, partition), (indexes, batch)) in batches {
         let target = PartitionRef { stream: StreamRef::Id(id), partition };
         let written = write(&cx, Some(target), batch).await.map_err(|error| {
             let error = error.for_resource("stream", &name);
-            match stored {
-                0 => error,
-                _ => error.hint(format!("partitions below {partition} have stored their records")),
+            if has_stored_any {
+                error.hint(format!("partitions below {partition} have stored their records"))
+            } else {
+                error
             }
         })?;
-        stored += indexes.len();
+        has_stored_any = true;
         for (index, record) in indexes.into_iter().zip(written.records) {
             let stream = text(&written.partition.name);
             items[index] = ProducedRecord { stream, partition, offset: record.offset };
@@ -210,19 +212,20 @@ async fn republish(
     }
     let to_subject = request.to_subject.as_deref().map(subject).transpose()?;
 
-    let reader = open_partition(&cx, &name, request.partition.unwrap_or(0), from, 0).await?;
+    let wait_ms = 0;
+    let reader = open_partition(&cx, &name, request.partition.unwrap_or(0), from, wait_ms).await?;
     let _republish_permits = republish_turn(&cx).await;
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
     let count = (last - from).saturating_add(1).min(PULL_MAX.into()) as usize;
     // The read keeps the permit even if the caller disconnects.
     let read = move || (reader.read(from, count), reader.bounds(), permit);
-    let (page, (_, end), permit) = tokio::task::spawn_blocking(read).await?;
+    let (page, (_, partition_end), permit) = tokio::task::spawn_blocking(read).await?;
     drop(permit);
     let (messages, next) =
         page.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;
 
-    let next = if next <= last && next < end { Some(next) } else { None };
+    let next = if next <= last && next < partition_end { Some(next) } else { None };
     let mut result = RepublishedRecords { next, ..RepublishedRecords::default() };
     let audited = cx.begin_audit(format!("republish stream {name}"));
     let began = Instant::now();

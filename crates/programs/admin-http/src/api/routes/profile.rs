@@ -42,12 +42,13 @@ async fn profile(
     });
 
     // The response has heartbeats until the task ends, and then the profile unless it has failed.
-    let answer = futures_util::stream::unfold(Some(profile), |profile| async {
-        let mut profile = profile?;
-        match timeout(ndjson::HEARTBEAT_INTERVAL, &mut profile).await {
-            Err(_) => Some((ndjson::HEARTBEAT, Some(profile))),
-            Ok(done) => Some((ndjson::line(&done.ok()??)?, None)),
-        }
+    let answer = futures_util::stream::unfold(Some(profile), |unfinished| async {
+        let mut task = unfinished?;
+        let Ok(finished) = timeout(ndjson::HEARTBEAT_INTERVAL, &mut task).await else {
+            return Some((ndjson::HEARTBEAT, Some(task)));
+        };
+        let profile = finished.ok().flatten()?;
+        Some((ndjson::line(&profile)?, None))
     });
     Ok(ndjson::response(answer))
 }

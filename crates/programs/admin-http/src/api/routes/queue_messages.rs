@@ -65,7 +65,9 @@ impl<'a> PulledMessages<'a> {
         Ok(Some(pulled.delivery.message))
     }
 
-    /// Takes the message with an id from any place in the queue, if it is still ready.
+    /// Takes a message from any place in the queue, as if it had been delivered to this request.
+    /// Returns `None` if it is no longer ready. Its id consists of its position and its delivery
+    /// tag.
     async fn take(&mut self, id: &str) -> ApiResult<Option<Arc<Message>>> {
         let cx = self.cx;
         let name = self.queue;
@@ -75,6 +77,7 @@ impl<'a> PulledMessages<'a> {
 
         // A malformed id is treated like that of a message which is no longer ready.
         let [position, source, offset] = parse_numbers(id).unwrap_or([u64::MAX; 3]);
+        // Read the message with a search that has no conditions and covers only its position.
         let unconditional = Search::default();
         let step = Step::begin(cx, name, &unconditional).await?;
         let request = step.request(Some((position, position.saturating_add(1))));
@@ -157,14 +160,22 @@ fn search_error(cx: &ApiContext, name: &str, error: RequestError) -> HttpError {
     HttpError::from(error).for_resource("queue", name)
 }
 
-/// Executes one step. A cursor has the next position, the end and the number of examined messages.
-async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMessages> {
+/// Where a search continues. `next..end` are the positions in the queue that remain.
+#[derive(Clone, Copy)]
+struct SearchCursor {
+    next: u64,
+    end: u64,
+    examined: u64,
+}
+
+/// Searches the queue until the page is full or the time of one request is over.
+async fn find(mut step: Step<'_>, cursor: Option<SearchCursor>) -> ApiResult<QueueMessages> {
     let cx = step.cx;
     let name = step.name;
     let began = Instant::now();
     let failed = |error| search_error(cx, name, error);
 
-    let mut unsearched = cursor.map(|[next, end, _]| (next, end));
+    let mut unsearched = cursor.map(|cursor| (cursor.next, cursor.end));
     let mut items = Vec::new();
     let ready = loop {
         let queue = queue_key(name);
@@ -185,7 +196,7 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
 
     let mut progress = step.progress;
     if let Some((next, end)) = unsearched {
-        let examined_before = cursor.map_or(0, |[_, _, count]| count);
+        let examined_before = cursor.map_or(0, |cursor| cursor.examined);
         let examined = progress.scanned.saturating_add(examined_before);
         progress.next = Some(format!("{next:x}-{end:x}-{examined:x}"));
         progress.remaining = ready.saturating_sub(examined);
@@ -207,6 +218,7 @@ async fn search(
     // The caller is authorized before it waits for its turn.
     cx.with_handle(|handle, conn| handle.check_queue_search(conn, &queue_key(&name)))
         .map_err(|error| search_error(&cx, &name, error))?;
+    let cursor = cursor.map(|[next, end, examined]| SearchCursor { next, end, examined });
     let found = find(Step::begin(&cx, &name, &request).await?, cursor).await?;
     cx.page_permit().await.respond(&found)
 }
@@ -338,22 +350,23 @@ struct MessageCopy {
 }
 
 /// Returns the copy of a message for `to_queue`, or else for the queue in which it has failed.
+///
+/// A *death* records that a queue has dead-lettered the message. The newest comes first.
 fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {
     let history = history(&message.record);
-    // A "death" records that a queue has dead-lettered the message. Find the index of the death
-    // in the destination queue.
-    let returns_to = match to_queue {
-        Some(queue) => history.iter().position(|death| death.queue == *queue),
-        None => failed_at(history),
+    let failure_index = failed_at(history);
+    let (queue, destination_death_index) = match to_queue {
+        Some(queue) => (queue.clone(), history.iter().position(|death| death.queue == *queue)),
+        None => (history[failure_index?].queue.clone(), failure_index),
     };
-    // A queue in which the message never died gets it with the address that it had when it failed.
-    let death = returns_to.or_else(|| failed_at(history)).map(|index| &history[index]);
-    let queue = match to_queue {
-        Some(queue) => queue.clone(),
-        None => death?.queue.clone(),
+
+    // Restore the address that the message had in the destination, or else where it has failed.
+    let former_address = match destination_death_index.or(failure_index) {
+        Some(index) => &history[index].address,
+        None => &message.address,
     };
-    let address = match death.map_or(&message.address, |death| &death.address) {
-        subject @ Address::Subject(..) => subject.clone(),
+    let address = match former_address {
+        Address::Subject(..) => former_address.clone(),
         Address::Queue(_) => Address::Queue(queue.clone()),
     };
 
@@ -364,12 +377,15 @@ fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {
         properties.queue_ttl = None;
         // Remove the deaths since the one in the destination. If the message fails again, it passes
         // those queues again, and the broker would take that for a cycle and discard it.
-        properties.deaths.drain(..returns_to.unwrap_or(0));
+        if let Some(index) = destination_death_index {
+            properties.deaths.drain(..index);
+        }
     }
     Some(MessageCopy { queue, address, record })
 }
 
-/// Stores a copy in its queue. Returns `false` if the queue does not exist.
+/// Stores a copy in its queue. Returns `false` if the queue does not exist. Fails if the queue is
+/// full, even one that would make room by discarding its oldest message.
 async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     let MessageCopy { queue, address, record } = copy;
     let failed = |error: HttpError| error.for_resource("queue", &queue_name(&queue));
@@ -379,7 +395,8 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
 
     let mut publish = broker_api::Publish::new(address, record);
     if matches!(publish.to, Address::Subject(..)) {
-        // The other queues and the subscribers of the subject have already got the message.
+        // With a queue as its extra address, a message keeps its subject but goes only to that
+        // queue. The other receivers of the subject have already got it.
         publish.extras.to_mut().extra_addresses.push(Address::Queue(queue.clone()));
     }
     publish.ack_level = AckLevel::Stored;

@@ -34,8 +34,8 @@ async fn list(
     if starts.into_iter().filter(|is_given| *is_given).count() > 1 {
         return Err(HttpError::invalid("specify at most one of offset, time and last"));
     }
-    let is_last = request.offset.is_none() && request.time.is_none();
-    let limit = request.last.or(request.limit).unwrap_or(if is_last { LAST } else { LIMIT });
+    let reads_newest = request.offset.is_none() && request.time.is_none();
+    let limit = request.last.or(request.limit).unwrap_or(if reads_newest { LAST } else { LIMIT });
     up_to("limit and last", limit, LIMIT_MAX)?;
 
     let from = match (request.offset, request.time) {
@@ -51,7 +51,7 @@ async fn list(
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = limit as usize;
-        let page = if is_last { reader.last(count) } else { reader.read(from, count) };
+        let page = if reads_newest { reader.last(count) } else { reader.read(from, count) };
         let page = page.map(|(messages, next)| {
             let mut items = Vec::with_capacity(messages.len());
             let mut payloads = Vec::with_capacity(messages.len());
@@ -95,7 +95,7 @@ pub(super) async fn open_partition(
     let outcomes = cx.request(Call::read(read)).await.map_err(name_partition)?;
     let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
     match read_error {
-        // The response contains the valid offset range.
+        // An offset out of range is no error, because the caller's response shows the valid range.
         None | Some(broker_api::RequestError::OutOfRange) => {}
         Some(error) => return Err(name_partition(error.into())),
     }

@@ -79,6 +79,7 @@ pub(super) async fn put(
     authorize(cx, &compiled).await?;
 
     let old = rules.all().await.into_iter().find(|rule| rule.key == key);
+    // A replaced pipeline keeps its state, so the caller must be able to read its old input too.
     if let Some(plan) = old.as_ref().and_then(|old| old.plan())
         && let Err(error) =
             readable_streams(cx, &system_client(cx)?, &plan.definition().input).await
@@ -251,6 +252,8 @@ pub(super) async fn recent(
     input: &Input,
     limit: usize,
 ) -> ApiResult<Vec<Arc<Message>>> {
+    // This privileged client only finds the streams and offsets. The caller's client reads the
+    // records, so its permissions apply.
     let system = system_client(cx)?;
     let streams = readable_streams(cx, &system, input).await?;
     let _permit = ScanPermit::acquire(cx).await;

@@ -243,7 +243,8 @@ impl<'a> Step<'a> {
         self.run(move || reader.search(request)).await?.map_err(failed)
     }
 
-    /// Adds the matches of a scan that satisfy the expression, and returns the remaining offsets.
+    /// Adds the records of a scan that also satisfy the expression, until the page is full. Returns
+    /// the start and the end of the partition's unsearched offsets, or `None` if it is finished.
     pub(super) async fn add(
         &mut self,
         partition: u32,

@@ -8,6 +8,7 @@ use broker_api::{Expiry, ShardId};
 
 use super::connections::id_on;
 use super::prelude::*;
+use crate::api::pagination::ScanBudget;
 use crate::api::subject_scan::run_blocking;
 
 /// The area of `admin` grants, which sessions share with connections.
@@ -75,6 +76,8 @@ fn select<'a>(
         }
 
         for session in batch.into_iter().filter(is_selected) {
+            // The lag is not counted yet. Until then, `item` has the lag that would rank it best:
+            // zero, or a cheap upper bound if the highest lag comes first.
             let mut item = (session, Lag::default());
             let name_matches = pager.count(&item);
             if !name_matches {
@@ -110,39 +113,52 @@ pub(super) fn slowest(
     Ok(select(broker, &spec, limit, 0, &mut broker.session_batches(), &is_selected)?.finish().0)
 }
 
+/// Yields batches of sessions in the order of their ids, until the scan budget of a page is spent.
+struct BudgetedBatches<'a> {
+    broker: &'a TenantBroker,
+    budget: ScanBudget,
+    /// The id after which the scan continues, or `None` after the last session.
+    after: Option<u64>,
+}
+
+impl Iterator for BudgetedBatches<'_> {
+    type Item = Vec<SessionStatus>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let after = self.after?;
+        // Spending 0 only checks the budget. The batch is charged once its size is known.
+        let is_spent = self.budget.spend(0);
+        if is_spent {
+            return None;
+        }
+
+        let (batch, next) = self.broker.sessions(after);
+        self.budget.spend(ids_scanned(after, next.unwrap_or(after)));
+        self.after = next;
+        Some(batch)
+    }
+}
+
+/// Returns one page of the sessions that match the filter.
 fn page(
     broker: &TenantBroker,
     paginator: &Paginator,
     filter: &SessionFilter,
 ) -> ApiResult<SortedPage<Session>> {
-    let mut after = Some(paginator.number_after()?);
-    let mut budget = paginator.budget();
-    let mut within_budget = std::iter::from_fn(|| {
-        let from = after?;
-        // Spending 0 only checks the budget. The batch is charged once its size is known.
-        let is_spent = budget.spend(0);
-        if is_spent {
-            return None;
-        }
-        let (batch, next) = broker.sessions(from);
-        budget.spend(ids_scanned(from, next.unwrap_or(from)));
-        after = next;
-        Some(batch)
-    });
+    let after = paginator.number_after()?;
+    let spec = &paginator.spec;
+    let min_lag = filter.min_lag.unwrap_or(0);
+    let matches = |session: &SessionStatus| is_selected(filter, session);
 
-    let select_from = |batches: &mut dyn Iterator<Item = Vec<SessionStatus>>| {
-        let spec = &paginator.spec;
-        let min_lag = filter.min_lag.unwrap_or(0);
-        select(broker, spec, paginator.limit, min_lag, batches, &|session| {
-            is_selected(filter, session)
-        })
-    };
-    // A sorted page depends on all sessions, so its scan cannot end early.
     let (pager, budget_end_cursor) = if paginator.is_sorted() {
-        (select_from(&mut broker.session_batches())?, None)
+        // A sorted page depends on all sessions, so its scan cannot end early.
+        let mut batches = broker.session_batches();
+        (select(broker, spec, paginator.limit, min_lag, &mut batches, &matches)?, None)
     } else {
-        let pager = select_from(&mut within_budget)?;
-        (pager, after.map(|id| id.to_string()))
+        let mut batches =
+            BudgetedBatches { broker, budget: paginator.budget(), after: Some(after) };
+        let pager = select(broker, spec, paginator.limit, min_lag, &mut batches, &matches)?;
+        (pager, batches.after.map(|id| id.to_string()))
     };
 
     let page = paginator.finish(pager, |(last, _)| last.id.to_string(), budget_end_cursor);

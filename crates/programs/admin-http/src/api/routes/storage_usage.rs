@@ -1,4 +1,6 @@
 //! `/storage/usage` and `/streams/{name}/subjects`: the contents of the disk and of a stream.
+//!
+//! *Pinned* records have expired in their stream, but a session or queue has yet to consume them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -32,6 +34,13 @@ fn replicas(cx: &ApiContext, totals: &Totals) -> f64 {
     1.0
 }
 
+/// Estimates the disk space that one byte of records takes. It is stored once per replica, unless
+/// that exceeds the used space, as when the engine compresses records or a replica is behind.
+fn disk_bytes_per_record_byte(replicas: f64, record_bytes: u64, used_disk_bytes: u64) -> f64 {
+    // The 1 avoids a division by zero.
+    replicas.min(used_disk_bytes as f64 / (record_bytes + 1) as f64)
+}
+
 /// Divides the size of the storage files by their contents.
 #[route(get, "/storage/usage", AnsweredBy::Meta)]
 async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
@@ -47,21 +56,22 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
 
     let size = |files: &str| totals.load.value(&format!("storage_{files}_bytes"));
     let total_bytes = size("disk");
+    // The pool consists of free WAL segments, and the reserve is for maintenance on a full disk.
     let reserve_bytes = (size("pool") + size("reserve")).min(total_bytes);
     let used = total_bytes - reserve_bytes;
 
-    // Each record is stored once per replica. Cap that estimate by the used space, which is smaller
-    // if the engine compresses records or a replica is behind. The 1 avoids a division by zero.
-    let max_factor = used as f64 / (streams + queues + pinned + 1) as f64;
-    let disk_bytes_per_record_byte = replicas(&cx, &totals).min(max_factor);
-    let [stream_bytes, queue_bytes, pinned_bytes] =
-        [streams, queues, pinned].map(|bytes| (bytes as f64 * disk_bytes_per_record_byte) as u64);
+    let factor =
+        disk_bytes_per_record_byte(replicas(&cx, &totals), streams + queues + pinned, used);
+    let on_disk = |bytes: u64| (bytes as f64 * factor) as u64;
+    let stream_bytes = on_disk(streams);
+    let queue_bytes = on_disk(queues);
+    let pinned_bytes = on_disk(pinned);
     let record_bytes = stream_bytes + queue_bytes + pinned_bytes;
 
     // The records that are in no data file yet are in the WAL, and must not count twice.
-    let rest = used.saturating_sub(record_bytes);
-    let unflushed = record_bytes.saturating_sub(size("data_file"));
-    let wal_bytes = size("wal").saturating_sub(unflushed).min(rest);
+    let non_record_bytes = used.saturating_sub(record_bytes);
+    let record_bytes_in_wal = record_bytes.saturating_sub(size("data_file"));
+    let wal_bytes = size("wal").saturating_sub(record_bytes_in_wal).min(non_record_bytes);
 
     Ok(Json(DiskUsage {
         stream_bytes,
@@ -69,7 +79,7 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
         pinned_bytes,
         wal_bytes,
         reserve_bytes,
-        other_bytes: rest - wal_bytes,
+        other_bytes: non_record_bytes - wal_bytes,
         total_bytes,
     }))
 }

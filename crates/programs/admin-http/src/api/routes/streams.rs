@@ -1,4 +1,7 @@
 //! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
+//!
+//! *Lost* records were moved to the object store (the *tier*), which has lost their objects.
+//! *Internal* logs are the server's own. Only their lost records can be purged.
 
 use admin_api::{
     Durability, Partition, Purged, SortQuery, SortedPage, Stream, StreamPurge, StreamSettings,
@@ -156,37 +159,37 @@ async fn put_view(
 async fn patch(
     cx: ApiContext,
     Path(name): Path<String>,
-    Body(change): Body<Map<String, Value>>,
+    Body(patch): Body<Map<String, Value>>,
 ) -> ApiResult<Json<Stream>> {
-    let stored = find(&cx, &name)?;
-    let current = stream_settings::of(&stored.retention, &stored.options);
-    let mut fields = serde_json::json!(current);
-    for (field, value) in change {
+    let stream_before = find(&cx, &name)?;
+    let old_settings = stream_settings::of(&stream_before.retention, &stream_before.options);
+    let mut fields = serde_json::json!(old_settings);
+    for (field, value) in patch {
         fields[field] = value;
     }
-    let changed: StreamSettings = serde_json::from_value(fields)
+    let new_settings: StreamSettings = serde_json::from_value(fields)
         .map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
 
-    if changed.max_message_bytes != current.max_message_bytes {
-        check_message_size(&cx, changed.max_message_bytes)?;
+    if new_settings.max_message_bytes != old_settings.max_message_bytes {
+        check_message_size(&cx, new_settings.max_message_bytes)?;
     }
     let mut stream = StreamDeclaration {
-        partitions: u32::try_from(stored.partitions.len()).unwrap_or(u32::MAX),
-        filters: stored.filters,
-        retention: stored.retention,
-        options: (*stored.options).clone(),
+        partitions: u32::try_from(stream_before.partitions.len()).unwrap_or(u32::MAX),
+        filters: stream_before.filters,
+        retention: stream_before.retention,
+        options: (*stream_before.options).clone(),
         ..StreamDeclaration::default()
     };
     let invalid = |error| invalid_setting(&name, &error);
-    stream_settings::check_change(&current, &changed).map_err(invalid)?;
-    stream_settings::apply(&changed, &mut stream).map_err(invalid)?;
+    stream_settings::check_change(&old_settings, &new_settings).map_err(invalid)?;
+    stream_settings::apply(&new_settings, &mut stream).map_err(invalid)?;
 
     let alter = Alter {
         stream: named(&name),
         retention: stream.retention,
         filters: None,
         // The default stream accepts only a request without options.
-        options: (stream.options != *stored.options).then_some(stream.options),
+        options: (stream.options != *stream_before.options).then_some(stream.options),
         dry_run: false,
     };
     let done = cx.request(Request::Stream(StreamRequest::Alter(Box::new(alter)))).await;
@@ -211,46 +214,58 @@ async fn purge(
     Body(selector): Body<StreamPurge>,
 ) -> ApiResult<Json<Purged>> {
     check_purge(&selector)?;
-    // Lost records are those in lost objects of the object store. Purging them also takes them from
-    // the queues and sessions of other users.
+    // Purging lost records also takes them from the queues and sessions of other users.
     if selector.lost {
         cx.require_alter("storage")?;
     }
 
-    // Report a failed lookup only later, because the name can be that of one of the server's
-    // internal logs, which `find` does not always know.
     let stream = find(&cx, &name);
-    let includes_lost =
-        selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
+    let includes_lost = includes_lost(&cx, &selector);
     let may_be_internal = match &stream {
         Ok(stream) => stream.internal && selector.lost,
+        // The lookup does not find every internal log, so its error must wait.
         Err(_) => true,
     };
     if includes_lost
         && may_be_internal
-        && cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes()))
         && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?
     {
         return Ok(Json(Purged { removed }));
     }
 
     let selectors = purge_selectors(&selector, includes_lost)?;
-    let count = u32::try_from(stream?.partitions.len()).unwrap_or(u32::MAX);
+    let stream = stream?;
     let partitions = match selector.partition {
         Some(partition) => partition..partition.saturating_add(1),
-        None => 0..count,
+        None => 0..u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX),
     };
     let mut removed = 0;
     for partition in partitions {
-        for selector in selectors.iter().cloned() {
-            let purge = PurgeStream { stream: named(&name), partition, selector };
-            removed += match cx.request(Call::purge_stream(purge)).await {
-                Ok(purged) => purged.records,
-                Err(error) => return Err(partition_error(&cx, &name, partition, error)),
-            };
-        }
+        removed += purge_partition(&cx, &name, partition, &selectors).await?;
     }
     Ok(Json(Purged { removed }))
+}
+
+/// Returns `true` if a purge asks for the lost records, or covers them implicitly. A filter cannot
+/// cover them, because their subjects are unknown.
+fn includes_lost(cx: &ApiContext, selector: &StreamPurge) -> bool {
+    selector.lost || (selector.filter.is_none() && has_tier(cx) && cx.can_alter("storage"))
+}
+
+/// Runs one purge for each selector, and returns the number of removed records.
+async fn purge_partition(
+    cx: &ApiContext,
+    name: &str,
+    partition: u32,
+    selectors: &[PurgeSelector],
+) -> ApiResult<u64> {
+    let mut removed = 0;
+    for selector in selectors {
+        let purge = PurgeStream { stream: named(name), partition, selector: selector.clone() };
+        let purged = cx.request(Call::purge_stream(purge)).await;
+        removed += purged.map_err(|error| partition_error(cx, name, partition, error))?.records;
+    }
+    Ok(removed)
 }
 
 /// Returns the purges to run on each partition, starting with that of the lost records.
@@ -295,12 +310,16 @@ fn has_tier(cx: &ApiContext) -> bool {
 }
 
 /// Purges the lost records of the server's own logs, which no request to the broker can name.
-/// Returns `None` if the name has no such log.
+/// Returns `None` if the name has no such log, or if the caller may not purge it.
 async fn purge_lost_internal(
     cx: &ApiContext,
     name: &str,
     selector: &StreamPurge,
 ) -> ApiResult<Option<u64>> {
+    if !cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes())) {
+        return Ok(None);
+    }
+
     let tenants = cx.services()?.tenants.clone();
     let mut logs = cx.broker().lost_logs();
     logs.retain(|(_, owner)| {

@@ -66,6 +66,15 @@ struct TreeListing<'a> {
     cursor_path: String,
 }
 
+/// What a scan has found in the subjects at and below one child.
+#[derive(Default)]
+struct ChildContents {
+    visible_subjects: u64,
+    has_visible_descendants: bool,
+    /// The newest message on the subject of the child itself.
+    latest: Option<LatestValue>,
+}
+
 impl<'a> TreeListing<'a> {
     fn new(cx: &'a ApiContext, paginator: &'a Paginator, prefix: &'a str) -> ApiResult<Self> {
         let filter = match prefix {
@@ -143,57 +152,67 @@ impl<'a> TreeListing<'a> {
         self.scan.skip_through(&subtree_end(format!("{}{level}", self.prefix).as_bytes()))
     }
 
-    /// Consumes the subjects of a child. Returns `None` if the caller can see none of them, or if
-    /// the budget ends before the first.
+    /// Advances the scan past the subjects of the child `level`, and describes that child. Returns
+    /// `None` if the caller can see none of them, or if the budget ends before the first visible
+    /// one.
     fn node(&mut self, level: String) -> ApiResult<Option<SubjectNode>> {
         let name = format!("{}{level}", self.prefix);
-        // A child gets a quarter of the page's remaining count, which leaves some for later
-        // children.
-        let scan_max = (self.subjects_left_to_count / 4).max(COUNT_MIN);
-        let mut scanned = 0;
-        let mut subjects = 0;
-        let mut has_children = false;
-        let mut latest = None;
-
-        // Count up to `scan_max` subjects, but go on until one is visible to the caller, because
-        // only then may the child be listed. The scan gives hidden subjects no data.
-        while self.is_inside(&level)
-            && (scanned < scan_max || subjects == 0)
-            && let Some((subject, data)) = self.scan.next_subject()?
-        {
-            scanned += 1;
-            let is_descendant = subject.as_bytes().len() > name.len();
-            let is_spent = self.budget.spend(1);
-            let is_visible = !data.is_empty();
-            if is_visible {
-                subjects += 1;
-                has_children |= is_descendant;
-                if !is_descendant {
-                    latest = self.latest(&subject, data)?;
-                }
-            } else if is_spent && is_descendant && subjects == 0 {
-                // The next page continues inside this child.
-                self.cursor_path = self.path_of(&subject).map(text).unwrap_or_default();
-                return Ok(None);
-            }
-        }
-
-        self.subjects_left_to_count = self.subjects_left_to_count.saturating_sub(scanned);
-        // The count is exact if the scan has reached the end of this child.
-        let subjects_exact = !self.is_inside(&level);
+        let Some(contents) = self.scan_child(&level, &name)? else { return Ok(None) };
+        let has_unscanned_subjects = self.is_inside(&level);
         self.skip(&level)?;
-        if subjects == 0 {
+        if contents.visible_subjects == 0 {
             return Ok(None);
         }
+
         Ok(Some(SubjectNode {
             level,
             subject: spelled(&name),
             filter: spelled(&format!("{name}/#")),
-            has_children: has_children || !subjects_exact,
-            subjects,
-            subjects_exact,
-            latest,
+            has_children: contents.has_visible_descendants || has_unscanned_subjects,
+            subjects: contents.visible_subjects,
+            subjects_exact: !has_unscanned_subjects,
+            latest: contents.latest,
         }))
+    }
+
+    /// Scans the first subjects of the child `level`, whose full subject is `name`. If the budget
+    /// ends before one is visible, it leaves the cursor inside the child and returns `None`.
+    fn scan_child(&mut self, level: &str, name: &str) -> ApiResult<Option<ChildContents>> {
+        // A quarter of the page's remaining count leaves some for later children.
+        let scan_max = (self.subjects_left_to_count / 4).max(COUNT_MIN);
+        let mut scanned = 0;
+        let mut contents = ChildContents::default();
+        while self.is_inside(level)
+            && let Some((subject, data)) = self.scan.next_subject()?
+        {
+            scanned += 1;
+            let is_spent = self.budget.spend(1);
+            let is_descendant = subject.as_bytes().len() > name.len();
+
+            // The scan returns no data for a subject that the caller may not see.
+            if !data.is_empty() {
+                contents.visible_subjects += 1;
+                if is_descendant {
+                    contents.has_visible_descendants = true;
+                } else {
+                    contents.latest = self.latest(&subject, data)?;
+                }
+            }
+
+            if contents.visible_subjects == 0 {
+                // It is still unknown whether the child may be listed, so only the budget ends the
+                // scan. A cursor at the child itself would make the next page skip its descendants.
+                if is_spent && is_descendant {
+                    self.cursor_path = self.path_of(&subject).map(text).unwrap_or_default();
+                    return Ok(None);
+                }
+            } else if scanned >= scan_max {
+                break;
+            }
+        }
+
+        self.subjects_left_to_count = self.subjects_left_to_count.saturating_sub(scanned);
+        Ok(Some(contents))
     }
 
     fn latest(&mut self, subject: &Subject, data: SubjectData) -> ApiResult<Option<LatestValue>> {

@@ -58,6 +58,9 @@ fn partitions_after(
     Ok(Some((name, data)))
 }
 
+/// The log id in a cursor that lies after all partitions of its subject.
+const AFTER_ALL_LOGS: u64 = u64::MAX;
+
 /// Scans for one page, which has an item for each partition that stores a matching subject.
 fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResult<Page<Subject>> {
     let after = parse_cursor(&paginator.after)?;
@@ -90,7 +93,7 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
         if budget.spend(1) {
             // The budget is spent, so the next page starts after all partitions of this subject.
             // The cursor is opaque, because the caller may not be allowed to see the name.
-            let next = cursor(u64::MAX, &name).map(|key| paginator.opaque(key));
+            let next = cursor(AFTER_ALL_LOGS, &name).map(|key| paginator.opaque(key));
             return Ok(Page { items, next });
         }
     }

@@ -56,6 +56,14 @@ impl<'a> Client<'a> {
         Self { name, spelling: Spelling::of_protocol(protocol) }
     }
 
+    /// Converts a filter from the broker's MQTT spelling to that of the client's protocol.
+    fn spell_filter(&self, filter: String) -> String {
+        match Filter::mqtt(&filter.clone().into()) {
+            Ok(parsed) => self.spelling.filter(&parsed),
+            Err(_) => filter,
+        }
+    }
+
     fn of_session(name: &'a str) -> Self {
         Self { name, spelling: Spelling::Slashed }
     }
@@ -76,6 +84,12 @@ impl PageBuilder<'_> {
         self.after.is_none_or(|(last, _)| last != subscriber)
     }
 
+    /// Returns `true` if the previous page ended within this subscriber, at or after the
+    /// subscription with this number.
+    fn was_listed(&self, subscriber: Subscriber, number: u32) -> bool {
+        self.after.is_some_and(|(last, last_number)| last == subscriber && number <= last_number)
+    }
+
     /// Adds the subscriptions of one subscriber in order. Returns `true` once the page is full.
     fn add(
         &mut self,
@@ -83,10 +97,6 @@ impl PageBuilder<'_> {
         client: Client<'_>,
         mut subscriptions: Vec<SubscriptionStatus>,
     ) -> bool {
-        let after = self
-            .after
-            .filter(|(last_subscriber, _)| *last_subscriber == subscriber)
-            .map(|(_, number)| number);
         // A filter with a leading wildcard also subscribes on the private exchange of the client's
         // protocol. Drop that second entry, because the client has subscribed only once.
         subscriptions.dedup_by(|second, first| {
@@ -94,14 +104,12 @@ impl PageBuilder<'_> {
         });
 
         for status in subscriptions {
-            let parsed = Filter::mqtt(&status.filter.clone().into());
-            let filter = parsed.map_or(status.filter, |filter| client.spelling.filter(&filter));
-            let exchange = status.exchange.as_deref().map_or(Exchange::SHARED, Exchange::named);
-            let is_before_page = after.is_some_and(|after| status.number <= after);
-            if is_before_page || !self.paginator.matches(&filter) {
+            let filter = client.spell_filter(status.filter);
+            if self.was_listed(subscriber, status.number) || !self.paginator.matches(&filter) {
                 continue;
             }
 
+            let exchange = status.exchange.as_deref().map_or(Exchange::SHARED, Exchange::named);
             let (connection, session) = match subscriber {
                 Subscriber::Connection(conn) => (Some(id_on(self.shard, conn)), None),
                 Subscriber::Session(session) => (None, Some(session)),
@@ -115,6 +123,7 @@ impl PageBuilder<'_> {
                 exchange: broker::exchange_name(&exchange).map(str::to_owned),
                 group: status.group.map(|group| String::from_utf8_lossy(&group).into_owned()),
             });
+            // One item more than the limit shows that another page follows.
             if self.items.len() > self.paginator.limit {
                 return true;
             }
@@ -138,7 +147,8 @@ async fn list(
 
     let shard = services.tenants.shard();
     let mut page = PageBuilder { paginator: &paginator, shard, after, items: Vec::new() };
-    let next = match (request.filter.connection, request.filter.session) {
+    // A scan of all subscribers ends early if the page is full or its budget of work is spent.
+    let stopped_at = match (request.filter.connection, request.filter.session) {
         (None, None) => collect_all(services, cx.broker(), &mut page).await,
         (Some(id), None) => {
             let (conn_shard, conn) =
@@ -158,13 +168,14 @@ async fn list(
     };
 
     let items = page.items;
+    // A surplus item shows that the page is full, so the next one starts after its last item.
     if items.len() > paginator.limit {
         return Ok(Json(
             paginator.first(items.into_iter(), |subscription| subscription.id.clone()),
         ));
     }
     // This cursor lies after all subscriptions of the last scanned subscriber.
-    Ok(Json(Page { items, next: next.map(|last| format!("{}/{}", last.key(), u32::MAX)) }))
+    Ok(Json(Page { items, next: stopped_at.map(|last| format!("{}/{}", last.key(), u32::MAX)) }))
 }
 
 /// Deletes a durable subscription and its pending messages. Other subscriptions end only with their
@@ -236,7 +247,7 @@ async fn collect_all(
         }
     };
 
-    let mut scan = ConnectionScan::from(services, worker, slot);
+    let mut scan = ConnectionScan::starting_at(services, worker, slot);
     while let Some(snapshots) = scan.next().await {
         for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
             let subscriber = Subscriber::Connection(snapshot.conn);

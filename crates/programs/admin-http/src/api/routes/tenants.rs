@@ -1,4 +1,6 @@
 //! `/tenants`. The default tenant always exists and is not listed.
+//!
+//! A tenant's *home* is the shard that answers its requests by default. It never changes.
 
 use std::time::Duration;
 
@@ -61,6 +63,8 @@ fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> A
         return Err(HttpError::not_found("data shard", &requested.0.to_string()));
     }
 
+    // The pipelines and connectors of the configuration file run at the default tenant's home, so a
+    // tenant that one of them names must have the same home.
     let default_home = services.broker.home();
     if is_configured_for(&services.config.current().config, name) {
         if requested.is_some_and(|requested| requested != default_home) {
@@ -75,9 +79,10 @@ fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> A
     let names = tenants.names("", usize::MAX);
     let homes: Vec<_> =
         names.iter().filter_map(|name| tenants.home_of(name)).chain([default_home]).collect();
-    let load = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
+    let tenant_count = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
     // The home never changes, so a shard without a leader is the last choice.
-    let best = candidates.iter().min_by_key(|shard| (shard.leader.is_none(), load(shard.id)));
+    let best =
+        candidates.iter().min_by_key(|shard| (shard.leader.is_none(), tenant_count(shard.id)));
     Ok(best.map_or(default_home, |shard| shard.id))
 }
 
@@ -123,17 +128,19 @@ async fn put(
 ) -> ApiResult<Json<Tenant>> {
     let home = choose_home(cx.require_alter(AREA)?, &name, query.shard.map(ShardId))?;
     let grantee = Grantee::Tenant(name.clone());
-    let Services { tenants, broker, running, .. } = cx.services()?;
-    if tenants.broker(&name).is_none() && !broker.policy().quota_of(&grantee).is_empty() {
+    let Services { tenants, broker: default_tenant, running, .. } = cx.services()?;
+    let is_new = tenants.broker(&name).is_none();
+    if is_new && !default_tenant.policy().quota_of(&grantee).is_empty() {
         // The quota remains from a deletion that a shutdown interrupted.
         access_policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
     }
 
     let created = name.clone();
     change(&cx, format!("put tenant {name}"), move |tenants| {
-        // An earlier tenant of this name can have had clients when its deletion returned.
+        // A deleted tenant keeps its name until its data is gone, which waits for its last client.
         tenants.clear_removed()?;
         match tenants.create_on(&created, home) {
+            // Without a broker, the name still belongs to such a deleted tenant.
             Err(TenantError::Exists(_)) if tenants.broker(&created).is_some() => Ok(()),
             other => other,
         }
@@ -141,12 +148,16 @@ async fn put(
     .await?;
 
     cx.status().state.imports.on_tenant_created();
-    // A configured pipeline or connector can be waiting for this tenant. Renew the capture of its
-    // input subjects now, so that the first messages are stored for it.
-    running.rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
+
+    // A configured pipeline or connector can be waiting for this tenant. Its capture makes the
+    // broker store the subjects that it reads. Apply it now, so that it misses no message.
+    for monitor in running.rules.monitors() {
+        monitor.renew_capture();
+    }
+    // In a cluster, those tasks run at the default tenant's home, and serve only the tenants there.
     #[cfg(feature = "standard")]
     if let Some(front) = cx.cluster()
-        && home == broker.home()
+        && home == default_tenant.home()
     {
         // If this fails, the next leader of that shard applies the captures when it opens.
         let _ =

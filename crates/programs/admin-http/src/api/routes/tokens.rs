@@ -36,37 +36,56 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>> {
     let policy = cx.services()?.broker.policy();
     let paginator = Paginator::of(request.page)?;
-    let key = |token: &Token| format!("{}/{}", token.user, token.id);
-    let first_user = paginator.after.rsplit_once('/').map_or("", |(user, _)| user);
+    if cx.can_describe("users") {
+        let visible = cx.visible_policy();
+        // The user at which the previous page ended can have more tokens.
+        let first = cursor_user(&paginator);
+        let users = visible.user(first).into_iter().chain(visible.users_after(first));
+        return Ok(Json(page_of(&paginator, users, |_| true)));
+    }
 
-    let sees_all = cx.can_describe("users");
-    let policy = if sees_all { cx.visible_policy() } else { policy };
-    let users: Box<dyn Iterator<Item = &Arc<security::User>>> = if sees_all {
-        Box::new(policy.user(first_user).into_iter().chain(policy.users_after(first_user)))
-    } else {
-        Box::new(policy.user(cx.user()).into_iter())
+    // A login with fewer permissions than its user owns only the token that it has used.
+    let is_owned = |credential: &Credential| {
+        let Credential::Token { sha256, .. } = credential else { return false };
+        cx.owns_token(sha256)
     };
+    Ok(Json(page_of(&paginator, policy.user(cx.user()), is_owned)))
+}
 
-    let is_visible = |credential: &&Credential| {
-        sees_all || matches!(credential, Credential::Token { sha256, .. } if cx.owns_token(sha256))
-    };
+fn cursor_of(token: &Token) -> String {
+    format!("{}/{}", token.user, token.id)
+}
+
+/// Returns the user at which the previous page ended, or an empty name for the first page.
+fn cursor_user(paginator: &Paginator) -> &str {
+    paginator.after.rsplit_once('/').map_or("", |(user, _)| user)
+}
+
+/// Returns one page of the visible tokens of `users`. Those of each user are ordered by id.
+fn page_of<'a>(
+    paginator: &Paginator,
+    users: impl IntoIterator<Item = &'a Arc<security::User>>,
+    is_visible: impl Fn(&Credential) -> bool,
+) -> Page<Token> {
+    let cursor_user = cursor_user(paginator);
     let mut items = Vec::new();
     for user in users {
-        let visible = user.credentials.iter().filter(is_visible);
+        let visible = user.credentials.iter().filter(|&credential| is_visible(credential));
         let mut tokens: Vec<Token> =
             visible.filter_map(|credential| view(&user.name, credential)).collect();
         tokens.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+
         for token in tokens {
-            let is_after_cursor = user.name != first_user || key(&token) > paginator.after;
+            let is_after_cursor = user.name != cursor_user || cursor_of(&token) > paginator.after;
             if is_after_cursor && paginator.matches(&token.name) {
                 items.push(token);
             }
         }
         if items.len() > paginator.limit {
-            return Ok(Json(paginator.first(items.into_iter(), key)));
+            return paginator.first(items.into_iter(), cursor_of);
         }
     }
-    Ok(Json(Page { items, next: None }))
+    Page { items, next: None }
 }
 
 /// Creates a token for the caller. The request must be authenticated with a password.

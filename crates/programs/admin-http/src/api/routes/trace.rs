@@ -48,21 +48,13 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
     cx.client().start_trace(trace.clone());
 
-    // The client can be connected already, and can be named by its id, user or connection.
     let shard = services.tenants.shard();
-    let mut connected = Vec::new();
-    if let Some(client) = &request.client {
-        let mut scan = ConnectionScan::from(services, 0, 0);
-        while let Some(snapshots) = scan.next().await {
-            for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
-                if [info.client, info.user, id_on(shard, snapshot.conn)].contains(client) {
-                    trace.add(snapshot.conn);
-                    connected.push(snapshot.conn);
-                }
-            }
-        }
-    }
+    let connected = match &request.client {
+        Some(client) => trace_open_connections(services, &trace, client).await,
+        None => Vec::new(),
+    };
 
+    // The response lists those connections first, and then the events until the time is over.
     let time_ms = read_clocks().unix_ms;
     let first = connected.into_iter().filter_map(move |conn| {
         let description = "is connected".to_owned();
@@ -74,6 +66,28 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
         Some((line, (cx, dropped)))
     });
     Ok(ndjson::response(futures_util::stream::iter(first).chain(events)))
+}
+
+/// Adds the connections that a client already has to the trace, and returns them. `client` is a
+/// client id, a user name or a connection id.
+async fn trace_open_connections(
+    services: &crate::Services,
+    trace: &TraceFilter,
+    client: &str,
+) -> Vec<broker_api::ConnId> {
+    let shard = services.tenants.shard();
+    let mut connected = Vec::new();
+    let mut scan = ConnectionScan::all(services);
+    while let Some(snapshots) = scan.next().await {
+        for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
+            let names = [info.client, info.user, id_on(shard, snapshot.conn)];
+            if names.iter().any(|name| name == client) {
+                trace.add(snapshot.conn);
+                connected.push(snapshot.conn);
+            }
+        }
+    }
+    connected
 }
 
 /// Serializes a trace event as one line.

@@ -108,6 +108,8 @@ async fn put(
     let policy = cx.visible_policy();
     let current_tenant = || policy.user(&name).map(|user| user.tenant.to_string());
     let tenant = check_membership(&cx, &policy, to.tenant.or_else(current_tenant), &to.roles)?;
+    // Mailboxes and agents belong to a user name. A new user gets those that an earlier user of
+    // this name has left only with `adopt`.
     if policy.user(&name).is_none() && !options.adopt {
         #[cfg(feature = "standard")]
         super::mailboxes::check_unused_names(&cx, &tenant, vec![name.clone()]).await?;

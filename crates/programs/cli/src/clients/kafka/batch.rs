@@ -114,11 +114,12 @@ pub(super) fn read(
     }
 }
 
-/// Reads one batch and returns its end offset, or `None` if the batch is malformed.
+/// Passes the values of one batch's records to `sink`. Returns the offset after the batch, or
+/// `None` if the batch is malformed.
 fn records(
     mut batch: &[u8],
-    base: i64,
-    from: i64,
+    base_offset: i64,
+    first_wanted_offset: i64,
     sink: &mut dyn FnMut(&[u8]),
 ) -> Result<Option<i64>, ClientError> {
     if batch.len() < UNCHECKED_BYTES + CHECKED_HEADER_BYTES {
@@ -128,7 +129,7 @@ fn records(
     batch.advance(UNCHECKED_BYTES);
     let attributes = batch.get_i16();
     let last_offset_delta = batch.get_i32();
-    let end = base + i64::from(last_offset_delta) + 1;
+    let end = base_offset + i64::from(last_offset_delta) + 1;
     // Skip both timestamps and the producer id, epoch and base sequence.
     batch.advance(30);
     let count = batch.get_i32();
@@ -144,7 +145,7 @@ fn records(
 
     for _ in 0..count {
         let Some((delta, value)) = take_record(&mut batch) else { return Ok(None) };
-        if base + delta >= from {
+        if base_offset + delta >= first_wanted_offset {
             sink(value);
         }
     }

@@ -94,6 +94,7 @@ fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<Im
     Ok(report)
 }
 
+/// Prints the report of an import, and then fails if the server has rejected a definition.
 fn print_report(cx: &CommandContext, report: &ImportReport) -> CliResult {
     if cx.printer.is_structured() {
         cx.printer.one(&json!(report))?;

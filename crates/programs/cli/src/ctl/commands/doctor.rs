@@ -59,9 +59,10 @@ pub(crate) fn run(cx: &CommandContext) -> CliResult {
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let nodes = metrics.nodes();
     let missing = metrics.missing_nodes();
+    // Only the metrics of a cluster name their nodes.
     let is_cluster = nodes.iter().any(|(name, _)| name.is_some());
     if is_cluster {
-        findings.push(answers(nodes.len(), &missing));
+        findings.push(check_all_nodes_answer(nodes.len(), &missing));
     }
     for (name, metrics) in &nodes {
         findings.extend(check_node(cx, name.as_deref(), metrics));
@@ -96,7 +97,7 @@ fn check_node(cx: &CommandContext, name: Option<&str>, metrics: &MetricsSnapshot
     findings
 }
 
-fn answers(answered: usize, missing: &[String]) -> Finding {
+fn check_all_nodes_answer(answered: usize, missing: &[String]) -> Finding {
     Finding {
         check: "nodes",
         is_ok: missing.is_empty(),
@@ -316,6 +317,7 @@ fn loopback_note(cx: &CommandContext) -> Option<Value> {
     };
 
     let keys = keys.get("items")?.as_array()?.iter();
+    // Ignore `cluster.listen`, because clients do not connect to it.
     let is_loopback_only = keys
         .filter(|item| item.get("key").is_some_and(|key| key != "cluster.listen"))
         .filter_map(|item| item.get("value")?.as_str())

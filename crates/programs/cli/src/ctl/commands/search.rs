@@ -66,9 +66,9 @@ struct Totals {
     matches: Vec<Value>,
     scanned: u64,
     withheld: u64,
-    failures: u64,
+    expression_failures: u64,
     /// The reason for the first failure of the expression.
-    reason: Option<String>,
+    expression_error: Option<String>,
 }
 
 impl SearchArgs {
@@ -118,9 +118,9 @@ impl SearchArgs {
             let number = |name: &str| page[name].as_u64().unwrap_or(0);
             totals.scanned += number("scanned");
             totals.withheld += number("withheld");
-            totals.failures += number("expression_failures");
-            if totals.reason.is_none() {
-                totals.reason = page["expression_error"].as_str().map(str::to_owned);
+            totals.expression_failures += number("expression_failures");
+            if totals.expression_error.is_none() {
+                totals.expression_error = page["expression_error"].as_str().map(str::to_owned);
             }
 
             request.after = page["next"].as_str().map(str::to_owned);
@@ -157,14 +157,16 @@ impl SearchArgs {
     ) -> CliResult {
         let mut totals = Totals::default();
         let result = self.search(cx, collection, &mut totals);
+        // Erase the progress line.
         show_progress("");
 
-        let Totals { matches, scanned, withheld, failures, reason } = totals;
+        let Totals { matches, scanned, withheld, expression_failures, expression_error } = totals;
         if result.is_ok() || !matches.is_empty() {
             print(matches)?;
         }
-        if let Some(reason) = reason {
-            cx.printer.note(&format!("the expression failed for {failures} records: {reason}"))?;
+        if let Some(reason) = expression_error {
+            let note = format!("the expression failed for {expression_failures} records: {reason}");
+            cx.printer.note(&note)?;
         }
         if withheld > 0 {
             cx.printer.note(&format!("an open transaction hides the newest {withheld} records"))?;

@@ -133,13 +133,15 @@ impl Dashboard {
             nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
         let uptime_secs = now.as_secs().saturating_sub(earliest_start_secs.unwrap_or_default());
 
-        let count = nodes.len() + missing.len();
+        let node_count = nodes.len() + missing.len();
         let state = match (&self.error, metrics.count("ready")) {
             (Some(failure), _) => escape(failure).red(),
             (None, 0) => "not ready".to_owned().yellow(),
-            (None, _) if count == 1 => "ready".to_owned().green(),
-            (None, ready) if ready == count as u64 => format!("{count} nodes ready").green(),
-            (None, ready) => format!("{ready} of {count} nodes ready").yellow(),
+            (None, _) if node_count == 1 => "ready".to_owned().green(),
+            (None, ready) if ready == node_count as u64 => {
+                format!("{node_count} nodes ready").green()
+            }
+            (None, ready) => format!("{ready} of {node_count} nodes ready").yellow(),
         };
         let mut status = vec![
             format!("{url}  ").bold(),

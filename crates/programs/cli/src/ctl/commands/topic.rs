@@ -162,7 +162,7 @@ impl ConsumeArgs {
         let mut cursors = Vec::new();
         let mut remaining = self.limit.unwrap_or(u64::MAX);
         loop {
-            self.refresh(cx, &mut cursors)?;
+            self.update_cursors(cx, &mut cursors)?;
             let page_size = (BUFFERED_RECORDS / cursors.len().max(1) as u64).clamp(1, PAGE_RECORDS);
 
             while remaining > 0 {
@@ -188,7 +188,7 @@ impl ConsumeArgs {
     }
 
     /// Reads the end of each partition, and adds a cursor for each new one.
-    fn refresh(&self, cx: &CommandContext, cursors: &mut Vec<Cursor>) -> CliResult {
+    fn update_cursors(&self, cx: &CommandContext, cursors: &mut Vec<Cursor>) -> CliResult {
         let stream = cx.api.get(&Resource::new(["streams", &self.name]))?;
         let partitions = stream["partition_details"].as_array().into_iter().flatten();
         let selected = partitions
@@ -231,6 +231,7 @@ impl ConsumeArgs {
     /// Fetches records until the cursor has one or has reached its end.
     fn fill(&self, cx: &CommandContext, cursor: &mut Cursor, limit: u64) -> CliResult {
         while cursor.buffered.is_empty() && cursor.next.is_none_or(|next| next < cursor.end) {
+            // With `--time`, the cursor has no offset until the first page has been read by time.
             let start_time = if cursor.next.is_none() { self.time } else { None };
             let resource = Resource::new(["streams", &self.name, "records"])
                 .with("partition", Some(cursor.partition))

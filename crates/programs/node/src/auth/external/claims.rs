@@ -70,7 +70,9 @@ impl ClaimMapping {
         }
 
         let roles = self.roles.of(groups);
-        if roles.is_empty() && !self.roles.is_empty() {
+        // If groups are mapped to roles at all, only the members of those groups can log in.
+        let has_role_mapping = !self.roles.is_empty();
+        if has_role_mapping && roles.is_empty() {
             return Err(ClaimError::NoMappedRole);
         }
 

@@ -88,13 +88,15 @@ pub(super) enum JwtError {
 
 impl JwtAuthenticator {
     /// Validates the settings. Returns `None` if neither a secret nor a key set is configured.
-    pub(super) fn open(keys: &JwtConfig) -> Result<Option<Self>, AuthConfigError> {
-        let secret =
-            keys.secret.read_key().map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
-        if secret.is_none() && keys.jwks.is_empty() {
+    pub(super) fn open(config: &JwtConfig) -> Result<Option<Self>, AuthConfigError> {
+        let secret = config
+            .secret
+            .read_key()
+            .map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
+        if secret.is_none() && config.jwks.is_empty() {
             return Ok(None);
         }
-        for (key, value) in [("jwt.issuer", &keys.issuer), ("jwt.audience", &keys.audience)] {
+        for (key, value) in [("jwt.issuer", &config.issuer), ("jwt.audience", &config.audience)] {
             if value.is_empty() {
                 let message = "a value is required when jwt.jwks or jwt.secret is set, so that the \
                                tokens of other applications are rejected";
@@ -106,16 +108,16 @@ impl JwtAuthenticator {
         let secret =
             secret.map_err(|reason| AuthConfigError::new("jwt.secret", &reason.to_string()))?;
 
-        let is_address = keys.jwks.starts_with("https://") || keys.jwks.starts_with("http://");
-        let ca_file = ("jwt.ca_file", &*keys.ca_file);
+        let is_url = config.jwks.starts_with("https://") || config.jwks.starts_with("http://");
+        let ca_file = ("jwt.ca_file", &*config.ca_file);
         let mut cache = JwksCache::default();
-        let source = if keys.jwks.is_empty() {
+        let source = if config.jwks.is_empty() {
             None
-        } else if is_address {
-            secure_url(&keys.jwks).map_err(|reason| AuthConfigError::new("jwt.jwks", &reason))?;
-            Some(JwksSource::Http(HttpClient::new(("jwt.jwks", &keys.jwks), ca_file)?))
+        } else if is_url {
+            secure_url(&config.jwks).map_err(|reason| AuthConfigError::new("jwt.jwks", &reason))?;
+            Some(JwksSource::Http(HttpClient::new(("jwt.jwks", &config.jwks), ca_file)?))
         } else {
-            let file = JwksSource::File(keys.jwks.clone());
+            let file = JwksSource::File(config.jwks.clone());
             // Read the file now, so that an error is reported at startup.
             let set = file
                 .get(Instant::now())
@@ -127,11 +129,11 @@ impl JwtAuthenticator {
 
         let cache = Mutex::new(cache);
         let fetch_done = Condvar::new();
-        let verifier = JwtVerifier { config: keys.clone(), secret, source, cache, fetch_done };
+        let verifier = JwtVerifier { config: config.clone(), secret, source, cache, fetch_done };
         let mapping = ClaimMapping {
-            user_claim: keys.user_claim.clone(),
-            tenant_claim: keys.tenant_claim.clone(),
-            roles: GroupRoles::parse("jwt.roles", &keys.roles)?,
+            user_claim: config.user_claim.clone(),
+            tenant_claim: config.tenant_claim.clone(),
+            roles: GroupRoles::parse("jwt.roles", &config.roles)?,
         };
         Ok(Some(Self { verifier, mapping }))
     }

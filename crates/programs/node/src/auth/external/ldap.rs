@@ -67,7 +67,8 @@ impl LdapAuthenticator {
         if password.is_empty() || user.is_empty() {
             return BackendResult::Rejected;
         }
-        // LDAP treats `Ada` and `ada` as equal but grants do not, so names are normalized.
+        // LDAP treats `Ada` and `ada` as equal but grants do not, so names are made lowercase. It
+        // also folds spaces and Unicode forms, so names that could have such variants are left out.
         if !user.bytes().all(|byte| byte.is_ascii_graphic()) {
             return BackendResult::Unknown;
         }

@@ -82,7 +82,8 @@ impl Jwt {
             jwt.claims = claims.as_object().ok_or(MALFORMED)?.clone();
         }
 
-        // Only version 1 has the type at the top level.
+        // Version 1 has the type, the tags and the issuer account at the top level. Version 2 has
+        // them among its claims, from which `take` removes them; a missing one gets its default.
         jwt.is_version_1 = !jwt.kind.is_empty();
         if !jwt.is_version_1 {
             if jwt.take::<u32>("version") != Some(2) {
@@ -93,6 +94,7 @@ impl Jwt {
             jwt.issuer_account = jwt.take("issuer_account").ok_or(MALFORMED)?;
         }
 
+        // The signature of version 1 does not cover the header.
         let signed = if jwt.is_version_1 { payload } else { header_and_payload };
         match is_signed_by(&jwt.issuer, signed.as_bytes(), &decode(signature)?) {
             true => Ok(jwt),

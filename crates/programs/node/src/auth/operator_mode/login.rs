@@ -1,4 +1,7 @@
 //! Decides about a user JWT, and converts it to an identity.
+//!
+//! An account can issue users with a *scoped* signing key. The *template* of that key supplies
+//! the permissions and limits of all its users.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -80,38 +83,15 @@ impl Login<'_> {
         let user_claims: UserClaims = jwt.claims()?;
         let has_permissions = user_claims.permissions() != PermissionClaims::default();
 
-        // A scoped signing key has a template, which replaces the claims of its users.
         let template = account.template(&jwt.issuer);
-        let claims = match template {
-            Some(template) if user_claims.is_empty() => {
-                serde_json::from_value(Value::Object(template.clone())).map_err(|error| {
-                    format!("the template of its issuer is not supported: {error}")
-                })?
-            }
-            Some(_) => {
-                return Err("it has permissions or limits, but its issuer is scoped".to_owned());
-            }
-            None => user_claims,
-        };
+        let claims = Self::effective_claims(user_claims, template)?;
 
-        if !claims.bearer_token
-            && !is_signed_by(&jwt.subject, &credentials.nonce, &credentials.signature)
-        {
-            return Err("the client has not signed the nonce with the user's key".to_owned());
-        }
-        jwt.validity().check(unix_ms).map_err(|state| format!("it {state}"))?;
+        self.check_signature_and_validity(&claims)?;
         self.check_connection(&claims)?;
 
         let permissions = self.permissions(&claims, template.is_some())?;
         let (grants, queue_permissions) = permissions.to_grants(account.has_jetstream())?;
 
-        // A limit that the claims omit means "unlimited" in a template and in version 1, and 0
-        // otherwise. `limit` converts `NO_LIMIT` to `None`.
-        let omitted_limit = if template.is_some() || jwt.is_version_1 { NO_LIMIT } else { 0 };
-        let stricter_limit = |of_user: Option<i64>, of_account| {
-            let of_user = limit(of_user.unwrap_or(omitted_limit));
-            [of_user, limit(of_account)].into_iter().flatten().min()
-        };
         let limits = &account.claims.limits;
         let is_leaf_node = credentials.connection.is_leaf_node;
         let mut user = AccountUser {
@@ -120,11 +100,12 @@ impl Login<'_> {
             issued_at: jwt.issued_at,
             is_bearer: claims.bearer_token,
             has_permissions,
+            // The digest depends on the other fields, so it is computed below.
             account_digest: 0,
             is_leaf_node,
             max_connections: limit(if is_leaf_node { limits.leaf } else { limits.conn }),
-            max_subscriptions: stricter_limit(claims.subs, limits.subs),
-            max_payload_bytes: stricter_limit(claims.payload, limits.payload),
+            max_subscriptions: self.stricter_limit(claims.subs, limits.subs),
+            max_payload_bytes: self.stricter_limit(claims.payload, limits.payload),
             responses: permissions.responses,
             queue_permissions,
         };
@@ -135,16 +116,57 @@ impl Login<'_> {
         }
         user.account_digest = account.digest(&user);
 
-        let validity_end_ms = jwt.validity().and(account.validity).end_ms;
-        let times_end_ms = self.end_of_times(&claims)?;
+        let expires_ms = self.expires_ms(&claims)?;
         Ok(Identity {
             tenant: account.tenant.as_str().into(),
             grants: grants.into(),
             builtin: false,
-            expires_ms: [validity_end_ms, times_end_ms].into_iter().flatten().min(),
+            expires_ms,
             account_user: Some(Arc::new(user)),
             ..Identity::builtin(&jwt.subject)
         })
+    }
+
+    /// Checks that the client has the user's key, which a bearer token does not require, and that
+    /// the JWT is valid now.
+    fn check_signature_and_validity(&self, claims: &UserClaims) -> Result<(), String> {
+        let Self { jwt, credentials, unix_ms, .. } = *self;
+        if !claims.bearer_token
+            && !is_signed_by(&jwt.subject, &credentials.nonce, &credentials.signature)
+        {
+            return Err("the client has not signed the nonce with the user's key".to_owned());
+        }
+        jwt.validity().check(unix_ms).map_err(|state| format!("it {state}"))
+    }
+
+    /// Returns the lower of a user's limit and its account's, or `None` if both are unlimited.
+    fn stricter_limit(&self, of_user: Option<i64>, of_account: i64) -> Option<u64> {
+        // An omitted limit means "unlimited" in a template and in version 1, and 0 otherwise.
+        let has_template = self.account.template(&self.jwt.issuer).is_some();
+        let if_omitted = if has_template || self.jwt.is_version_1 { NO_LIMIT } else { 0 };
+        [of_user.unwrap_or(if_omitted), of_account].into_iter().filter_map(limit).min()
+    }
+
+    /// Returns the end of the login: when the JWT of the user or of its account expires, or when
+    /// the time of day at which the user may be connected is over.
+    fn expires_ms(&self, claims: &UserClaims) -> Result<Option<i64>, String> {
+        let validity_end_ms = self.jwt.validity().and(self.account.validity).end_ms;
+        let daily_range_end_ms = self.end_of_times(claims)?;
+        Ok([validity_end_ms, daily_range_end_ms].into_iter().flatten().min())
+    }
+
+    /// Returns the claims that apply to a user. If its issuer is a scoped signing key, that key's
+    /// `template` supplies them, and the user must have none of its own.
+    fn effective_claims(
+        user_claims: UserClaims,
+        template: Option<&serde_json::Map<String, Value>>,
+    ) -> Result<UserClaims, String> {
+        let Some(template) = template else { return Ok(user_claims) };
+        if !user_claims.is_empty() {
+            return Err("it has permissions or limits, but its issuer is scoped".to_owned());
+        }
+        serde_json::from_value(Value::Object(template.clone()))
+            .map_err(|error| format!("the template of its issuer is not supported: {error}"))
     }
 
     /// Returns the permissions in `claims`, or the account's defaults if there are none.
@@ -173,7 +195,7 @@ impl Login<'_> {
         if claims.proxy_required {
             return Err("the server does not support `proxy_required`".to_owned());
         }
-        if claims.data.max(claims.max) > Some(0) {
+        if claims.data.is_some_and(|data| data > 0) || claims.max.is_some_and(|max| max > 0) {
             return Err("the server does not support the limits `data` and `max`".to_owned());
         }
 

@@ -87,21 +87,22 @@ impl UserPermissions {
             let mut resolved = Vec::new();
             for api_suffix in api_suffixes {
                 resolved.push(format!("$JS.API.{api_suffix}"));
-
-                // The subjects of key-value and object stores lose the whole prefix.
-                let (first, tail) = match api_suffix.split_once('.') {
-                    Some(parts) => parts,
-                    None if api_suffix == ">" => ("*", ">"),
-                    None => continue,
-                };
-                for store in ["$KV", "$OBJ"] {
-                    if first == store || first == "*" {
-                        resolved.push(format!("{store}.{tail}"));
-                    }
-                }
+                resolved.extend(Self::store_subjects(api_suffix));
             }
             list.extend(resolved);
         }
+    }
+
+    /// Returns the subjects of key-value and object stores that `$JS.<domain>.API.<api_suffix>`
+    /// stands for. The suffix `$KV.x` gives `$KV.x`, and `*.x` gives both `$KV.x` and `$OBJ.x`.
+    fn store_subjects(api_suffix: &str) -> Vec<String> {
+        let (first, tail) = match api_suffix.split_once('.') {
+            Some(parts) => parts,
+            None if api_suffix == ">" => ("*", ">"),
+            None => return Vec::new(),
+        };
+        let stores = ["$KV", "$OBJ"].into_iter().filter(|store| first == *store || first == "*");
+        stores.map(|store| format!("{store}.{tail}")).collect()
     }
 
     /// Returns `true` if publishing is unrestricted, or an allowed subject names edge sync. That writes
@@ -112,26 +113,19 @@ impl UserPermissions {
         allow.iter().any(|entry| entry.starts_with("$SYNC.") || (entry == ">" && deny.is_empty()))
     }
 
-    /// Returns the grants, and the permissions that name queue groups. As in nats-server, the subject
-    /// of a request alone decides what a user can do with streams, consumers and mailboxes.
+    /// Returns the grants, and the permissions that name queue groups.
     pub(super) fn to_grants(
         &self,
         has_jetstream: bool,
     ) -> Result<(Vec<Grant>, Vec<QueuePermission>), String> {
-        use ResourceKind::{Agent, Group, Mailbox, Stream, Subject};
-
-        let allow_all =
-            |kind: ResourceKind| grant(Effect::Allow, kind.actions(), kind, Pattern::everything());
-        let mut grants = Vec::from([Stream, Group].map(allow_all));
-        // Mailboxes and agents store messages too.
-        if has_jetstream {
-            grants.extend([Mailbox, Agent].map(allow_all));
-        }
+        let mut grants = resource_grants(has_jetstream);
         if self.publish.allow.iter().flatten().any(|entry| entry == IMPORT_REPLIES) {
             grants.extend(IMPORT_REPLIES_GRANT.parse::<Grant>().ok());
         }
 
+        // Without an allow list, NATS allows every subject.
         let everything = vec![">".to_owned()];
+        // Edge sites write to streams through `$SYNC.>`, which bypasses the JetStream API.
         let may_sync = has_jetstream && self.allows_sync();
         let denied_sync = if may_sync { Vec::new() } else { vec!["$SYNC.>".to_owned()] };
         let lists = [
@@ -146,27 +140,57 @@ impl UserPermissions {
         for (effect, action, list) in lists {
             check_count(list.len())?;
             for entry in list {
-                let invalid = || format!("the permission {entry:?} is not valid or too long");
-                let (subject, queue) = split_queue(entry);
-                let actions = Actions::of([action]);
-                let subjects = pattern(subject, Subject).ok_or_else(invalid)?;
-                let subjects = grant(effect, actions, Subject, subjects);
-
-                let Some(queue) = queue else {
-                    grants.push(subjects);
-                    continue;
-                };
-                // Only a subscription can have a queue group.
-                if action != Action::Consume {
-                    return Err(invalid());
+                match convert_entry(effect, action, entry) {
+                    Some(ConvertedEntry::Subject(grant)) => grants.push(grant),
+                    Some(ConvertedEntry::QueueGroup(permission)) => {
+                        queue_permissions.push(permission)
+                    }
+                    None => {
+                        return Err(format!("the permission {entry:?} is not valid or too long"));
+                    }
                 }
-                let groups = pattern(queue, Group).ok_or_else(invalid)?;
-                let groups = grant(effect, actions, Group, groups);
-                queue_permissions.push(QueuePermission { subjects, groups });
             }
         }
         Ok((grants, queue_permissions))
     }
+}
+
+/// Returns grants that allow everything on streams and similar resources. As in nats-server, only
+/// the permission for the subject of a request then decides what a user can do with them.
+fn resource_grants(has_jetstream: bool) -> Vec<Grant> {
+    use ResourceKind::{Agent, Group, Mailbox, Stream};
+
+    let allow_all =
+        |kind: ResourceKind| grant(Effect::Allow, kind.actions(), kind, Pattern::everything());
+    let mut grants = Vec::from([Stream, Group].map(allow_all));
+    // Mailboxes and agents store messages, which an account without JetStream must not do.
+    if has_jetstream {
+        grants.extend([Mailbox, Agent].map(allow_all));
+    }
+    grants
+}
+
+/// What one entry of an allow or deny list stands for.
+enum ConvertedEntry {
+    Subject(Grant),
+    QueueGroup(QueuePermission),
+}
+
+/// Converts an entry such as `orders.>` or `orders.> workers`. Returns `None` if it is invalid.
+fn convert_entry(effect: Effect, action: Action, entry: &str) -> Option<ConvertedEntry> {
+    use ResourceKind::{Group, Subject};
+
+    let (subject, queue) = split_queue(entry);
+    let actions = Actions::of([action]);
+    let subjects = grant(effect, actions, Subject, pattern(subject, Subject)?);
+    let Some(queue) = queue else { return Some(ConvertedEntry::Subject(subjects)) };
+
+    // Only a subscription can have a queue group.
+    if action != Action::Consume {
+        return None;
+    }
+    let groups = grant(effect, actions, Group, pattern(queue, Group)?);
+    Some(ConvertedEntry::QueueGroup(QueuePermission { subjects, groups }))
 }
 
 fn grant(effect: Effect, actions: Actions, kind: ResourceKind, pattern: Pattern) -> Grant {
@@ -206,7 +230,8 @@ fn pattern(name: &str, kind: ResourceKind) -> Option<Pattern> {
     let mut tokens = name.split('.').peekable();
     while let Some(token) = tokens.next() {
         if !text.is_empty() {
-            // With an escaped separator, `**` needs at least one more token.
+            // `a.>` does not match `a` itself, but a pattern that ends with `**` would. An escaped
+            // separator before the `**` requires at least one more token.
             if token == ">" {
                 text.push('\\');
             }

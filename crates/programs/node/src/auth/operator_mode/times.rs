@@ -4,8 +4,8 @@ use super::claims::TimeRange;
 
 const DAY_SECONDS: i64 = 86_400;
 
-/// Returns the Unix time in milliseconds at which the longest current range ends. `zone` is the name
-/// of the ranges' time zone.
+/// Returns the Unix time in milliseconds until which a user may stay connected: the latest end of
+/// the daily `ranges` that contain `unix_ms`. Fails if none does. `zone` names their time zone.
 pub(super) fn end_of_range(ranges: &[TimeRange], zone: &str, unix_ms: i64) -> Result<i64, String> {
     let offset_at = |unix_secs: i64| {
         utc_offset(zone, unix_secs).ok_or_else(|| format!("the time zone {zone:?} is not known"))
@@ -27,8 +27,10 @@ pub(super) fn end_of_range(ranges: &[TimeRange], zone: &str, unix_ms: i64) -> Re
 
     let end = unix_secs + longest_remaining.ok_or("it is not valid at this time of day")?;
     // Daylight saving time can begin or end within the range.
-    let end = end - (offset_at(end)? - offset);
-    Ok(end.max(unix_secs + 1) * 1000)
+    let clock_change_secs = offset_at(end)? - offset;
+    let adjusted_end = end - clock_change_secs;
+    // The user is within a range now, so the adjustment must not move its end into the past.
+    Ok(adjusted_end.max(unix_secs + 1) * 1000)
 }
 
 /// Parses `HH:MM:SS` into the seconds since midnight.

@@ -167,6 +167,8 @@ fn account_jwts(items: &[String]) -> Result<Vec<Jwt>, String> {
 }
 
 /// Returns the accounts. Of several JWTs for one account, the latest trusted one counts.
+/// An account with only untrusted JWTs is included with the reason for its refusal. One in
+/// `account_keys` without a JWT has no limits.
 fn trusted_accounts(
     mut jwts: Vec<Jwt>,
     operators: &BTreeMap<String, OperatorKey>,
@@ -217,6 +219,7 @@ fn assign_tenants(
             return Err(invalid.to_owned());
         }
 
+        // Inside the server, the default tenant has the empty name.
         let tenant = if tenant == security::DEFAULT_TENANT { "" } else { tenant };
         if mapped.insert(key, tenant).is_some() {
             return Err(format!("the account {key} is listed twice"));

@@ -73,6 +73,13 @@ async fn next_step(channel: &mut Channel) -> io::Result<Step> {
     channel.receive().await
 }
 
+/// What the uploading thread shares with the task that reports its progress.
+#[derive(Default)]
+struct UploadState {
+    unreported_bytes: AtomicU64,
+    is_abandoned: AtomicBool,
+}
+
 /// Uploads the shard and reports the progress. The upload ends early if the coordinator is gone.
 async fn upload(
     backups: Arc<Backups>,
@@ -80,10 +87,10 @@ async fn upload(
     options: UploadOptions,
     channel: &mut Channel,
 ) -> io::Result<Answer> {
-    let state = Arc::new((AtomicU64::new(0), AtomicBool::new(false)));
+    let state = Arc::new(UploadState::default());
     let shared = state.clone();
     let mut task = tokio::task::spawn_blocking(move || {
-        let (unreported_bytes, is_abandoned) = &*shared;
+        let UploadState { unreported_bytes, is_abandoned } = &*shared;
         backups.repository().upload(&pinned, &options, &|bytes| {
             unreported_bytes.fetch_add(bytes, Ordering::Relaxed);
             match is_abandoned.load(Ordering::Relaxed) {
@@ -93,7 +100,7 @@ async fn upload(
         })
     });
 
-    let (unreported_bytes, is_abandoned) = &*state;
+    let UploadState { unreported_bytes, is_abandoned } = &*state;
     loop {
         let finished = timeout(PROGRESS_INTERVAL, &mut task).await;
         let progress = Answer::Progress(unreported_bytes.swap(0, Ordering::Relaxed));

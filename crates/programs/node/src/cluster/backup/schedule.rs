@@ -95,7 +95,8 @@ pub fn start_schedule(
 
     context.spawn(FailureAlarm(monitor).follow(backups.clone()));
     context.spawn(async move {
-        // This value is dropped with the task, which `WhileLeading` detects.
+        // This task is dropped when the node stops leading. A running backup has a weak reference
+        // to this value, through which it notices that.
         let alive_while_leading = Arc::new(());
         let mut delay = FIRST_DELAY;
         loop {

@@ -59,6 +59,8 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
 
     let in_use = |error| io::Error::other(format!("{error}; stop the server first"));
     let _lock = files.lock(LOCK_FILE).map_err(in_use)?;
+    // A running standby node locks its own directory. That lock is only tested, and released at
+    // once.
     if is_standby(config) {
         RealFs::open(directory(config))?.lock(LOCK_FILE).map_err(in_use)?;
     }
@@ -68,6 +70,7 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
     let has_journal = files.list("")?.iter().any(|name| storage_journal::is_journal_file(name));
     let mut rescued = None;
     if has_journal || directories.root().exists() || staged.exists() {
+        // Opening the directory creates it.
         RealFs::open(&staged)?;
         if directories.root().exists() {
             fs::rename(directories.root(), staged.join("shards"))?;
@@ -118,6 +121,8 @@ impl Replicas {
         let Promotion { cluster, is_forced, moved } = promotion;
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
         let options = || engines::journal_options(&self.config.storage);
+        // Keep the engine clock where it was. This is the only replica, so no majority could
+        // correct a downtime that a wrong system clock has measured.
         storage_journal::detach_without_downtime(files.clone(), options()?)?;
         let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options()?)?);
 
@@ -125,26 +130,33 @@ impl Replicas {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;
         }
         broker::promote_shard(&engine, ShardId(shard), &cluster.shards, *is_forced, moved)?;
+        // A forced promotion can lack the last writes, and an open transaction must not commit
+        // without them.
         if *is_forced {
             protocols::fence_transactions(&*engine)?;
         }
 
         if shard == 0 {
-            // The terms start again, and running clients would ignore a lower leader epoch.
-            let stored = broker::server_value(&*engine, LEADER_EPOCH).unwrap_or_default();
+            // Clients ignore a lower leader epoch than they know, so skip all that the old cluster
+            // can have used.
             let skipped_epochs =
                 i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
-            let last_epoch = stored[..].try_into().map_or(0, i32::from_be_bytes);
-            let next_epoch = last_epoch.saturating_add(skipped_epochs);
-            broker::put_server_value(
-                &*engine,
-                LEADER_EPOCH,
-                next_epoch.to_be_bytes().to_vec().into(),
-            )?;
+            Self::raise_leader_epoch(&*engine, skipped_epochs)?;
             // This file makes the node found a cluster at its next start.
             self.directories.write(INIT_FILE, b"")?;
         }
         engine.close();
+        Ok(())
+    }
+
+    /// Raises the stored base of the leader epoch. Clients see the sum of that base and the Raft
+    /// terms, and ignore a lower epoch than they know. The terms start again in the new cluster, so
+    /// the base must make up for them.
+    fn raise_leader_epoch(engine: &dyn Engine, skipped_epochs: i32) -> Result<(), Box<dyn Error>> {
+        let stored = broker::server_value(engine, LEADER_EPOCH).unwrap_or_default();
+        let last_epoch = stored[..].try_into().map_or(0, i32::from_be_bytes);
+        let next_epoch = last_epoch.saturating_add(skipped_epochs);
+        broker::put_server_value(engine, LEADER_EPOCH, next_epoch.to_be_bytes().to_vec().into())?;
         Ok(())
     }
 }

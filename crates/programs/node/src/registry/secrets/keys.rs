@@ -183,7 +183,8 @@ impl SecretKeys {
         Ok(())
     }
 
-    /// Encrypts the secrets with the current key, and returns the number of changed ones.
+    /// Encrypts the secrets and the key check with the current key, and has their old forms erased.
+    /// Returns the number of changed secrets. `open` decrypts a value, and `seal` encrypts it.
     fn rewrite(&self, engine: &dyn Engine, shard: ShardId) -> Result<usize, OpenError> {
         if !self.is_in_use(engine) {
             return Ok(0);
@@ -204,7 +205,7 @@ impl SecretKeys {
             self.seal(owner, opened.secret).ok()
         })?;
 
-        // The files can also have secrets that were deleted before the key changed.
+        // The storage files can still contain replaced or deleted secrets under the old key.
         if reencrypted.get() > 0 || !check_has_current_key {
             broker::erase_replaced_secrets(engine);
         }

@@ -45,13 +45,15 @@ impl<'a> Destination<'a> {
             TryLockError::Error(error) => error,
         })?;
 
-        // Take the lock now but check the result later, so that a directory with data is reported
-        // as not empty even if a server holds its lock.
+        // A running server holds this second lock. Its result is checked later, because "not empty"
+        // is the more useful error for such a directory.
         let lock = files.lock(LOCK_FILE);
         let mut names = files.list("")?;
         names.retain(|name| name != LOCK_FILE && name != RESTORE_MARKER);
         let has_shards = directories.root().exists();
-        if !files.exists(RESTORE_MARKER)? && (has_shards || !names.is_empty()) {
+        let was_interrupted = files.exists(RESTORE_MARKER)?;
+        let has_data = has_shards || !names.is_empty();
+        if has_data && !was_interrupted {
             return Err(io::Error::other(
                 "the data directory is not empty; restore into a new one",
             ));

@@ -1,5 +1,8 @@
 //! `restore --from-tier`: finds the recovery images of one server or cluster, and restores them
 //! (ADR 151).
+//!
+//! A *recovery image* is the state that a shard uploads to the object tier, to be rebuilt
+//! from there. Messages call it a *catalog*. Shard 0 has the users and the list of data shards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,7 +51,7 @@ struct Candidate {
 }
 
 /// Returns the readable recovery images in the store. `ids` are those on the command line.
-/// Messages call an image a catalog, and its id is its namespace in the store.
+/// The id of an image is its namespace in the store.
 fn candidates(store: &Arc<RemoteStore>, ids: &[String]) -> Result<Vec<Candidate>, String> {
     let images = list(store)?;
     let is_stored = |id: &String| images.iter().any(|image| image.namespace == *id);
@@ -68,7 +71,7 @@ fn candidates(store: &Arc<RemoteStore>, ids: &[String]) -> Result<Vec<Candidate>
                     is_named,
                 });
             }
-            // Without an id, an outdated recovery image could be taken for the only one.
+            // If the user has named no image, skipping this one could select an outdated one.
             Err(error) if is_named || ids.is_empty() => {
                 return Err(format!("{error}; to use another catalog, give its id from --list"));
             }
@@ -104,6 +107,8 @@ pub(super) fn recover(
     let mut destination = Destination::claim(config, Some(&**store)).map_err(one_line)?;
     let mut omitted_secrets = restore(&mut destination, meta)?;
 
+    // The store can have the images of several clusters. Use those of shard 0's cluster, and those
+    // that the command line names.
     let cluster = meta.cluster.clone();
     candidates.retain(|candidate| candidate.is_named || candidate.cluster == cluster);
     for shard in cluster::used_data_shards(&*destination.engines[&0]).map_err(one_line)? {
@@ -123,15 +128,10 @@ pub(super) fn recover(
         }
     }
 
-    let engines = &destination.engines;
-    let unused = candidates.iter().filter(|candidate| !engines.contains_key(&candidate.shard));
-    for Candidate { shard, .. } in unused {
-        print(&format!(
-            "shard {shard} is not restored: it was removed, or added after the catalog of shard 0\n"
-        ))?;
-    }
+    report_unused_images(&candidates, &destination)?;
 
     destination.reconcile()?;
+    let engines = &destination.engines;
     if engines.values().any(|engine| !engine.damage().is_empty()) {
         print(
             "some records had not been uploaded; `robust-ctl damage list` will name them\n\
@@ -155,6 +155,21 @@ pub(super) fn recover(
         config.data_dir.display()
     ))?;
     print_next_step(args, is_cluster)
+}
+
+/// Prints the shards that have an image, but that shard 0 does not list.
+fn report_unused_images(
+    candidates: &[Candidate],
+    destination: &Destination<'_>,
+) -> Result<(), String> {
+    let engines = &destination.engines;
+    let unused = candidates.iter().filter(|candidate| !engines.contains_key(&candidate.shard));
+    for Candidate { shard, .. } in unused {
+        print(&format!(
+            "shard {shard} is not restored: it was removed, or added after the catalog of shard 0\n"
+        ))?;
+    }
+    Ok(())
 }
 
 /// Restores one shard. Returns the descriptions of the secrets that its recovery image lacks.

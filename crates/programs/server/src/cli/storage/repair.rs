@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use broker::{CATALOG_TABLE, log_owners};
+use broker::{CATALOG_TABLE, LogOwner, log_owners};
 use serde_json::json;
 use storage::Engine;
 use storage_journal::inspect::DataDir;
@@ -38,6 +38,7 @@ pub(super) fn run(
 
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
     let options = journal_options(&loaded.config.storage).map_err(failed)?;
+    // The result is the closed engine, or `None` if there was nothing to repair.
     let repaired = storage_journal::repair(Arc::new(files), options)
         .map_err(|error| failed(error.to_string()))?;
 
@@ -46,19 +47,9 @@ pub(super) fn run(
         log_owners(repaired.iter().flat_map(|engine| engine.scan(CATALOG_TABLE, b"", usize::MAX)));
     let owner = |damage: &storage::Damage| owners.get(&damage.lost.as_ref()?.log);
     if format.output == OutputFormat::Json {
-        let objects = damage.iter().map(|damage| {
-            let mut object = json!({ "file": damage.file, "reason": damage.reason });
-            if let Some(lost) = &damage.lost {
-                object["log"] = json!(lost.log.0);
-                object["first_offset"] = json!(lost.offsets.start);
-                object["last_offset"] = json!(lost.offsets.end - 1);
-                object["certain"] = json!(lost.is_certain);
-            }
-            put_owner(&mut object, owner(damage));
-            object
-        });
-        let damage: Vec<_> = objects.collect();
-        writeln!(out, "{:#}", json!({ "repaired": repaired.is_some(), "damage": damage }))?;
+        let objects: Vec<_> =
+            damage.iter().map(|damage| damage_json(damage, owner(damage))).collect();
+        writeln!(out, "{:#}", json!({ "repaired": repaired.is_some(), "damage": objects }))?;
         return Ok(true);
     }
 
@@ -71,6 +62,19 @@ pub(super) fn run(
     };
     writeln!(out, "{name}: {result}")?;
     Ok(true)
+}
+
+/// Describes a damaged file. `owner` is what its lost records belonged to, such as a stream.
+fn damage_json(damage: &storage::Damage, owner: Option<&LogOwner>) -> serde_json::Value {
+    let mut object = json!({ "file": damage.file, "reason": damage.reason });
+    if let Some(lost) = &damage.lost {
+        object["log"] = json!(lost.log.0);
+        object["first_offset"] = json!(lost.offsets.start);
+        object["last_offset"] = json!(lost.offsets.end - 1);
+        object["certain"] = json!(lost.is_certain);
+    }
+    put_owner(&mut object, owner);
+    object
 }
 
 /// Removes the configured data directory from its cluster. Returns `true`.

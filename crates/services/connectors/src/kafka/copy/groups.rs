@@ -107,10 +107,13 @@ async fn fetch_offsets(
     pass: Pass,
 ) -> Result<Vec<GroupPosition>, TaskError> {
     let version = coordinator.version(ApiKey::OffsetFetch, OFFSET_FETCH)?;
+    let supports_stable = version == OFFSET_FETCH;
     let request = OffsetFetchRequest {
         group_id: group.into(),
         topics: None,
-        require_stable: pass == Pass::Final && version == OFFSET_FETCH,
+        // No later pass corrects the final one, so it must not read offsets that an open
+        // transaction is about to change (KIP-447).
+        require_stable: pass == Pass::Final && supports_stable,
         ..Default::default()
     };
     let response = coordinator.call(&request, version).await?;

@@ -102,20 +102,22 @@ impl<'a> TopicCopy<'a> {
     /// Stores the result of one fetch, and returns the number of its records.
     pub(super) async fn advance(&mut self) -> Result<u64, TaskError> {
         let Self { origin, client, name, source, partitions } = self;
-        // Fetch nothing until every partition has a stored position. The first write must have no
-        // batches, so that it sets the remote log start.
-        let fetched = match partitions.iter().all(|partition| partition.stored.is_some()) {
-            true => source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?,
-            false => Vec::new(),
+        // The first write to a partition has no batches, and only makes its log start at the same
+        // offset as the remote one. Fetching begins once every partition has had that write.
+        let are_all_started = partitions.iter().all(|partition| partition.stored.is_some());
+        let fetched_batches = if are_all_started {
+            source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?
+        } else {
+            Vec::new()
         };
 
-        let mut batches = BTreeMap::<_, Vec<_>>::new();
+        let mut partition_batches = BTreeMap::<_, Vec<_>>::new();
         let mut records = 0;
         let mut bytes = 0;
-        for (index, batch) in fetched {
+        for (index, batch) in fetched_batches {
             records += u64::from(storage::batch::count(&batch));
             bytes += batch.len();
-            batches.entry(index).or_default().push(batch);
+            partition_batches.entry(index).or_default().push(batch);
         }
 
         let mut memory = origin.context.memory(&origin.definition.tenant);
@@ -132,7 +134,7 @@ impl<'a> TopicCopy<'a> {
         for (index, partition) in partitions.iter_mut().enumerate() {
             let position = Position { topic_id, cursor: source.cursors[index] };
             if partition.stored != Some(position) {
-                let batches = batches.remove(&index).unwrap_or_default();
+                let batches = partition_batches.remove(&index).unwrap_or_default();
                 writes.push(partition.write(client, name, batches, position));
             }
         }

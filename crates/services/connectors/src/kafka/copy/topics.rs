@@ -85,7 +85,8 @@ pub(super) async fn copy_settings<'a>(
         let (wanted, _) = describe(origin, connection, name, &status.retention).await?;
         match_partitions(client, name, status, wanted.partitions).await?;
 
-        // The topic is altered only if either side has changed since the last time.
+        // `applied` has the settings that were last requested, and those that the broker stored for
+        // them. Alter the topic only if the remote or the local ones have changed since.
         let mut config =
             AppliedConfig { requested: wanted.retention, stored: status.retention.clone() };
         if applied.get(*name) != Some(&config) {

@@ -184,7 +184,9 @@ impl Hub {
         directory.groups.send_replace(groups);
     }
 
-    /// Publishes the receipts of a request, and waits for its records.
+    /// Serves one long poll of a site. If its filter is the subject of the settings, the response
+    /// has the next settings of the site. Otherwise this publishes the receipts for the records
+    /// that the site has stored, and responds with the next records that match the filter.
     pub(super) async fn download(
         &self,
         caller: &Caller,
@@ -192,37 +194,57 @@ impl Hub {
         site: &str,
         request: Download,
     ) -> Result<Bytes, CopyError> {
-        let Download { filter: encoded, from, copied, former, frame_bytes, receipts } = request;
-        let Tenant { client, directory, .. } = tenant;
-        let filter = Filter::from_bytes(&encoded.clone().into()).map_err(CopyError::other)?;
+        let Download {
+            filter: encoded_filter,
+            from,
+            copied: known_epochs,
+            former: former_filters,
+            frame_bytes,
+            receipts,
+        } = request;
+        let Tenant { client: privileged_client, directory, .. } = tenant;
+        let filter =
+            Filter::from_bytes(&encoded_filter.clone().into()).map_err(CopyError::other)?;
         if filter == Filter::literal(&settings_subject()?) {
-            drop(client);
+            // The wait has no time limit, so do not keep a connection to the broker open for it.
+            drop(privileged_client);
             // In a request for the settings, `stream` is the id of those that the site has.
-            return directory.next_settings(site, &from.stream, caller).await;
+            let known_settings_id = &from.stream;
+            return directory.next_settings(site, known_settings_id, caller).await;
         }
 
+        // Receipts are published, and records are read, with the permissions of the site.
         let site_client = self.connect(caller)?;
-        let to =
+        let receipt_subject =
             Subject::from_tokens([PREFIX, site, "_sync", "stored"]).map_err(CopyError::other)?;
         let sent: Vec<_> = receipts
             .into_iter()
-            .map(|id| site_client.send(Request::Publish(publish(Address::shared(to.clone()), id))))
+            .map(|id| {
+                site_client
+                    .send(Request::Publish(publish(Address::shared(receipt_subject.clone()), id)))
+            })
             .collect();
         try_join_all(sent).await.map_err(CopyError::of("publish a receipt"))?;
 
-        let feed = Feed::open(site_client, client, filter).await?;
+        // The feed skips what the site has got with its former filters, and compares its epochs to
+        // detect a restore of the hub. `follow` makes the hub note which new offsets the filter
+        // selects, so that it can later tell whether a removed record was meant for the site.
+        let feed = Feed::open(site_client, privileged_client, filter).await?;
         let feed = feed.follow(&directory.selections, &self.context, &caller.tenant).await?;
+
+        // The cursor serves only to report the lag, which is not measured during this request.
         let mut cursor = Cursor {
-            filter: encoded,
+            filter: encoded_filter,
             position: feed.position(from.clone()),
             is_waiting: true,
             lag: None,
         };
         directory.set_cursor(site, cursor.clone());
 
+        let frame_bytes = frame_bytes.min(self.frame_bytes);
         let frame = tokio::select! {
             biased;
-            frame = feed.serve(site, from, copied, &former, frame_bytes.min(self.frame_bytes)) => frame,
+            frame = feed.serve(site, from, known_epochs, &former_filters, frame_bytes) => frame,
             () = caller.disconnected() => Ok(Bytes::new()),
         };
         cursor.is_waiting = false;
@@ -363,7 +385,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Publishes each change of a state and stores the selections, until the tenant is deleted.
+    /// Measures the lags, publishes each change of a site's state, and stores the selections (the
+    /// offsets that each download filter matches), until the tenant is deleted.
     pub(super) async fn watch(directory: Weak<Self>, context: ServiceContext, tenant: Arc<str>) {
         let broker = || context.broker(&tenant).as_ref().map(Arc::downgrade);
         let Some(original_broker) = broker() else { return };
@@ -381,9 +404,11 @@ impl Directory {
 
             let Some(client) = context.connect_privileged(&tenant, SYNC_SERVICE) else { continue };
             if store_at <= Instant::now() {
+                // `store` returns the time until it is due again.
                 store_at = Instant::now() + directory.selections.store(&client).await;
             }
-            directory.measure(&client, 1).await;
+            let links_min = 1;
+            directory.measure(&client, links_min).await;
             directory.announce_changes(&client).await;
         }
     }

@@ -163,13 +163,16 @@ impl Site {
         let mut backoff = retries();
         let mut reported: Option<(u64, Health)> = None;
         loop {
+            // Each new link has another generation.
             let generation = connected(&mut uplink).await;
+            // Wait until each download has read its stored losses. The sum would otherwise be too
+            // low, and the hub would take its later rise for new losses.
             let knows_losses =
                 lock(&self.downloads).running.values().all(|download| download.losses.is_some());
             let health = self.health(self.status().upload.error.as_deref());
-            let is_reported = reported
-                .as_ref()
-                .is_some_and(|(link, sent)| *link == generation && *sent == health);
+            let is_reported = reported.as_ref().is_some_and(|(reported_generation, sent)| {
+                *reported_generation == generation && *sent == health
+            });
             if knows_losses && !is_reported {
                 let frame = uplink.encode(Operation::Health(health.clone()), []);
                 if uplink.request(frame, REPORT_TIMEOUT).await.is_ok() {

@@ -1,9 +1,11 @@
 //! Tests of the uploads of a site.
 
+use broker_api::FoundRecord;
 use model::record::Record;
 use model::subject::Subject;
 
 use super::*;
+use crate::sync::frame::{RUNS_MAX, size_bound};
 
 fn found(offsets: &[u64], remaining: u64, end: u64) -> FoundRecords {
     let record = |offset: &u64| FoundRecord {

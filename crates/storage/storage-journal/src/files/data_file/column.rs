@@ -113,7 +113,10 @@ fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntr
     matches_block.then_some(entries)
 }
 
-/// Decodes the runs of equal subjects and splits them at batch boundaries.
+/// Returns the offset ranges of a block whose subjects are in `selection`.
+///
+/// The subjects are stored as runs of a record count and a subject id below `subjects`. Offsets can
+/// jump between batches, so a run yields one span for each batch that it touches.
 /// Returns `None` if a run is invalid, or if the runs do not cover exactly the batches.
 fn spans(
     fields: &mut Varints<'_>,

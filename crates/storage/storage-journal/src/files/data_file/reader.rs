@@ -1,7 +1,8 @@
 //! Reads the batches of an extent by offset and by time.
 //!
 //! An extent holds the batches of one log in checksummed blocks. Each block has a column, which
-//! lists the offsets, times and subjects of its batches.
+//! lists the offsets, times and subjects of its batches. A span is a run of records with one
+//! subject. The `part` of a reader limits its results to the records that the caller wants.
 
 use std::ops::Range;
 
@@ -313,8 +314,10 @@ impl ExtentReader<'_> {
         column::decode(&bytes, &block, self.index.subject_count(), selection).map_err(corrupt)
     }
 
-    /// Returns the batches of a block from the one that contains or follows `from` on, as far as they
-    /// fit into `max_bytes`, and at least one. All batches are validated against the column part.
+    /// Splits a block into its batches, and returns those that end at or after `from`: as many as
+    /// fit into `max_bytes`, but at least one. All batches are validated against the column.
+    ///
+    /// `columns` and `data` are the bytes that were read from the file. `names` caches subjects.
     pub(super) fn batches(
         &self,
         block_index: usize,
@@ -339,13 +342,9 @@ impl ExtentReader<'_> {
         let mut batches: Vec<FlushedBatch> = Vec::with_capacity(entries.len());
         let mut wanted_bytes = 0;
         for batch_entry in entries {
-            // Take this batch's bytes and its spans of subjects from the front of those of the
-            // block.
             let batch_bytes = split_batch(&mut bytes, &batch_entry)
                 .ok_or_else(|| corrupt("the batches do not match the column"))?;
-            let span_count = spans.partition_point(|span| span.last <= batch_entry.last);
-            let (batch_spans, later_spans) = spans.split_at(span_count);
-            spans = later_spans;
+            let batch_spans = Self::take_spans_through(&mut spans, batch_entry.last);
 
             if batch_entry.last < from {
                 continue;
@@ -383,6 +382,15 @@ impl ExtentReader<'_> {
         }
     }
 
+    /// Removes and returns the leading spans that end at or before the offset `last`.
+    #[inline]
+    fn take_spans_through<'s>(spans: &mut &'s [Span], last: Offset) -> &'s [Span] {
+        let count = spans.partition_point(|span| span.last <= last);
+        let (taken, later) = spans.split_at(count);
+        *spans = later;
+        taken
+    }
+
     /// Returns the subjects of a batch's records from `first` to `last`.
     /// Returns `None` if a stored subject or the number of records is invalid.
     fn subjects(
@@ -390,23 +398,23 @@ impl ExtentReader<'_> {
         spans: &[Span],
         first: Offset,
         last: Offset,
-        names: &mut Names,
+        decoded_subjects: &mut Names,
     ) -> Option<Subjects> {
         // Keep only the spans that overlap `first..=last`.
         let spans = &spans[spans.partition_point(|span| span.last < first)..];
         let spans = &spans[..spans.partition_point(|span| span.first <= last)];
 
-        names.reserve(spans.len().min(self.index.subject_count() as usize));
-        let mut name = |id: u32| match names.get(&id) {
+        decoded_subjects.reserve(spans.len().min(self.index.subject_count() as usize));
+        let mut subject_of = |id: u32| match decoded_subjects.get(&id) {
             Some(subject) => Some(subject.clone()),
             None => {
                 let subject = self.index.subject(id)?;
-                names.insert(id, subject.clone());
+                decoded_subjects.insert(id, subject.clone());
                 Some(subject)
             }
         };
         if let [span] = spans {
-            return Some(Subjects::One(name(span.subject)?));
+            return Some(Subjects::One(subject_of(span.subject)?));
         }
 
         let mut each = Vec::new();
@@ -417,7 +425,7 @@ impl ExtentReader<'_> {
             if each.len().checked_add(records)? > super::BATCH_BYTES_MAX {
                 return None;
             }
-            each.resize(each.len() + records, name(span.subject)?);
+            each.resize(each.len() + records, subject_of(span.subject)?);
         }
         Some(Subjects::Each(each.into()))
     }

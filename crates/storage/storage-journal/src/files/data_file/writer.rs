@@ -439,6 +439,7 @@ impl OpenExtent {
     }
 
     /// Appends the columns and the section to `index`, and returns the directory entry.
+    /// The section is the index of this extent: its list of blocks and its sorted subjects.
     fn finish(mut self, index: &mut Vec<u8>, id: FileId) -> io::Result<ExtentMeta> {
         self.close_block();
         let (subjects, sorted_positions) = self.dictionary.sorted();

@@ -202,6 +202,7 @@ impl Table {
 
     /// Returns the only block that can contain `key`: the last one that starts at or before it.
     fn block_of(&self, key: &[u8]) -> Result<Option<usize>, ReadError> {
+        // Normally this is the last block whose fence is not above the key.
         let mut end = self.index.partition_point(|block| block.fence <= key);
         let Some(last) = end.checked_sub(1).and_then(|last| self.index.get(last)) else {
             return Ok(None);

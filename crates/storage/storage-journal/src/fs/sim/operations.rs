@@ -150,6 +150,7 @@ impl Vfs for SimFs {
 
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
         // `changing_names` checks the directory of a name, so pass an empty name inside `dir`.
+        // `dies` means that the simulated process crashes during this call.
         let (mut disk, dies) = self.changing_names(format!("{dir}/").trim_start_matches('/'))?;
         disk.counts.dir_syncs += 1;
         if !dies && disk.fault_fires(Fault::SyncFails) {
@@ -170,6 +171,7 @@ impl Vfs for SimFs {
             }
         }
 
+        // Free the files whose last name is now durably removed.
         disk.reap();
         if dies { Err(dead()) } else { Ok(()) }
     }

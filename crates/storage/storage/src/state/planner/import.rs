@@ -23,15 +23,23 @@ impl<P: Location> Planner<'_, P> {
             return Err(SubmitError::Condition(FailedCondition::End(end)));
         }
 
-        // The lowest offset that the next extent or batch can have.
-        let mut next = part.offsets.start;
-        // Evicted records are only in the object store. This engine must have adopted their
-        // objects, and recently enough.
+        // Evicted records stay in the exporter's objects. `Engine::adopt` must have registered this
+        // engine as a user of those objects, and that registration expires without an import.
         if let Some(evicted) = &part.evicted {
             let age_ms = self.clock_ms.saturating_sub(evicted.clock_ms);
             if !evicted.is_adopted || age_ms > EvictedRecords::IMPORT_WITHIN_MS {
                 return Err(SubmitError::Bound("the objects of the part must be adopted again"));
             }
+        }
+        Self::check_well_formed(part)
+    }
+
+    /// Checks that the extents and then the batches of a part ascend within its offsets, and that
+    /// its batch headers and offset sets can be decoded.
+    fn check_well_formed(part: &LogPart) -> Result<(), SubmitError> {
+        // The lowest offset that the next extent or batch can have.
+        let mut next = part.offsets.start;
+        if let Some(evicted) = &part.evicted {
             for extent in &evicted.extents {
                 if extent.base < next || extent.base > extent.last {
                     return Err(MALFORMED);
@@ -67,8 +75,8 @@ impl<P: Location> Planner<'_, P> {
         }
         self.advance(log, part.offsets.end);
 
-        // Store only the deleted and the excluded offsets (transaction markers and aborted records)
-        // that the log lacks, because the last part repeats those of the whole log.
+        // The last part repeats the deleted and the excluded offsets (transaction markers and
+        // aborted records) of the whole log, so store only those that are new.
         let known =
             self.state.existing(log).map(|log| log.hidden_from_search()).unwrap_or_default();
         let new_ranges = |encoded: &[u8], known: &OffsetSet| {

@@ -1,5 +1,8 @@
 //! The queries that the subject table answers or narrows, so that their cost follows their result
 //! and not the size of the log (ADR 101).
+//!
+//! The table has a *slot* for each subject, with bounds on its first and last offset. Under a limit
+//! per subject, a slot can also have a *history*, which lists the offsets of its records.
 
 use std::ops::Range;
 
@@ -55,7 +58,8 @@ impl<P: Location> Log<P> {
                 && self.subjects.outermost().all(|name| filter.matches_canonical(name))
     }
 
-    /// Finds the part of `range` in which `filter` can match.
+    /// Uses the subject table to narrow a search for `filter` in `range`. Returns the exact
+    /// offsets, a range that contains them, or `Unknown` if too many subjects would be examined.
     pub(super) fn scope(&self, filter: &Filter, range: &Range<Offset>) -> SearchScope {
         let end = range.end.min(self.stable_limit().unwrap_or(self.row.next));
         let range = range.start.max(self.row.first)..end;
@@ -73,18 +77,22 @@ impl<P: Location> Log<P> {
             return SearchScope::Unknown;
         };
 
-        // Collect the exact offsets of each subject, if they are known and few. For any other
-        // subject, collect only its two bounds. The result is then the range around all of them.
+        // Collect the exact offsets of each subject if they are known and few, and otherwise only
+        // its two bounds. One such subject turns the result into a range around all offsets.
         let mut offsets = Vec::new();
         let mut has_exact_offsets = true;
         for slot in slots {
             let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
             let is_short = slot.history.is_none_or(|history| history.len() <= COPIED_OFFSETS_MAX);
-            let known_first = self.known_offsets(&slot).and_then(|mut known| known.next());
-            let first = known_first.unwrap_or(slot.first);
             if is_short && let Some(known) = self.known_offsets(&slot) {
                 offsets.extend(known.filter(|offset| range.contains(offset)));
-            } else if first < end {
+                continue;
+            }
+
+            // `slot.first` is only a lower bound, so prefer the start of a long history.
+            let known_first = self.known_offsets(&slot).and_then(|mut known| known.next());
+            let first = known_first.unwrap_or(slot.first);
+            if first < end {
                 offsets.extend([first.max(range.start), last.min(end - 1)]);
                 has_exact_offsets = false;
             }
@@ -266,9 +274,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(())
     }
 
-    /// Picks the unresolved subjects among `slots`, whose last record has been removed, and
-    /// searches the WAL for their new last records. Returns them with the offset below which the
-    /// extents must be searched for those not found.
+    /// Searches the WAL for the new last record of each subject in `slots` whose last record has
+    /// been removed. Returns those subjects, with `found` set where the search has succeeded, and
+    /// the end of the extents, in which the search for the others must continue.
     fn resolve_in_wal(&self, log: LogId, slots: &[u32]) -> (Vec<UnresolvedSubject>, Offset) {
         let state = self.state();
         let Some(log) = state.existing(log) else { return (Vec::new(), 0) };

@@ -32,34 +32,23 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let stored = self.read_page(id, start, limits, Isolation::Uncommitted, WantedPart::ALL)?;
         let offsets =
             start..stored.last().map_or(requested_end, |last| requested_end.min(last.last + 1));
+        let is_last_part = request.completes && offsets.end == requested_end;
 
-        let (hidden, state) = {
-            let engine = self.state();
-            let log = engine.existing(id).ok_or(ReadError::NoLog)?;
-            let is_last_part = request.completes && offsets.end == requested_end;
-            let state = is_last_part.then(|| CopiedState {
-                writers: writers::encode(log.extra(), requested_end, clock_ms),
-                rows: LOG_TABLES.map(|table| engine.get(table, &id.0.to_be_bytes())).into(),
-            });
-            (log.hidden_from_search(), state)
-        };
+        let state = self.state();
+        let log = state.existing(id).ok_or(ReadError::NoLog)?;
+        let copied_state = is_last_part.then(|| CopiedState {
+            writers: writers::encode(log.extra(), requested_end, clock_ms),
+            rows: LOG_TABLES.map(|table| state.get(table, &id.0.to_be_bytes())).into(),
+        });
+        let hidden = log.hidden_from_search();
+        drop(state);
 
-        let mut batches = Vec::new();
-        // One lookup of the append time serves all batches below `time_valid_below`.
-        let mut appended_ms = 0;
-        let mut time_valid_below = 0;
-        for batch in stored.iter().filter(|batch| batch.base < requested_end) {
-            if batch.last >= time_valid_below {
-                (appended_ms, time_valid_below) = self.append_time(id, batch.last, clock_ms)?;
-            }
-            let age_ms = (clock_ms - appended_ms).max(0);
-            let dense = dense_batches(batch, &offsets, &hidden, age_ms);
-            batches.extend(dense.map_err(|error| ReadError::Unreadable(error.to_string()))?);
-        }
+        let requested = stored.iter().filter(|batch| batch.base < requested_end);
+        let batches = self.copy_batches(id, requested, &offsets, &hidden, clock_ms)?;
 
         // Records of earlier parts can have been deleted or aborted since they were copied, so the
         // last part describes the whole log.
-        let deletions_range = if state.is_some() { 0..requested_end } else { offsets.clone() };
+        let deletions_range = if is_last_part { 0..requested_end } else { offsets.clone() };
         Ok(LogPart {
             offsets,
             first: hidden.first,
@@ -67,11 +56,36 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             evicted: None,
             deleted: hidden.deleted().encode(deletions_range.clone()),
             excluded: hidden.excluded.encode(deletions_range),
-            state,
+            state: copied_state,
         })
     }
 
-    /// Returns an upper bound on the time of a record's append, and the offset below which it holds.
+    /// Copies the records in `offsets` from stored batches, each with its age at `clock_ms`.
+    fn copy_batches<'b>(
+        &self,
+        id: LogId,
+        stored: impl Iterator<Item = &'b StoredBatch>,
+        offsets: &Range<Offset>,
+        hidden: &DeletedOffsets,
+        clock_ms: i64,
+    ) -> Result<Vec<CopiedBatch>, ReadError> {
+        let mut batches = Vec::new();
+        // One lookup of the append time serves all batches below `time_valid_below`.
+        let mut appended_ms = 0;
+        let mut time_valid_below = 0;
+        for batch in stored {
+            if batch.last >= time_valid_below {
+                (appended_ms, time_valid_below) = self.append_time(id, batch.last, clock_ms)?;
+            }
+            let age_ms = (clock_ms - appended_ms).max(0);
+            let copies = dense_batches(batch, offsets, hidden, age_ms);
+            batches.extend(copies.map_err(|error| ReadError::Unreadable(error.to_string()))?);
+        }
+        Ok(batches)
+    }
+
+    /// Returns a time by which the record at `offset` had been appended, and an end offset: the
+    /// following records below it had been appended by that time too.
     fn append_time(
         &self,
         id: LogId,
@@ -94,6 +108,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut low_ms = 0_i64;
         let mut high_ms = extent.appended_ms;
         let mut valid_below = extent.last + 1;
+        // Stop at a precision of 1% of the record's age, or of `AGE_ERROR_MS` if that is more.
         while high_ms - low_ms > AGE_ERROR_MS.max((clock_ms - high_ms) / 100) {
             let middle_ms = low_ms.midpoint(high_ms);
             let first_newer = self.source.appended_since(&extent, middle_ms).map_err(failed)?;
@@ -125,9 +140,9 @@ fn dense_batches(
     // whose subject has been replaced by the placeholder `removed_subject`.
     let removed = removed_subject();
     let is_copied = |offset: Offset| {
-        let exists =
-            subject_at(offset).is_some_and(|subject| *subject != removed || !hidden.hides(offset));
-        exists && offsets.contains(&offset)
+        let Some(subject) = subject_at(offset) else { return false };
+        let is_dead = *subject == removed && hidden.hides(offset);
+        !is_dead && offsets.contains(&offset)
     };
 
     let header = BatchHeader::decode(&stored.bytes)?;

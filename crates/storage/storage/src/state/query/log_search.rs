@@ -20,6 +20,16 @@ pub(super) enum LastKnown {
     Below(Offset),
 }
 
+/// A filter in terms of one log's subject table, in which each subject has a slot number.
+#[derive(Clone, Copy)]
+enum SlotFilter {
+    /// The filter names the subject in this slot.
+    Only(u32),
+    /// The filter names a subject that the log lacks.
+    Nothing,
+    Wildcard,
+}
+
 impl<P: Location> Log<P> {
     fn matches(&self, filter: &Filter, slot: u32) -> bool {
         self.subjects.get(slot).is_some_and(|slot| filter.matches_canonical(slot.name))
@@ -35,33 +45,39 @@ impl<P: Location> Log<P> {
         let from = range.start.max(self.row.first);
         let end = range.end.min(hidden.stable_limit.unwrap_or(Offset::MAX));
 
-        // This is `None` for a wildcard, and `Some(None)` for a subject that the log lacks.
-        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
+        let wanted = match filter.as_literal() {
+            Some(subject) => {
+                self.subjects.find(&subject).map_or(SlotFilter::Nothing, SlotFilter::Only)
+            }
+            None => SlotFilter::Wildcard,
+        };
         let batches = self.index.from(from).take_while(move |batch| batch.base < end);
         // For a literal filter, skip the batches that lack its subject. Searching the subject
         // column of a batch for one slot is much faster than visiting its records.
-        let batches = batches.filter(move |batch| match literal {
-            Some(Some(slot)) => batch.column.contains(slot),
-            Some(None) => false,
-            None => true,
+        let batches = batches.filter(move |batch| match wanted {
+            SlotFilter::Only(slot) => batch.column.contains(slot),
+            SlotFilter::Nothing => false,
+            SlotFilter::Wildcard => true,
         });
         let records = batches.flat_map(move |batch| {
             (from.max(batch.base)..end.min(batch.last + 1))
                 .map(move |offset| (offset, batch.column.of(batch.index(offset))))
         });
 
-        // Subjects repeat, so the results for the most recent slots are kept.
-        let mut recent = [(REMOVED_SLOT, false); RECENT_SLOTS];
-        let mut matches = move |slot: u32| {
-            if let Some(literal) = literal {
-                return literal == Some(slot);
+        // Subjects repeat, so the results of a wildcard are cached. The initial entries are valid
+        // too, because no filter matches a removed subject.
+        let mut cache = [(REMOVED_SLOT, false); RECENT_SLOTS];
+        let mut matches = move |slot: u32| match wanted {
+            SlotFilter::Only(only) => slot == only,
+            SlotFilter::Nothing => false,
+            SlotFilter::Wildcard => {
+                let (cached_slot, is_match) = &mut cache[slot as usize % RECENT_SLOTS];
+                if *cached_slot != slot {
+                    *cached_slot = slot;
+                    *is_match = self.matches(filter, slot);
+                }
+                *is_match
             }
-            let (cached_slot, is_match) = &mut recent[slot as usize % RECENT_SLOTS];
-            if *cached_slot != slot {
-                *cached_slot = slot;
-                *is_match = self.matches(filter, slot);
-            }
-            *is_match
         };
 
         records.filter_map(move |(offset, slot)| {

@@ -102,8 +102,8 @@ impl SubjectMap {
     ) -> bool {
         let Some(entry) = self.entries.get_mut(slot) else { return false };
         // `entry.end` is the last offset of the subject plus 1, or 0 if it has no record.
-        let is_first_record = entry.end == 0;
-        if is_first_record {
+        let previous_last = entry.end.checked_sub(1);
+        if previous_last.is_none() {
             entry.first = offset;
         }
 
@@ -111,7 +111,7 @@ impl SubjectMap {
         if max_per_subject > 1 {
             if self.histories.get(slot).is_some() {
                 self.histories.push_back(slot, offset);
-            } else if let Some(last) = entry.end.checked_sub(1)
+            } else if let Some(last) = previous_last
                 && !hidden.hides(last)
             {
                 // A subject gets its history with its second counted record.
@@ -120,7 +120,7 @@ impl SubjectMap {
             }
         }
 
-        let last = offset.max(entry.end.saturating_sub(1));
+        let last = previous_last.map_or(offset, |previous| previous.max(offset));
         self.set_last(slot, Some(last))
     }
 
@@ -170,8 +170,22 @@ impl SubjectMap {
         // A column has `REMOVED_SLOT` for a record whose subject was released earlier.
         let Some(entry) = self.entries.get_mut(slot) else { return };
         entry.wal_records = entry.wal_records.saturating_sub(records);
+        if entry.is_idle() {
+            self.queue_for_sweep(slot);
+        }
+    }
+
+    /// Lets [`Self::sweep`] free a subject if it has no visible record and is in no WAL batch.
+    pub(super) fn queue_for_sweep_if_idle(&mut self, slot: u32) {
+        if self.entries.get(slot).is_some_and(|(_, entry)| entry.is_idle()) {
+            self.queue_for_sweep(slot);
+        }
+    }
+
+    #[inline]
+    fn queue_for_sweep(&mut self, slot: u32) {
         // A long list is not searched, because the sweep tolerates duplicates.
-        if entry.is_idle() && (self.idle.len() > IDLE_KEPT || !self.idle.contains(&slot)) {
+        if self.idle.len() > IDLE_KEPT || !self.idle.contains(&slot) {
             self.idle.push(slot);
         }
     }
@@ -184,7 +198,7 @@ impl SubjectMap {
         }
 
         // Remove a few slots from `in_order` one by one. For many, one pass at the end is cheaper.
-        let is_one_pass = self.idle.len() > self.by_hash.len() / PASS_RATIO;
+        let prunes_order_at_end = self.idle.len() > self.by_hash.len() / PASS_RATIO;
         for slot in std::mem::take(&mut self.idle) {
             // The subject can have new records, or be listed twice and already be freed.
             let idle = self.entries.get(slot).filter(|(_, entry)| entry.is_idle());
@@ -193,14 +207,15 @@ impl SubjectMap {
             if let Ok(found) = self.by_hash.find_entry(hash, |other| *other == slot) {
                 found.remove();
             }
-            if !is_one_pass {
+            if !prunes_order_at_end {
                 self.in_order.remove(&self.entries, slot);
             }
+            // The memory estimate counts a long name as several subjects.
             self.long_names -= name.len() / SUBJECT_NAME_BYTES;
             self.entries.remove(slot);
         }
 
-        if is_one_pass {
+        if prunes_order_at_end {
             self.in_order.retain(|slot| self.entries.get(*slot).is_some());
         }
         let capacity = 4 * (self.by_hash.len() + IDLE_KEPT);

@@ -281,15 +281,15 @@ impl TenantHandle {
         let subject_bytes = message.subject().map_or(0, |subject| subject.as_bytes().len());
         self.count_unmeasured(cx, ROW_BYTES + 2 * subject_bytes + record_bytes);
 
-        let needs_memory = |log, subject| {
+        let grows_index = |log, subject| {
             let limit = cx.engine().retention(log).and_then(|policy| policy.max_per_subject);
             let has_long_history = limit.is_some_and(|records| records > SHORT_HISTORY_MAX);
             has_long_history || !views::has_subject(cx.engine(), log, subject)
         };
-        let limit = if resources.are_subjects_full()
+        let reached_limit = if resources.are_subjects_full()
             && let Some(log) = log
             && let Some(subject) = message.subject()
-            && needs_memory(log, subject)
+            && grows_index(log, subject)
         {
             Limit::MemoryForSubjects
         } else if has_session_state && resources.is_session_state_full() {
@@ -298,6 +298,6 @@ impl TenantHandle {
             return Ok(());
         };
         add(&cx.shared.counters.state_requests_rejected, 1);
-        Err(RequestError::Limit(limit))
+        Err(RequestError::Limit(reached_limit))
     }
 }

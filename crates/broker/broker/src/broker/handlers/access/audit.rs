@@ -24,6 +24,7 @@ impl TenantHandle {
         batch: &AuditBatch,
         last: Option<u64>,
     ) {
+        // Only shard 0 has the table of the audit log.
         if cx.shared.stores_audit() {
             cx.shared.audit.on_stored(batch);
         }

@@ -36,6 +36,21 @@ fn recheck_verified(
     }
 }
 
+/// Returns the name that a client gives, which can be empty, if there is nothing to verify: it has
+/// sent no credentials, or the server has no users.
+fn unverified_name(credentials: &Credentials, server_has_users: bool) -> Option<Bytes> {
+    match credentials {
+        Credentials::None => Some(Bytes::new()),
+        _ if server_has_users => None,
+        Credentials::Password { user, .. } => Some(user.clone()),
+        Credentials::Token(_) | Credentials::Nkey { .. } | Credentials::UserJwt(_) => {
+            Some(Bytes::new())
+        }
+        // A SASL client expects a proof from the server, and an earlier login is checked again.
+        Credentials::Sasl { .. } | Credentials::Verified(_) => None,
+    }
+}
+
 impl TenantHandle {
     /// Returns the rate limits of a connection, which are the anonymous ones until it authenticates.
     pub fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
@@ -120,36 +135,15 @@ impl TenantHandle {
         let policy = cx.shared.authorizer.policy();
         let has_users = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
         let authenticator = cx.shared.authenticator.as_ref().filter(has_users);
-        // Decide whether the client can skip verification: it has sent no credentials, or the
-        // server has no users. `claimed_user` is then the name that it gives, which can be empty.
-        // It is `None` if the credentials must be verified.
-        let claimed_user = match &request.credentials {
-            Credentials::None => Some(Bytes::new()),
-            Credentials::Verified(login) => {
-                let result = recheck_verified(cx, &policy, login);
-                self.resume_login(cx, reply_to, request.client, result, policy);
-                return;
-            }
-            Credentials::Password { user, .. } if authenticator.is_none() => Some(user.clone()),
-            Credentials::Token(_) | Credentials::Nkey { .. } | Credentials::UserJwt(_)
-                if authenticator.is_none() =>
-            {
-                Some(Bytes::new())
-            }
-            // SASL always needs the authenticator, because the client expects a proof from the
-            // server.
-            Credentials::Password { .. }
-            | Credentials::Token(_)
-            | Credentials::Nkey { .. }
-            | Credentials::UserJwt(_)
-            | Credentials::Sasl { .. } => None,
-        };
 
-        // Accept such a client only if its listener requires no login and it has no user yet.
-        // Renewing a login always needs verified credentials.
-        if let Some(user) = claimed_user
-            && cx.shared.authorizer.is_authenticated(conn)
-            && !self.has_user(conn)
+        // The client has logged in with an earlier leader.
+        if let Credentials::Verified(login) = &request.credentials {
+            let result = recheck_verified(cx, &policy, login);
+            self.resume_login(cx, reply_to, request.client, result, policy);
+            return;
+        }
+        if let Some(user) = unverified_name(&request.credentials, authenticator.is_some())
+            && self.can_stay_anonymous(cx, conn)
         {
             self.accept_unverified(cx, reply_to, &request.client, user);
             return;
@@ -159,6 +153,8 @@ impl TenantHandle {
             cx.reject(reply_to, RequestError::PermissionDenied);
             return;
         };
+
+        // The authenticator can finish on another thread, so its result returns as an event.
         self.authenticating.insert(conn);
         let events = cx.shared.events.clone();
         let worker = cx.worker;
@@ -170,6 +166,12 @@ impl TenantHandle {
             events.post(worker, BrokerEvent(event.into()));
         };
         authenticator.authenticate(auth_request, Box::new(post_result));
+    }
+
+    /// Returns `true` if a connection has no user and counts as authenticated all the same, because
+    /// its listener requires no login.
+    fn can_stay_anonymous(&self, cx: &RequestContext<'_>, conn: ConnId) -> bool {
+        cx.shared.authorizer.is_authenticated(conn) && !self.has_user(conn)
     }
 
     /// Completes the authentication of a client that has logged in with an earlier leader.

@@ -174,7 +174,8 @@ impl TenantHandle {
         permissions: &Permissions,
         publish: &Publish,
     ) -> Result<(), String> {
-        // Explicit permissions imply nothing, so even an inbox or an alias needs a grant.
+        // An inbox or a reply alias normally needs no grant. A client with explicit permissions has
+        // no such exemptions.
         if permissions.is_explicit()
             && let Some((kind, name)) = resource_of(&publish.to)
         {
@@ -197,7 +198,8 @@ impl TenantHandle {
         Ok(())
     }
 
-    /// Checks the address of a publish. `alias` is the reply alias that has led to it, if any.
+    /// Checks that a client may publish to `address`. `alias` is set for a response that was sent
+    /// to a reply alias, which stands for the reply address of a requester.
     #[inline(always)]
     fn check_destination(
         &self,
@@ -214,21 +216,19 @@ impl TenantHandle {
             requester_permissions(cx, alias).decide(Action::Publish, kind, &label)
         });
         let of_publisher = permissions.decide(Action::Publish, kind, &label);
-        let allowed = match (of_publisher, of_requester) {
+
+        let is_allowed = match (of_publisher, of_requester) {
             (Decision::Denied, _) => false,
-            (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
-            | (Decision::NoMatch, Decision::Allowed) => true,
-            (Decision::Allowed, Decision::Denied)
-            | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
-                // The grants do not allow it. Still permit an inbox or the requester's exclusive
-                // queue, because only the responder knows such an address.
+            (Decision::Allowed, Decision::NoMatch) | (_, Decision::Allowed) => true,
+            // Without a usable grant, only an inbox or the requester's exclusive queue is allowed.
+            // Those need none, because only the responder knows such an address.
+            (Decision::NoMatch, Decision::NoMatch) | (_, Decision::Denied) => {
                 let requester = alias.and_then(|alias| alias.requester);
                 is_inbox(address)
                     || self.permission_handler().is_exclusive_queue_of(requester, address)
             }
         };
-
-        if !allowed || is_reserved(kind, name) {
+        if !is_allowed || is_reserved(kind, name) {
             return Err(describe_permission(Action::Publish, kind, name));
         }
         Ok(())
@@ -456,17 +456,19 @@ impl PermissionHandler<'_> {
         denies::check_queue_sources(&self.broker.lock().catalog, permissions, queue)
     }
 
-    /// Checks the filters that a change adds to a stream.
+    /// Checks a change of the subject filters whose messages a stream stores (captures). Only the
+    /// filters that the stream does not have yet need a permission.
     fn check_added_captures(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
-        let Some(mut added) = alter.filters.clone() else { return Ok(()) };
+        let Some(mut new_filters) = alter.filters.clone() else { return Ok(()) };
         let catalog = &self.broker.lock().catalog;
         if let Some(stream) =
             stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name))
         {
-            // A stream queue stores its messages under the one subject that its stream captures.
-            if let [only] = &added[..]
+            // A stream queue stores its messages under the only subject of its stream. Changing
+            // that subject therefore needs the permission to publish to the new one.
+            if let [only] = &new_filters[..]
                 && let Some(subject) = only.as_literal()
-                && stream.filters != added
+                && stream.filters != new_filters
                 && is_stream_queue(catalog, &stream.name)
                 && !gate::can_publish(permissions, &subject)
             {
@@ -476,13 +478,14 @@ impl PermissionHandler<'_> {
                     subject.as_bytes(),
                 ));
             }
-            added.retain(|filter| !stream.filters.contains(filter));
+            new_filters.retain(|filter| !stream.filters.contains(filter));
         }
-        check_capture(permissions, &added)
+        check_capture(permissions, &new_filters)
     }
 
-    /// Checks that a client can read the origins on this server that it adds to a stream. The copies
-    /// are read with its identity, so a later change of its permissions also applies.
+    /// Checks the sources that a request adds to a stream, which are other streams to copy records
+    /// from. The client must be able to read those on this server. They are read with its identity,
+    /// so a later change of its permissions also applies.
     fn check_sources(
         &self,
         permissions: &Permissions,
@@ -677,6 +680,7 @@ fn requester_permissions(cx: &RequestContext<'_>, target: &ReplyTarget) -> Arc<P
     })
 }
 
+/// Checks that a client may subscribe to a filter, alone or as a member of a group.
 pub(crate) fn check_subscribe_request(
     cx: &RequestContext<'_>,
     permissions: &Permissions,

@@ -162,6 +162,7 @@ impl TenantHandle {
             for bound in &reached_route.bound_exchanges {
                 match declared_name(bound) {
                     Some(name) => check(ResourceKind::Exchange, name)?,
+                    // An exchange without a name, such as the shared one, is checked by subject.
                     None => check(ResourceKind::Subject, routing_key)?,
                 }
                 for to in addresses() {

@@ -39,6 +39,7 @@ impl SessionHandler<'_> {
         // was anonymous, it is not in use, or its name is the client's user name.
         if can_use_session(&permissions) {
             let Some(creator) = &session.user else { return Ok(()) };
+            // A session is in use as long as its client still has the permissions to use it.
             let is_in_use = match session.owner {
                 Some(owner) => can_use_session(&authorizer.permissions(owner)),
                 // An offline session with subscriptions counts as used without a check, because
@@ -48,7 +49,8 @@ impl SessionHandler<'_> {
                         || can_use_session(&authorizer.compile(&Identity::builtin(creator), name))
                 }
             };
-            if !is_in_use || user.as_ref().is_some_and(|user| user.as_bytes() == name) {
+            let is_named_after_user = user.as_ref().is_some_and(|user| user.as_bytes() == name);
+            if !is_in_use || is_named_after_user {
                 return Ok(());
             }
         }

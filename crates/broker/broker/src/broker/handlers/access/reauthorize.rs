@@ -9,7 +9,7 @@
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
 //! subscriptions                   end if they are denied; others are left out of denied routes
-//! durable shared subscriptions    keep their queues, and continue when the permission returns
+//! shared subscriptions            keep their queues, and continue when the permission returns
 //! bindings of temporary queues    are deleted if their connection could not create them again
 //! bindings, rules of streams      are deleted if their creator is denied
 //! options of exchanges            are suspended while their creator is denied
@@ -18,7 +18,7 @@
 //! Publishes and open transactions need no step here, because each publish and each commit is
 //! authorized. A commit also fails if one of its deliveries has returned to its queue.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::{
@@ -98,24 +98,25 @@ impl TenantHandle {
         }
 
         let mut state = self.broker.lock();
-        let mut ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
+        let ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
+        let mut notices: Vec<_> = ended.into_iter().map(Notice::ConsumerCancelled).collect();
+
         let temporary = state.temporary_queues(cx, conn);
         // Cancel consumers before unbinding temporary queues, because the check of a consumer reads
         // its queue's bindings.
         let cancelled = state.cancel_denied_consumers(cx, conn, &permissions, &temporary);
         state.requeue_denied_deliveries(cx, conn, &permissions);
-        // Tell the queues only after the requeue. An auto-delete queue ends with its last consumer,
-        // and must count the requeued messages among those that it drops.
-        for (number, queue) in cancelled {
+        for (notice, queue) in cancelled {
             state.queue_handler().on_consumer_left(cx, queue);
             state.queues.schedule_dispatch(cx, queue);
-            ended.push(number);
+            notices.push(notice);
         }
         state.unbind_temporary_queues(cx, conn, &permissions, temporary);
         state.session_handler().rejoin_shares(cx, conn, &permissions);
         drop(state);
-        for number in ended {
-            cx.sink.notice(conn, Notice::ConsumerCancelled(number));
+
+        for notice in notices {
+            cx.sink.notice(conn, notice);
         }
 
         self.reauthorize_fetches(cx, conn);
@@ -172,15 +173,15 @@ impl TenantState {
         consumed.filter(is_temporary).chain(self.queues.exclusive_to(conn)).collect()
     }
 
-    /// Cancels the queue consumers that a connection could not start again, and returns their numbers
-    /// and queues.
+    /// Cancels the queue consumers that a connection could not start again. Returns the notice for
+    /// the client and the queue of each.
     fn cancel_denied_consumers(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         permissions: &Permissions,
         temporary: &BTreeSet<Bytes>,
-    ) -> Vec<(u32, QueueId)> {
+    ) -> Vec<(Notice, QueueId)> {
         let mut cancelled = Vec::new();
         for (number, queue) in self.queues.consumed_by(conn) {
             let is_subscription = temporary.contains(&queue)
@@ -191,10 +192,11 @@ impl TenantState {
                 check_consumer(&self.catalog, permissions, &queue)
             };
             if let Err(denied_action) = checked
-                && let Some(id) = self.queues.remove_consumer(cx, conn, number)
+                && let Some(id) = self.queues.id(&queue)
+                && let Some(notice) = self.queues.revoke_consumer(cx, conn, number)
             {
                 cx.deny(conn, denied_action);
-                cancelled.push((number, id));
+                cancelled.push((notice, id));
             }
         }
         cancelled
@@ -402,25 +404,28 @@ impl SessionHandler<'_> {
         conn: ConnId,
         permissions: &Permissions,
     ) {
-        // A session that is still attaching joins its shares after the reply.
-        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
-        let Some(session) = session.filter(|session| session.is_attached()) else { return };
+        let suspended = self.queues.suspended_shares(conn);
+        let mut stopped: BTreeMap<u32, Bytes> =
+            suspended.map(|(number, queue)| (number, queue.clone())).collect();
 
-        let running: BTreeSet<u32> =
-            self.queues.consumers_of(conn).map(|(number, _)| number).collect();
-        let mut stopped = Vec::new();
-        for (number, durable) in session.subscriptions.iter() {
-            if !running.contains(number)
-                && let Some(queue) = durable.queue()
-                && self.queues.id(&queue).is_some()
-                && check_consumer(self.catalog, permissions, &queue).is_ok()
-            {
-                stopped.push((*number, queue));
+        // A session that was resumed without the permission has never started its consumers. One
+        // that is still attaching starts them after the reply.
+        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
+        if let Some(session) = session.filter(|session| session.is_attached()) {
+            for (number, durable) in session.subscriptions.iter() {
+                if !self.queues.has_consumer(conn, *number)
+                    && let Some(queue) = durable.queue()
+                {
+                    stopped.insert(*number, queue);
+                }
             }
         }
 
         for (number, queue) in stopped {
-            self.join_share(cx, conn, number, queue);
+            let exists = self.queues.id(&queue).is_some();
+            if exists && check_consumer(self.catalog, permissions, &queue).is_ok() {
+                self.join_share(cx, conn, number, queue);
+            }
         }
     }
 

@@ -24,6 +24,7 @@ use super::route::{
     RouteOutcome, RoutedPublish, admit, counted_exchange, has_no_readers, is_for_subscribers,
 };
 use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
@@ -92,6 +93,60 @@ impl AtomicPlan {
         } else if queues > 0 || !is_for_subscribers(address) {
             self.counts.routed.push((counted_exchange(address).cloned(), queues));
         }
+    }
+
+    /// Adds the delayed messages and the engine's commit buffer to the memory charge of a
+    /// transaction, and takes the completed charge out of the plan.
+    fn complete_charge(&mut self, delayed: &[Publish]) -> Option<CommitCharge> {
+        let mut charge = self.charge.take()?;
+        for publish in delayed {
+            // The encoded record replaces the message, and is assumed to have the same size.
+            let encoded_bytes = publish.record.memory();
+            let freed_bytes = encoded_bytes;
+            charge.add_message(encoded_bytes, freed_bytes);
+        }
+        charge.add_group();
+        Some(charge)
+    }
+
+    /// Reserves room for all messages in their queues. It fails if a queue would reject one, even
+    /// if that queue dead-letters what it rejects.
+    fn reserve_queue_room(&mut self, queues: &mut Queues) -> Result<(), RequestError> {
+        let can_dead_letter = false;
+        queues.check_growth(&self.growth(), can_dead_letter)?;
+        for publish in self.write.publishes() {
+            let mut reservation = Box::<Reservation>::default();
+            queues.reserve_room(&mut reservation, publish.growth());
+            publish.queues_mut().reservation = Some(reservation);
+        }
+        Ok(())
+    }
+
+    /// Adds delayed messages to the write, and notes the earliest due time in `pending`.
+    fn add_delayed(
+        &mut self,
+        state: &TenantState,
+        cx: &RequestContext<'_>,
+        delayed: Vec<Publish>,
+        pending: &mut PendingAtomic,
+    ) -> Result<(), RequestError> {
+        let TenantState { connections, sessions, scheduler, owners, .. } = state;
+        // Check the space for all delayed messages together. `accept_delayed` checks each alone.
+        if delayed.len() > 1 {
+            let bytes = delayed.iter().map(|publish| publish.record.size()).sum();
+            scheduler.check_space(cx, bytes)?;
+        }
+
+        let conn = pending.reply_to.conn;
+        for publish in delayed {
+            let (ops, at_ms) =
+                accept_delayed(connections, sessions, scheduler, owners, cx, conn, publish)?;
+            self.write.ops.extend(ops);
+            if pending.first_due_ms.is_none_or(|first_ms| at_ms < first_ms) {
+                pending.first_due_ms = Some(at_ms);
+            }
+        }
+        Ok(())
     }
 
     /// Moves the settled deliveries from their connection to `pending`, and adds the removal of the
@@ -216,6 +271,7 @@ impl TenantHandle {
                 continue;
             }
 
+            // The client may have looked up the message's queues earlier, with `FindQueues`.
             let found = found_queues.get(index).and_then(Option::as_deref);
             let unroutable = publish.unroutable;
             let Some(routed) = self.route_atomic_message(cx, reply_to, publish, found)? else {
@@ -251,53 +307,20 @@ impl TenantHandle {
         settlements: Vec<Settle>,
         must_check_memory: bool,
     ) -> Result<PendingAtomic, RequestError> {
-        let conn = reply_to.conn;
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
 
         // Check the memory under the lock, so that a tenant's concurrent commits do so one at a
         // time.
-        if let Some(mut charge) = plan.charge.take() {
-            for publish in &delayed {
-                // Count the encoded record as replacing the message, with the same size.
-                charge.add_message(publish.record.memory(), publish.record.memory());
-            }
-            // Also charge the buffer in which the engine collects the records for its commit.
-            charge.add_group();
+        if let Some(charge) = plan.complete_charge(&delayed) {
             if must_check_memory {
                 charge.check()?;
             }
             pending.charge = Some(charge);
         }
 
-        let can_dead_letter = false;
-        state.queues.check_growth(&plan.growth(), can_dead_letter)?;
-        for publish in plan.write.publishes() {
-            let mut reservation = Box::<Reservation>::default();
-            state.queues.reserve_room(&mut reservation, publish.growth());
-            publish.queues_mut().reservation = Some(reservation);
-        }
-
-        // Check the space for all delayed messages together. `accept_delayed` checks each alone.
-        if delayed.len() > 1 {
-            let bytes = delayed.iter().map(|publish| publish.record.size()).sum();
-            state.scheduler.check_space(cx, bytes)?;
-        }
-        for publish in delayed {
-            let (ops, at_ms) = accept_delayed(
-                &state.connections,
-                &state.sessions,
-                &state.scheduler,
-                &state.owners,
-                cx,
-                conn,
-                publish,
-            )?;
-            plan.write.ops.extend(ops);
-            if pending.first_due_ms.is_none_or(|first_ms| at_ms < first_ms) {
-                pending.first_due_ms = Some(at_ms);
-            }
-        }
+        plan.reserve_queue_room(&mut state.queues)?;
+        plan.add_delayed(&state, cx, delayed, &mut pending)?;
 
         // Take the deliveries only after all checks, so that a rejection leaves them unsettled.
         plan.add_settlements(&mut state.queues, settlements, &mut pending);

@@ -75,18 +75,21 @@ impl TenantHandle {
             return None;
         }
 
-        // The durability allows a batch. Also require a plain record that needs no other write,
-        // because a batch stores only records.
+        // A batch stores only records, so the publish must need nothing else written.
         let is_single_record = !message.record.retain
             && dead_letter.is_none()
             && extras.session_state.is_none()
             && extras.stream_write.is_none()
-            && extras.extra_addresses.is_empty()
-            // Do not batch during a broadcast, which limits publishers by their writes (ADR 49).
-            && cx.shared.broadcast_bytes.load(Ordering::Relaxed) == 0
-            && !self.order.has_held(reply_to.conn)
-            && is_plain_record(cx, message);
+            && extras.extra_addresses.is_empty();
         if !is_single_record {
+            return None;
+        }
+
+        // While a message with very many subscribers is being delivered, publishers are limited by
+        // the number of their writes, so each message needs its own (ADR 49).
+        let is_broadcasting = cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0;
+        let has_waiting_messages = self.order.has_held(reply_to.conn);
+        if is_broadcasting || has_waiting_messages || !is_plain_record(cx, message) {
             return None;
         }
 
@@ -115,30 +118,32 @@ impl TenantHandle {
         options: &PublishOptions,
     ) -> Option<LogId> {
         let RoutedPublish { message, route, .. } = routed;
+        // A batch fails as a whole, so no rule of the stream may reject or change single records.
         let checks_each_record = match &route.stream {
             Some(stream) => stream.checks_each_record,
             None => cx.shared.default_discards_new.load(Ordering::Relaxed),
         };
-        let is_plain = !checks_each_record
+        let has_bindings = !route.queues.is_empty() || !route.conditional.is_empty();
+        let is_broadcast = route.large.is_some();
+        let can_batch = !checks_each_record
             && options.extras.routing_headers.is_empty()
-            && route.queues.is_empty()
-            && route.conditional.is_empty()
-            && route.large.is_none()
+            && !has_bindings
+            && !is_broadcast
             && route.receivers() <= RECEIVERS_MAX;
-        if !is_plain {
+        if !can_batch {
             return None;
         }
 
         // Reuse the log of the previous publish if it has the same subject, publisher and key. The
         // subjects are equal if both use the same route and that route is for a single subject.
-        let neighbor = self.batch.last().filter(|last| {
+        let previous = self.batch.last().filter(|last| {
             Arc::ptr_eq(&last.route, route)
                 && route.subject.is_some()
                 && last.conn() == Some(conn)
                 && last.message.record.key == message.record.key
         });
-        match neighbor {
-            Some(neighbor) => neighbor.record.log(),
+        match previous {
+            Some(previous) => previous.record.log(),
             None => target_log(cx, message, route, || Some(self.publisher_hash(conn))).0,
         }
     }

@@ -25,7 +25,7 @@ use crate::publish::broadcast::{ChosenMember, QueuedMessage};
 use crate::publish::pending::PendingPublish;
 use crate::request_context::RequestContext;
 use crate::routing::large::Subscriber;
-use crate::routing::router::{GroupMember, LiveMode, LiveTarget, Route, count_receivers};
+use crate::routing::router::{GroupMember, LiveMode, LiveTarget, Route, count_subscribers};
 use crate::sessions::Sessions;
 
 /// The number of a publisher's undelivered messages at which its requests are suspended while
@@ -62,7 +62,7 @@ impl TenantHandle {
             || chained_routes.iter().any(|route| route.large.is_some())
             || (!self.broadcasts.is_empty()
                 && direct.is_none()
-                && count_receivers(route, chained_routes, 0) > 0)
+                && count_subscribers(route, chained_routes) > 0)
     }
 
     /// Sends an unstored broadcast, and the messages that are held behind it, to the worker that
@@ -72,7 +72,7 @@ impl TenantHandle {
         let is_ordered = true;
         let (ticket, held) = self.order.begin_write(conn, is_ordered);
         cx.sink.flush();
-        charge(cx, 0, pending.size());
+        charge_memory(cx, pending.size());
         cx.post(worker, BroadcastEvent::Forwarded(pending));
         held.into_iter().for_each(|message| cx.post(worker, OrderEvent::Deliver(message)));
         cx.post(worker, BroadcastEvent::EndWrite(ticket));
@@ -92,7 +92,7 @@ impl TenantHandle {
 
         let mut state = self.broker.lock();
         let position = position_of(&state.commits, cx, &pending.message, stored);
-        // The position stays on hold until the message has been delivered.
+        // Keep the cursors of sessions from passing this position until the message is delivered.
         state.commits.hold(position.log, position.offset);
         if let Some((log, offset)) = stored {
             state.commits.advance(log, offset);
@@ -123,10 +123,14 @@ impl TenantHandle {
 
         // Copy the message out of its read buffer, and account for its memory while it waits.
         queued.message = detached(&queued.message);
-        charge(cx, 0, queued.bytes);
+        charge_memory(cx, queued.bytes);
         self.broadcasts.push(queued, routes);
-        // The next slice is delivered when the previous one is confirmed. If no confirmation is
-        // outstanding, post one to this worker to start the delivery.
+        self.start_slices_if_idle(cx);
+    }
+
+    /// Starts to deliver the queued broadcasts, unless that is in progress. A slice is delivered
+    /// when the last awaited confirmation arrives, so this worker awaits one from itself.
+    fn start_slices_if_idle(&mut self, cx: &RequestContext<'_>) {
         let is_idle = self.broadcasts.unconfirmed == 0;
         if is_idle {
             self.broadcasts.unconfirmed = 1;
@@ -222,10 +226,16 @@ pub(super) fn target_of(member: &GroupMember) -> LiveTarget {
     }
 }
 
-/// Changes the charge for a queued or forwarded message from `before` to `after` bytes.
-pub(super) fn charge(cx: &RequestContext<'_>, before: usize, after: usize) {
-    // The wrapping addition subtracts if the charge shrinks.
-    let total = cx.shared.broadcast_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
-    debug_assert!(total >= before, "a message releases only the bytes that it has charged");
-    cx.budget().adjust(MemoryClass::Inbound, before as u64, after as u64);
+/// Charges the memory of a queued or forwarded message, or of a barrier. Broadcasts count as in
+/// progress while any is charged.
+pub(super) fn charge_memory(cx: &RequestContext<'_>, bytes: usize) {
+    cx.shared.broadcast_bytes.fetch_add(bytes, Ordering::Relaxed);
+    cx.budget().adjust(MemoryClass::Inbound, 0, bytes as u64);
+}
+
+/// Undoes [`charge_memory`].
+pub(super) fn release_memory(cx: &RequestContext<'_>, bytes: usize) {
+    let total = cx.shared.broadcast_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    debug_assert!(total >= bytes, "a message releases only the bytes that it has charged");
+    cx.budget().adjust(MemoryClass::Inbound, bytes as u64, 0);
 }

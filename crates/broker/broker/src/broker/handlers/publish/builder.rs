@@ -111,8 +111,8 @@ impl WriteBuilder {
         self.references += routed.targets.accepted.len();
         let mut publish = pending_publish(routed, placement.is_captured);
         let message = &publish.message;
-        let durable = publish.durable_queues();
-        if is_persistent && !durable.is_empty() {
+        let durable_queues = publish.durable_queues();
+        if is_persistent && !durable_queues.is_empty() {
             self.mode = WriteMode::Durable;
         }
 
@@ -121,7 +121,7 @@ impl WriteBuilder {
         let needs_spool = placement.log.is_none()
             || placement.transformed.is_some()
             || (is_persistent && placement.is_volatile);
-        let spool = if needs_spool && !durable.is_empty() {
+        let spool = if needs_spool && !durable_queues.is_empty() {
             Some(spool_log(cx, &message.address))
         } else {
             None
@@ -131,18 +131,25 @@ impl WriteBuilder {
         if let Some(log) = placement.log {
             let address = placement.transformed.as_ref().unwrap_or(&message.address);
             disable_unauthorized_schedule(cx, address, &mut record, placement.is_rerouted);
-            let published = if placement.transformed.is_some() { message.subject() } else { None };
-            set_published_subject(&mut record, published);
+            let published_subject =
+                if placement.transformed.is_some() { message.subject() } else { None };
+            set_published_subject(&mut record, published_subject);
             // The queue references go with the copy in the spool, if there is one.
-            let queues = if spool.is_some() { &[][..] } else { durable };
+            let queues = if spool.is_some() { &[][..] } else { durable_queues };
             let mut append = record_append(log, address, &record, queues);
             placement.rules.apply(&mut append, &message.address);
             self.ops.push(Op::Append(append));
         }
         if let Some(spool) = spool {
-            self.ops.push(Op::Append(record_append(spool, &message.address, &record, durable)));
+            self.ops.push(Op::Append(record_append(
+                spool,
+                &message.address,
+                &record,
+                durable_queues,
+            )));
         }
 
+        // Note the logs in the publish. If only the spool stores the message, that is its record.
         match (placement.log, spool) {
             (Some(log), Some(spool)) => {
                 publish.record = StorageState::Writing(log);
@@ -201,31 +208,34 @@ impl WriteBuilder {
         indexes: Range<u32>,
         placement: Option<BatchPlacement>,
     ) {
-        let mut targets = Vec::with_capacity(indexes.len() * pending.durable.len());
+        let mut queue_references = Vec::with_capacity(indexes.len() * pending.durable.len());
         if !pending.durable.is_empty() {
             self.mode = WriteMode::Durable;
-            targets.extend(indexes.clone().flat_map(|index| references(index, &pending.durable)));
+            queue_references
+                .extend(indexes.clone().flat_map(|index| references(index, &pending.durable)));
         }
-        self.references += targets.len();
+        self.references += queue_references.len();
 
         let first_op = self.ops.len();
         if let Some(BatchPlacement { rules, transformed, is_volatile, producer }) = placement {
             let needs_spool = is_volatile || transformed.is_some();
-            let stream_targets =
-                if needs_spool { Vec::new() } else { std::mem::take(&mut targets) };
+            let references_to_stream =
+                if needs_spool { Vec::new() } else { std::mem::take(&mut queue_references) };
             let (subject, bytes) =
                 transformed.unwrap_or_else(|| (pending.subject.clone(), pending.batch.clone()));
             let body = Body::Batch { bytes, subject, producer };
-            self.ops
-                .push(Op::Append(Append { rules, ..append(pending.log, body, stream_targets) }));
+            self.ops.push(Op::Append(Append {
+                rules,
+                ..append(pending.log, body, references_to_stream)
+            }));
         }
 
         // The references that the stream's append has not taken go to a copy in the spool.
-        if !targets.is_empty() {
+        if !queue_references.is_empty() {
             let log = spool_log(cx, &Address::shared(pending.subject.clone()));
             let subject = pending.subject.clone();
             let body = Body::Batch { bytes: pending.batch.clone(), subject, producer: None };
-            self.ops.push(Op::Append(append(log, body, targets)));
+            self.ops.push(Op::Append(append(log, body, queue_references)));
             pending.spool = Some(SpoolCopy { log, skipped: indexes.start });
         }
         self.push_commit(LogCommit::Append(Box::new(pending)), self.ops.len() - first_op);
@@ -279,9 +289,14 @@ pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> Pendi
         };
         let durable = accepted;
 
-        let rest = QueuedPublish::default();
-        let queues =
-            QueuedPublish { durable, transient, rejected, reservation, dead_letter, ..rest };
+        let queues = QueuedPublish {
+            durable,
+            transient,
+            rejected,
+            reservation,
+            dead_letter,
+            ..QueuedPublish::default()
+        };
         publish.queues = Some(Box::new(queues));
     }
     publish

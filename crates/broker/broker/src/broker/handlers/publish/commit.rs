@@ -20,6 +20,7 @@ use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::stream::fetch::RECORD_BYTES;
 use crate::context::Context;
+use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -106,7 +107,7 @@ impl TenantHandle {
         match commit {
             LogCommit::Publishes(batch) => {
                 let cost = batch.publishes.iter().map(|publish| 1 + receivers(&publish.route));
-                // The batch is delivered as a whole, even if it costs more than the credit.
+                // The batch is delivered as a whole, even if it costs more than the budget.
                 *budget = budget.saturating_sub(cost.sum());
                 self.on_batch_committed(cx, *batch);
                 None
@@ -131,7 +132,9 @@ impl TenantHandle {
         }
     }
 
-    /// Handles the result of a write of publishes.
+    /// Handles the result of a write of publishes: delivers them, or retries or rejects them. A
+    /// publish that is not delivered gives up its slot, which is its place in the order in which
+    /// its publisher's messages enter queues.
     fn on_batch_committed(&mut self, cx: &mut RequestContext<'_>, mut batch: PendingBatch) {
         batch.assign_offsets();
         let PendingBatch { mut publishes, tickets, visibility, result, .. } = batch;
@@ -171,6 +174,7 @@ impl TenantHandle {
         {
             cx.shared.retained.end_write(exchange, subject, visibility == Visibility::AtCommit);
         }
+        // Each ticket has kept a publisher's later messages waiting behind this write.
         tickets.into_iter().for_each(|ticket| self.end_write(cx, ticket));
     }
 
@@ -237,6 +241,8 @@ impl TenantHandle {
         cx.reply(pending.reply_to, Reply::Appended(appended));
 
         if duplicate {
+            // The stream has skipped the batch, but a copy in the spool was still stored. Remove it
+            // from the queues, which already have these records.
             if let Some(queued) = pending.queued() {
                 settle_duplicate(cx, &pending.durable, queued);
             }
@@ -289,7 +295,7 @@ impl TenantHandle {
         let records_max = budget.div_ceil(record_cost).max(1);
 
         for (index, view) in batch.records.by_ref().take(records_max) {
-            // The last record can exceed the credit, because `records_max` is rounded up.
+            // The last record can exceed the budget, because `records_max` is rounded up.
             *budget = budget.saturating_sub(record_cost);
             let (address, record) =
                 storage::record::decode(&pending.subject, &view, BuiltBy::Client);
@@ -408,44 +414,50 @@ impl DeliveryHandler<'_> {
         message: &Arc<Message>,
     ) {
         // Take the result of the append that has stored the queue references.
-        let Some(queued) = pending.queued() else {
+        let Some(referenced_append) = pending.queued() else {
             debug_assert!(false, "only a committed batch is delivered");
             return;
         };
         // Durable queues refer to the copy in the spool if there is one, or else to the record.
-        let stored = match pending.spool {
+        let position = match pending.spool {
             // The copy starts with `skipped` undelivered records, which `index` does not count.
-            Some(copy) => (copy.log, queued.base + u64::from(copy.skipped) + index as u64),
+            Some(copy) => {
+                (copy.log, referenced_append.base + u64::from(copy.skipped) + index as u64)
+            }
             None => (pending.log, offset),
         };
 
         // The non-durable queues share one copy of the message.
-        let mut in_memory = None;
+        let mut transient_copy = None;
         let priority = 0;
         for queue in &pending.route.queues {
             let entry = if !queue.is_durable() {
-                QueueEntry::transient(
-                    in_memory.get_or_insert_with(|| detached(message)).clone(),
-                    priority,
-                )
-            } else if let Ok(queue_index) =
-                pending.durable.binary_search_by_key(queue, |to| to.queue)
-            {
-                // The offsets are ordered by record, and within a record by queue.
+                let copy = transient_copy.get_or_insert_with(|| detached(message));
+                QueueEntry::transient(copy.clone(), priority)
+            } else if let Some(reference) = reference_index(pending, index, *queue) {
                 let queue_offset =
-                    queued.queue_offsets.get(index * pending.durable.len() + queue_index);
-                QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), priority)
+                    referenced_append.queue_offsets.get(reference).copied().flatten();
+                QueueEntry::stored(message, Some(position), queue_offset, priority)
             } else {
                 // The queue was full when the batch was written.
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
                 continue;
             };
+
             // Only count a rejection, because the producer's reply cannot report it.
             if self.push(cx, *queue, entry) == PushResult::Rejected {
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
             }
         }
     }
+}
+
+/// Returns which of a batch's stored references puts a record into a durable queue, or `None` if
+/// the queue has none. The references are ordered by record, and within a record by queue.
+#[inline]
+fn reference_index(pending: &PendingAppend, record_index: usize, queue: QueueId) -> Option<usize> {
+    let queue_index = pending.durable.binary_search_by_key(&queue, |to| to.queue).ok()?;
+    Some(record_index * pending.durable.len() + queue_index)
 }
 
 /// Acknowledges a message that its stream already has. `queued` is the append with its references.

@@ -1,4 +1,7 @@
 //! Step 3 of the publish path: delivers a message to the subscriptions and sessions of a route.
+//!
+//! A group is a NATS queue group or an MQTT shared subscription (a share). One of its members gets
+//! each message. A member is local, or behind a link to another server.
 
 use std::sync::Arc;
 
@@ -116,50 +119,61 @@ impl TenantHandle {
         }
 
         let (local, remote) = group.split();
-        let round_robin_position = group.next_position();
+        let turn = group.next_position();
+        let random = next_random(&mut (turn as u64));
         let strategy = if group.is_share {
             cx.shared.shared_subscriptions.strategy
         } else {
             BalanceStrategy::RoundRobin
         };
-        let random = next_random(&mut (round_robin_position as u64));
+        if let Some(member) = self.next_local_member(cx, local, message, strategy, turn, random) {
+            return Some(member);
+        }
+
+        // Never send a message back over the link on which it has arrived.
+        let is_other_link = |member: &GroupMember| message.publisher != Some(member.conn);
+        let is_paused = |member: &GroupMember| cx.shared.paused.contains(member.conn);
+        choose_weighted(remote, random, |member| is_other_link(member) && !is_paused(member))
+            .or_else(|| choose_weighted(remote, random, is_other_link))
+    }
+
+    /// Chooses one of a group's local members, and a paused one only if no other is eligible.
+    /// `turn` is the group's round-robin position.
+    #[inline]
+    fn next_local_member<'a>(
+        &self,
+        cx: &RequestContext<'_>,
+        members: &'a [GroupMember],
+        message: &Message,
+        strategy: BalanceStrategy,
+        turn: usize,
+        random: u64,
+    ) -> Option<&'a GroupMember> {
+        /// The load that the strategy sees for a candidate. Live subscriptions have no
+        /// unacknowledged messages.
+        const IDLE: u32 = 0;
+
         let balancing_key = strategy.key(random, message, |conn| {
             self.broker.inspect(|state| client_hash(&state.connections, &state.sessions, conn))
         });
 
-        let is_paused = |member: &GroupMember| cx.shared.paused.contains(member.conn);
-        let is_publisher = |member: &GroupMember| message.publisher == Some(member.conn);
-        let local_member = cx.shared.member_limits.choose(|is_below_limit| {
-            // The strategy asks for the load of each member, which is `None` if it is not eligible.
-            // Live subscriptions all count as idle.
-            let load_if_eligible = |index: usize| {
-                let member = local.get(index)?;
-                let is_own_message = member.no_local && is_publisher(member);
-                (is_below_limit(member) && !is_own_message).then_some(0)
-            };
-            let load_unless_paused = |index: usize| {
-                let unacked = load_if_eligible(index)?;
-                if is_paused(&local[index]) { None } else { Some(unacked) }
-            };
-            let index = strategy
-                .choose(local.len(), round_robin_position, balancing_key, load_unless_paused)
-                .or_else(|| {
-                    strategy.choose(
-                        local.len(),
-                        round_robin_position,
-                        balancing_key,
-                        load_if_eligible,
-                    )
-                })?;
-            local.get(index)
-        });
-        if local_member.is_some() {
-            return local_member;
-        }
-
-        // Fall back to a member behind a link, but not the link on which the message has arrived.
-        choose_weighted(remote, random, |member| !is_publisher(member) && !is_paused(member))
-            .or_else(|| choose_weighted(remote, random, |member| !is_publisher(member)))
+        // A member can be limited to a number of messages, as with NATS's auto-unsubscribe.
+        cx.shared.member_limits.choose(|is_below_limit| {
+            for accepts_paused in [false, true] {
+                let chosen = strategy.choose(members.len(), turn, balancing_key, |index| {
+                    let member = members.get(index)?;
+                    let is_own_message = member.no_local && message.publisher == Some(member.conn);
+                    let is_candidate = is_below_limit(member)
+                        && !is_own_message
+                        && (accepts_paused || !cx.shared.paused.contains(member.conn));
+                    is_candidate.then_some(IDLE)
+                });
+                if let Some(index) = chosen {
+                    return members.get(index);
+                }
+            }
+            None
+        })
     }
 }
 

@@ -168,12 +168,14 @@ impl TenantHandle {
         mut routed: RoutedPublish,
         options: PublishOptions,
     ) {
-        let shortage = self.reserve_queues(&mut routed);
+        // This removes the full queues from the targets, and sets `rejected` if there are any.
+        let queue_limit_error = self.reserve_queues(&mut routed);
         if reaches_nothing(&routed) {
             if !routed.targets.rejected {
                 self.reject_due(cx, &routed.message, options, &RequestError::Unmatched);
             } else if routed.targets.can_fit_later {
-                let rejection = shortage.unwrap_or(RequestError::Limit(Limit::MessagesPerQueue));
+                let rejection =
+                    queue_limit_error.unwrap_or(RequestError::Limit(Limit::MessagesPerQueue));
                 self.reject_due(cx, &routed.message, options, &rejection);
             } else {
                 let reason = "it alone exceeds the length limits of its queues";

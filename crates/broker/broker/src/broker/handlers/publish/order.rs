@@ -21,7 +21,7 @@ use crate::publish::order::{Successor, WriteTicket};
 use crate::publish::pending::PendingPublish;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::{Route, count_subscribers};
 use crate::sessions::has_will;
 
 /// Maximum number of held messages that one event delivers.
@@ -68,7 +68,7 @@ impl TenantHandle {
 
     /// Holds the delivery of a message to its subscribers.
     fn hold(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, pending: &PendingPublish) {
-        let subscribers = count_receivers(&pending.route, pending.chained_routes(), 0);
+        let subscribers = count_subscribers(&pending.route, pending.chained_routes());
         if subscribers == 0 && pending.retained().is_none() {
             return;
         }
@@ -127,6 +127,7 @@ impl TenantHandle {
             self.deliver_held(cx, &held, Some(conn));
             released += 1;
         }
+        // Suspend or resume the publisher's requests, depending on how many messages still wait.
         self.limit_publisher(cx, conn);
 
         // If all messages of the publisher are delivered now, run the steps that wait for that.
@@ -137,6 +138,7 @@ impl TenantHandle {
                 Successor::Stage(reply_to, stage) => {
                     cx.post(self.worker, RelayEvent::PublishesStored(reply_to, stage));
                 }
+                // The publisher's session has waited too, so that its wills follow these messages.
                 Successor::Session(session) => {
                     let wills = self.broker.lock().sessions.end_drain(cx, &session);
                     if !wills.is_empty() {
@@ -185,8 +187,8 @@ impl TenantHandle {
             return;
         }
 
-        // Attach during a drain, the state in which a session holds back the reply to an attach.
-        // `continue_release` then has the will published and ends the drain.
+        // The previous will must be published before the reply. So mark the session as draining,
+        // which holds back the reply, and queue a step that publishes the will and ends the drain.
         let name: Box<[u8]> = Box::from(&attach.name[..]);
         state.sessions.begin_drain(&name);
         state.session_handler().attach_session(cx, reply_to, attach);
@@ -239,7 +241,7 @@ impl TenantHandle {
             let held =
                 PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
             self.hold(cx, conn, &held);
-            return count_receivers(route, chained_routes, 0);
+            return count_subscribers(route, chained_routes);
         }
 
         let local_publisher = self.publisher_on_this_worker(cx, message);
@@ -248,7 +250,7 @@ impl TenantHandle {
             let pending =
                 PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
             self.deliver_in_broadcast_order(cx, &pending, route, local_publisher);
-            return count_receivers(route, chained_routes, 0);
+            return count_subscribers(route, chained_routes);
         }
 
         let mut matched = self.deliver(cx, message, route, None);
@@ -258,13 +260,13 @@ impl TenantHandle {
         matched
     }
 
-    /// Delivers messages to subscriptions and sessions. `direct` is the publisher if it is on this
-    /// worker and has no undelivered messages.
+    /// Delivers messages to subscriptions and sessions. `local_publisher` is the publisher if it is
+    /// on this worker and has no undelivered messages.
     pub(super) fn deliver_to_subscribers(
         &mut self,
         cx: &mut RequestContext<'_>,
         publishes: &[PendingPublish],
-        direct: Option<ConnId>,
+        local_publisher: Option<ConnId>,
     ) {
         let broker = self.local.clone();
         // Consecutive deliveries to sessions share the lock. Other steps can take it themselves,
@@ -282,9 +284,9 @@ impl TenantHandle {
                     &self.visible_route(cx, pending)
                 };
             // A broadcast, or a message that may have to wait for one, goes to the broadcast queue.
-            if self.needs_broadcast_order(route, pending.chained_routes(), direct) {
+            if self.needs_broadcast_order(route, pending.chained_routes(), local_publisher) {
                 lock = None;
-                self.deliver_in_broadcast_order(cx, pending, route, direct);
+                self.deliver_in_broadcast_order(cx, pending, route, local_publisher);
                 continue;
             }
 
@@ -323,6 +325,7 @@ impl TenantHandle {
             .then(|| (message.clone(), retained.principal.clone()));
         let router = cx.shared.router.read();
         cx.shared.retained.set(exchange, subject, retained.order, value);
+        // The publisher can ask to only set the retained message. Its route then has no receivers.
         if pending.route.is_retain_only {
             return pending.route.clone();
         }

@@ -5,6 +5,9 @@
 //!
 //! A due message is a will or a delayed message whose time has come. The shared route of a message
 //! is its route on the shared exchange, which decides the stream that captures it.
+//!
+//! The facts of a publish are the inputs from which [`decide_durability`] chooses when the message
+//! is written, delivered and acknowledged.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +37,7 @@ use crate::publish::durability::{
 use crate::publish::pending::{
     AckKind, PendingPublish, PublishOptions, PublishOrigin, RetainedWrite,
 };
+use crate::queues::dead_letters::PendingDeadLetter;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::{Route, shared_route};
@@ -54,6 +58,28 @@ pub(super) struct PlannedWrite {
     pub(super) durability: PublishDurability,
 }
 
+/// Adds the removal of the stored message that a dead letter or a due message comes from. `ops`
+/// must already have the other operations of the write.
+#[inline]
+fn remove_source(
+    pending: &mut PendingPublish,
+    dead_letter: Option<Box<PendingDeadLetter>>,
+    options: &PublishOptions,
+    ops: &mut Vec<Op>,
+) {
+    if let Some(dead) = dead_letter {
+        // Settle the original in the write that stores its copy. If nothing is stored,
+        // `finish_dead_letter` settles it.
+        if !ops.is_empty() {
+            ops.extend(dead.settle_op());
+        }
+        pending.queues_mut().dead_letter = Some(dead);
+    }
+    if let Some(source) = &options.due {
+        ops.push(source.remove_op());
+    }
+}
+
 impl TenantHandle {
     /// Builds the write of a single message. Returns `None` if it has rejected the message.
     ///
@@ -66,7 +92,7 @@ impl TenantHandle {
         mut routed: RoutedPublish,
         options: PublishOptions,
     ) -> Option<PlannedWrite> {
-        let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
+        let Ok(retained_subject) = self.retained_subject(cx, &routed, &options) else {
             let rejection = RequestError::Limit(Limit::RetainedMessages);
             reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
             return None;
@@ -76,27 +102,26 @@ impl TenantHandle {
 
         let shared_exchange_route = shared_route(&routed.route, &routed.chained_routes);
         let publisher = || self.partitioning_hash(conn, &options);
-        let (log, mode) = target_log(cx, &routed.message, shared_exchange_route, publisher);
+        let (log, write_mode) = target_log(cx, &routed.message, shared_exchange_route, publisher);
         // If the producer of a delayed message has chosen a partition, use that one instead.
         let log = log.map(|log| chosen_log(shared_exchange_route, &options).unwrap_or(log));
         let stream = if log.is_some() { shared_exchange_route.stream.as_deref() } else { None };
         let mut facts = publish_facts(&routed, &options, stream);
 
-        // Keep a delayed message that has become due, because `plan_message` consumes `routed` even
-        // if it rejects the message.
-        let due_message = options.due.is_some().then(|| routed.message.clone());
-        let kind = match routed.dead_letter {
+        let write_kind = match routed.dead_letter {
             Some(_) => CrossScopeWrite::DeadLetter,
             None => CrossScopeWrite::Publish,
         };
-        let mut write = WriteBuilder::new(Some(kind), mode);
+        let mut write = WriteBuilder::new(Some(write_kind), write_mode);
+
+        // `plan_message` consumes `routed`, so keep what is needed to report a rejection to the
+        // source of the message: its timer, its queue or its client.
+        let due_message = options.due.is_some().then(|| routed.message.clone());
         let dead_letter = routed.dead_letter.take();
         let to = routed.message.address.clone();
         let mut pending = match self.plan_message(cx, &mut write, routed, log, &options) {
             Ok(pending) => pending,
             Err(rejection) => {
-                // Report the rejection to the source of the message: its timer, its queue or its
-                // client.
                 if let Some(message) = due_message {
                     self.reject_due(cx, &message, options, &rejection);
                 } else if let Some(dead) = dead_letter {
@@ -112,11 +137,12 @@ impl TenantHandle {
 
         // The other effects of the publish are part of the same write.
         let ops = &mut write.ops;
+        // The server can publish a message that replaces an earlier record of its stream.
         let is_from_server = conn.is_none();
         if facts.capture != Capture::None && is_from_server {
             ops.extend(delete_replaced_op(log, options.extras.stream_write.as_deref()));
         }
-        let retained = retained.map(|(exchange, subject)| {
+        let retained = retained_subject.map(|(exchange, subject)| {
             let authorizer = &cx.shared.authorizer;
             let principal = options.principal.clone().or_else(|| authorizer.principal(conn?));
             ops.push(retained_op(authorizer, &exchange, &subject, &pending.message, &principal));
@@ -131,22 +157,10 @@ impl TenantHandle {
             };
             ops.push(session_state_op(session, key, value.clone()));
         }
-        if let Some(dead) = dead_letter {
-            // Settle the original in the write that stores its copy. If nothing is stored,
-            // `finish_dead_letter` settles it.
-            if !ops.is_empty() {
-                ops.extend(dead.settle_op());
-            }
-            pending.queues_mut().dead_letter = Some(dead);
-        }
-        if let Some(source) = &options.due {
-            ops.push(source.remove_op());
-        }
+        remove_source(&mut pending, dead_letter, &options, ops);
+        pending.session = self.session_for_no_local(conn, &pending.route, &options);
 
-        let session = if pending.route.may_reach_sessions() { self.session_of(conn) } else { None };
-        pending.session = session.or(options.will_client.map(|client| client.session));
-
-        // Register a retained message only here, where nothing can reject it any more.
+        // This also registers the write of a retained message, so it must follow all rejections.
         let worker = choose_commit_worker(cx, &mut pending, &mut facts, retained);
 
         let durability = decide_durability(&facts);
@@ -156,6 +170,20 @@ impl TenantHandle {
             pending.extras_mut().options = Some(options);
         }
         Some(PlannedWrite { pending, write, worker, durability })
+    }
+
+    /// Returns the session whose `no_local` subscriptions must not get a message: that of its
+    /// publisher, or that of the client whose will it is.
+    #[inline]
+    fn session_for_no_local(
+        &self,
+        conn: Option<ConnId>,
+        route: &Route,
+        options: &PublishOptions,
+    ) -> Option<SessionId> {
+        // The lookup takes the broker lock, so skip it if no session can get the message.
+        let session = if route.may_reach_sessions() { self.session_of(conn) } else { None };
+        session.or(options.will_client.map(|client| client.session))
     }
 
     /// Sets when the write happens, and keeps a message that is delivered later in order.
@@ -261,35 +289,14 @@ impl TenantHandle {
         routed: &RoutedPublish,
         options: &PublishOptions,
     ) -> Option<RequestError> {
-        let resources = &cx.shared.resources;
-        let persistent = routed.is_persistent();
         let shared_exchange_route = shared_route(&routed.route, &routed.chained_routes);
-        let to_disk = persistent
-            || routed.message.record.retain
-            || options.extras.session_state.is_some()
-            || shared_exchange_route.stream.is_some()
-            || shared_exchange_route.capture_lease.is_some();
-
-        let is_batch_open = self.batch.last().is_some();
-        let rejection = if is_batch_open {
-            // Skip the checks of disk and memory while a batch is open. Its first publish has just
-            // passed them, and a batch is small.
-            None
-        } else if options.scheduled().is_some() {
-            resources.disk_or_memory_error()
-        } else if to_disk {
-            resources.storage_error()
-        } else {
-            resources.memory_error()
-        };
-        if rejection.is_some() {
-            return rejection;
+        if let Some(rejection) =
+            self.local_resource_error(cx, routed, shared_exchange_route, options)
+        {
+            return Some(rejection);
         }
-
-        if shared_exchange_route
-            .stream
-            .as_ref()
-            .is_some_and(|stream| self.is_over_quota(cx, stream, options))
+        if let Some(stream) = &shared_exchange_route.stream
+            && self.is_over_quota(cx, stream, options)
         {
             return Some(RequestError::OverQuota);
         }
@@ -299,7 +306,7 @@ impl TenantHandle {
             return Some(rejection);
         }
 
-        if !persistent && resources.should_drop_transient() {
+        if !routed.is_persistent() && cx.shared.resources.should_drop_transient() {
             return Some(RequestError::ResourceExhausted);
         }
         let has_blocked_predecessor = options.block_when_full
@@ -307,6 +314,37 @@ impl TenantHandle {
             && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
             && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
         has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
+    }
+
+    /// Returns the error for a message that lacks memory, disk space or room in the tenant's quota.
+    #[inline(always)]
+    fn local_resource_error(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        shared_exchange_route: &Route,
+        options: &PublishOptions,
+    ) -> Option<RequestError> {
+        // The first publish of an open batch has just passed these checks, and a batch is small.
+        let is_batch_open = self.batch.last().is_some();
+        if is_batch_open {
+            return None;
+        }
+
+        // A delayed message already counts against the tenant's quota, so that is not checked.
+        let resources = &cx.shared.resources;
+        if options.scheduled().is_some() {
+            return resources.disk_or_memory_error();
+        }
+
+        // A reader of a topic takes a lease, which makes the broker store transient messages too.
+        let has_topic_reader = shared_exchange_route.capture_lease.is_some();
+        let needs_disk = routed.is_persistent()
+            || routed.message.record.retain
+            || options.extras.session_state.is_some()
+            || shared_exchange_route.stream.is_some()
+            || has_topic_reader;
+        if needs_disk { resources.storage_error() } else { resources.memory_error() }
     }
 
     /// Returns the error for a message whose partition is on another shard that is full or has too
@@ -570,9 +608,8 @@ pub(crate) fn partition_of(
         Some(PublisherHash::Connection(hash)) => hash,
     };
 
-    // The hash of a connection differs between shards, so two shards could each choose a partition
-    // of the other. To prevent that, replace a partition on another shard by one on this shard, if
-    // there is one.
+    // A connection has a different hash on each shard, so two shards could redirect its message to
+    // each other forever. Prefer a partition on this shard to prevent that.
     let log = target.log(subject, key, Some(hash));
     let shards = &cx.shared.shards;
     if shards.is_local(log) {

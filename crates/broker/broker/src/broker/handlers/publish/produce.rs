@@ -140,7 +140,7 @@ impl TenantHandle {
         }
 
         let (checked, mut partition) =
-            self.validate_append(cx, reply_to.conn, &append, resolved)?;
+            self.validate_and_promote(cx, reply_to.conn, &append, resolved)?;
         if partition.placement.is_volatile {
             self.count_unmeasured(cx, append.batch.len());
             if cx.shared.resources.are_memory_streams_full() {
@@ -206,15 +206,16 @@ impl TenantHandle {
         Ok(())
     }
 
-    /// Validates a batch and resolves the log that it is appended to.
-    fn validate_append(
+    /// Validates a batch and returns it with the partition that it is appended to. If the target is
+    /// a promotable view, this creates the stream that replaces it.
+    fn validate_and_promote(
         &self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         append: &Append,
-        existing: Resolved,
+        resolved: Resolved,
     ) -> Result<(CheckedBatch, PartitionTarget), RequestError> {
-        let max_batch_bytes = match &existing {
+        let max_batch_bytes = match &resolved {
             Resolved::Partition(partition) => partition.max_batch_bytes,
             Resolved::Promotable(_) | Resolved::FilterView(_) => None,
         };
@@ -227,7 +228,7 @@ impl TenantHandle {
                 .map_err(|error| batch_error(cx, error))?;
 
         // Promote a view only now, so that a malformed batch creates no stream.
-        let partition = match existing {
+        let partition = match resolved {
             Resolved::Partition(partition) => partition,
             Resolved::Promotable(_) | Resolved::FilterView(_) => {
                 self.broker.lock().stream_handler().promote_to_write(cx, conn, append)?
@@ -276,8 +277,8 @@ impl TenantHandle {
             add(&cx.shared.counters.stored, checked.count as usize);
         }
         add(&cx.shared.counters.bytes_in, batch.len());
-        let queued = if route.queues.is_empty() { 0 } else { checked.count as usize };
-        cx.sink.count_routed(reply_to.conn, checked.count as usize, queued);
+        let queued_records = if route.queues.is_empty() { 0 } else { checked.count as usize };
+        cx.sink.count_routed(reply_to.conn, checked.count as usize, queued_records);
 
         let pending = PendingAppend { reply_to, ..PendingAppend::new(log, subject, batch, route) };
         let placement = BatchPlacement { producer: checked.producer, ..placement };

@@ -73,9 +73,28 @@ struct Destination {
 }
 
 impl Destination {
-    fn is_copy(&self) -> bool {
+    /// Returns `true` if the stream is a copy of a topic in another cluster.
+    fn mirrors_external_topic(&self) -> bool {
         self.stream.record_rules.as_ref().is_some_and(|rules| rules.is_copy)
     }
+
+    /// Checks that the partition takes a [`WriteTarget::Copy`]. The default stream does not, and
+    /// the copy of an external topic takes only batches. That applies even to a write without
+    /// records, because it could move the end of the log.
+    fn check_takes_copied_records(&self) -> Result<(), RequestError> {
+        if self.partition.is_default || self.mirrors_external_topic() {
+            return Err(RequestError::Reserved);
+        }
+        Ok(())
+    }
+}
+
+/// Returns `true` if a request has a condition on a subject. The engine may have to look the
+/// subject up first, and the request is then repeated.
+#[inline]
+fn may_need_retry(request: &WriteRecords) -> bool {
+    let mut conditions = request.records.iter().filter_map(|new| new.write.as_ref());
+    conditions.any(|write| write.expected_subject_end.is_some())
 }
 
 impl StreamHandler<'_> {
@@ -163,7 +182,8 @@ fn plan_batches(
     is_first_write: bool,
     write: &mut WriteBuilder,
 ) -> Result<(), RequestError> {
-    if !to.is_copy() || to.stream.promoted.is_some() {
+    let has_records_in_older_log = to.stream.promoted.is_some();
+    if !to.mirrors_external_topic() || has_records_in_older_log {
         return Err(RequestError::InvalidRecord(
             "the stream is not a copy, or its subject had messages before it was created",
         ));
@@ -182,15 +202,16 @@ fn plan_batches(
         next_offset = header.last() + 1;
         bytes += batch.len();
         first_offset = first_offset.min(header.base);
+        // Move the end of the log forward, so that the append gets the batch's original offset.
         write.ops.push(Op::Advance { log, end: header.base, is_exact: true });
         write.append_copied_batch(log, subject.clone(), batch);
         add(&cx.shared.counters.messages_in, header.count as usize);
     }
     write.ops.push(Op::Advance { log, end, is_exact: true });
 
-    // If the log is empty in a later write, record the offsets before the first record as skipped,
-    // so that they stay valid as in the origin. By default, a consumer whose offset is out of range
-    // would skip the whole partition.
+    // In an empty log, the offsets before the first new record would become out of range, and a
+    // consumer with such an offset would by default skip the whole partition. Mark them as skipped,
+    // so that they stay valid as in the other cluster.
     if let Some(bounds) = cx.engine().bounds(log)
         && bounds.records == 0
         && bounds.end < first_offset
@@ -201,10 +222,16 @@ fn plan_batches(
     }
 
     let stream = to.stream.clone();
+    // The batches are not decoded into messages. The commit fills in the result.
     let messages = Vec::new();
     let result = Ok(Committed::default());
     write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, batches.len());
     Ok(())
+}
+
+/// Returns an operation that changes nothing, but fails its write if `log` has been deleted.
+fn require_log_op(log: LogId) -> Op {
+    Op::Advance { log, end: 0, is_exact: false }
 }
 
 impl TenantHandle {
@@ -372,25 +399,18 @@ impl TenantHandle {
         if retries == 0 {
             reset_properties(cx, conn, &mut request.records);
         }
-
-        // Keep a copy of a request with a condition on a subject. The engine may have to look the
-        // subject up first, and the request is then repeated.
-        let has_lookup = |new: &NewRecord| {
-            new.write.as_ref().is_some_and(|write| write.expected_subject_end.is_some())
-        };
-        let retry = request.records.iter().any(has_lookup).then(|| (request.clone(), retries));
+        let retry = if may_need_retry(&request) { Some((request.clone(), retries)) } else { None };
 
         let WriteRecords { target, records, bookmark } = request;
         let to = self.resolve_write_target(cx, &target, &records)?;
-
         self.check_write_quota(cx, &to, &records, bytes)?;
         let count = records.len();
 
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), mode);
-        // Advancing to offset 0 changes nothing, but fails the write if the stream has been
-        // deleted. This keeps a bookmark from outliving its stream.
-        write.ops.push(Op::Advance { log: to.log, end: 0, is_exact: false });
+        // A bookmark must not outlive its stream.
+        write.ops.push(require_log_op(to.log));
+
         match target {
             WriteTarget::Publish(named_partition) => {
                 for record in records {
@@ -399,23 +419,20 @@ impl TenantHandle {
             }
             WriteTarget::Batches { batches, end, .. } => {
                 debug_assert!(records.is_empty(), "a write has either batches or records");
-                let is_first =
+                let creates_bookmark =
                     bookmark.as_ref().is_some_and(|bookmark| bookmark.expected_version == Some(0));
-                plan_batches(cx, &to, &batches, end, is_first, &mut write)?;
+                plan_batches(cx, &to, &batches, end, creates_bookmark, &mut write)?;
             }
-            WriteTarget::Copy { .. } if to.partition.is_default => {
-                return Err(RequestError::Reserved);
-            }
-            // A copy of a topic in another cluster takes only batches. Reject even a write without
-            // records, because it could move the end of the log.
-            WriteTarget::Copy { .. } if to.is_copy() => return Err(RequestError::Reserved),
             WriteTarget::Copy { end, .. } => {
+                to.check_takes_copied_records()?;
                 let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
                 if let Some(end) = end {
                     write.ops.push(Op::Advance { log: to.log, end, is_exact: false });
                 }
+
                 let log = to.log;
                 let stream = to.stream.clone();
+                // The commit fills in the result.
                 let result = Ok(Committed::default());
                 write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, count);
                 cx.sink.count_routed(conn, count, 0);
@@ -520,6 +537,8 @@ impl TenantHandle {
             return Err(WRONG_STREAM);
         }
 
+        // Follow the bindings that depend on the message, which can lead to the routes of further
+        // exchanges (`chained_routes`). Only a publish request has routing headers.
         let routing_headers = &[];
         let (queues, chained_routes) =
             resolve_header_bindings(&route, routing_headers, Some(&message.record));
@@ -637,16 +656,17 @@ impl TenantHandle {
             Err(error) => return retry_or_reject(cx, reply_to, log, retry, &error),
         };
 
-        let position = |appended: &storage::Appended| WrittenRecord {
+        let written_record = |appended: &storage::Appended| WrittenRecord {
             offset: appended.base,
             duplicate: appended.duplicate,
         };
+        // Collect the position of each record for the reply.
         let mut positions = Vec::new();
         for commit in &commits {
             if let LogCommit::Publishes(batch) = commit {
-                positions.extend(batch.appended().first().map(position));
+                positions.extend(batch.appended().first().map(written_record));
             } else if let LogCommit::Copied(copied) = commit {
-                positions.extend(copied.appended().iter().map(position));
+                positions.extend(copied.appended().iter().map(written_record));
             }
         }
 
@@ -734,7 +754,8 @@ fn retry_or_reject(
 
     let events = cx.shared.events.clone();
     let worker = reply_to.conn.worker;
-    cx.load(0, move |engine, _| {
+    let loaded_bytes = 0;
+    cx.load(loaded_bytes, move |engine, _| {
         let conditions = write.records.iter().filter_map(|new| new.write.as_deref());
         for (filter, _) in
             conditions.filter_map(|condition| condition.expected_subject_end.as_ref())

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use broker_api::Message;
 use bytes::Bytes;
 use model::subject::Subject;
+use storage::LogId;
 use storage::batch::{self, BuiltBy};
 
 use super::builder::{BatchPlacement, Placement, WriteBuilder};
@@ -26,7 +27,7 @@ use crate::publish::pending_relay::PendingStep;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::conditional::resolve_header_bindings;
-use crate::routing::router::{count_receivers, shared_route};
+use crate::routing::router::{Route, count_receivers, shared_route};
 use crate::routing::spread_demand::Demand;
 use crate::sharding::relay::step::part_of;
 use crate::sharding::shards::relay_message::RelayEntry;
@@ -44,7 +45,7 @@ struct RelayPlan<'a> {
 impl TenantHandle {
     /// Adds the relayed records from the offset `from` on to the write of a step. If they need too
     /// many queue references, the step's position is lowered to the first record that is left out.
-    /// Returns `None` to refuse the whole step, if the home cannot take records at present.
+    /// Returns `false` to refuse the whole step, if the home cannot take records at present.
     pub(crate) fn plan_relayed(
         &mut self,
         cx: &RequestContext<'_>,
@@ -53,17 +54,17 @@ impl TenantHandle {
         demand: Demand,
         step: &mut PendingStep,
         write: &mut WriteBuilder,
-    ) -> Option<()> {
+    ) -> bool {
         // No receiver needs the records, so accept the step without planning any.
         if demand == Demand::None {
-            return Some(());
+            return true;
         }
         // Refuse the step while memory is short. Ignore storage quotas, because the partition
         // cannot free these records until the home has them.
         if cx.shared.resources.memory_error().is_some()
             || cx.shared.broadcast_bytes.load(Ordering::Relaxed) > BROADCAST_BYTES_MAX
         {
-            return None;
+            return false;
         }
 
         let is_stored = demand == Demand::Stored;
@@ -72,7 +73,11 @@ impl TenantHandle {
             let first_unplanned = match entry {
                 RelayEntry::Records(subject, mut records) => {
                     records.retain(|(offset, ..)| *offset >= from);
-                    self.plan_records(cx, &subject, records, &mut plan).ok()?
+                    let Ok(first_unplanned) = self.plan_records(cx, &subject, records, &mut plan)
+                    else {
+                        return false;
+                    };
+                    first_unplanned
                 }
                 RelayEntry::Batch(subject, bytes) => {
                     self.plan_batch(cx, subject.detached(), &bytes, from, &mut plan)
@@ -83,7 +88,7 @@ impl TenantHandle {
                 break;
             }
         }
-        Some(())
+        true
     }
 
     /// Plans records that a broker has encoded. Returns the offset of the first one that is left
@@ -96,7 +101,8 @@ impl TenantHandle {
         plan: &mut RelayPlan<'_>,
     ) -> Result<Option<u64>, broker_api::RequestError> {
         let log = plan.step.log;
-        let (has_origins, has_former_bindings) = self.broker.inspect(|state| {
+        // Read these rarely set flags once, so that most records need no lock for them.
+        let (remembers_publishers, has_former_bindings) = self.broker.inspect(|state| {
             (!state.relays.origins.is_empty(), state.queues.has_former_bindings(log))
         });
 
@@ -112,53 +118,72 @@ impl TenantHandle {
             let (address, record) = storage::record::decode(subject, &view, BuiltBy::Broker);
             let mut message = Message::new(address, record, None);
             // Restore the publisher of the message, if the home has remembered it.
-            if has_origins {
+            if remembers_publishers {
                 self.broker.lock().relays.origins.restore(&mut message);
             }
 
-            let route = self.route(cx, &message.address);
-            let routing_headers = &[];
-            let (mut queues, chained) =
-                resolve_header_bindings(&route, routing_headers, Some(&message.record));
-            // Include the queues that were unbound only after the record was written.
-            if has_former_bindings
-                && let Some(with_former) =
-                    self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
+            if let Some(routed) =
+                self.route_relayed(cx, message, offset, has_former_bindings, plan)?
             {
-                queues = with_former.into();
+                add_routed_record(cx, plan, routed);
             }
-
-            // Skip a record without receivers. Also skip one whose subject this stream does not
-            // capture: it was copied from another stream, and copies are not routed.
-            let stream = shared_route(&route, &chained).stream.as_ref();
-            if count_receivers(&route, &chained, queues.len()) == 0
-                || stream.is_none_or(|stream| !stream.logs.contains(&log))
-            {
-                continue;
-            }
-
-            let mut targets = match queues.is_empty() {
-                true => QueueTargets::default(),
-                false => self.broker.inspect(|state| {
-                    select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
-                })?,
-            };
-            // Leave out durable queues if the record is not stored, because they hold only
-            // references.
-            targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
-            detach(&mut message);
-            let routed = RoutedPublish {
-                reply_to: None,
-                message: Arc::new(message),
-                route,
-                targets,
-                chained_routes: chained,
-                dead_letter: None,
-            };
-
-            add_routed_record(cx, plan, routed);
         }
         Ok(None)
+    }
+
+    /// Finds the subscribers and queues of the relayed record at `offset`, or returns `None` if
+    /// nobody gets it. `has_former_bindings` says that queues which have been unbound can still be
+    /// owed records of this log.
+    #[inline]
+    fn route_relayed(
+        &mut self,
+        cx: &RequestContext<'_>,
+        mut message: Message,
+        offset: u64,
+        has_former_bindings: bool,
+        plan: &RelayPlan<'_>,
+    ) -> Result<Option<RoutedPublish>, broker_api::RequestError> {
+        let log = plan.step.log;
+        let route = self.route(cx, &message.address);
+        // Follow the bindings that depend on the message. They can lead to further exchanges, whose
+        // routes are the `chained_routes`. Routing headers are part of a publish request, so a
+        // stored record has none.
+        let routing_headers = &[];
+        let (mut queues, chained_routes) =
+            resolve_header_bindings(&route, routing_headers, Some(&message.record));
+        // Include the queues that were unbound only after the record was written.
+        if has_former_bindings
+            && let Some(with_former) =
+                self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
+        {
+            queues = with_former.into();
+        }
+
+        if count_receivers(&route, &chained_routes, queues.len()) == 0 {
+            return Ok(None);
+        }
+        if is_copied_record(&route, &chained_routes, log) {
+            return Ok(None);
+        }
+
+        let mut targets = match queues.is_empty() {
+            true => QueueTargets::default(),
+            false => self.broker.inspect(|state| {
+                select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
+            })?,
+        };
+        // Leave out durable queues if the record is not stored, because they hold only
+        // references.
+        targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
+        detach(&mut message);
+        Ok(Some(RoutedPublish {
+            reply_to: None,
+            message: Arc::new(message),
+            route,
+            targets,
+            chained_routes,
+            dead_letter: None,
+        }))
     }
 
     /// Plans the records of a client's batch from the offset `from` on. Returns the offset at which
@@ -185,12 +210,10 @@ impl TenantHandle {
         };
         // Each record needs one reference per durable queue. Take as many records as the write has
         // references left for, but at least one, so that the step makes progress.
-        let fitting_records = plan
-            .write
-            .remaining_references(cx)
-            .checked_div(durable.len())
-            .unwrap_or(usize::MAX)
-            .max(1);
+        let fitting_records = match durable.len() {
+            0 => usize::MAX,
+            queue_count => (plan.write.remaining_references(cx) / queue_count).max(1),
+        };
         let part = part_of(bytes, from, fitting_records)?;
 
         let mut pending =
@@ -209,6 +232,15 @@ impl TenantHandle {
         }
         part.rest
     }
+}
+
+/// Returns `true` if a publish on these routes would not be stored in the stream of `log`. A record
+/// with such routes was copied there from another stream, and copies reach no receivers.
+#[inline]
+fn is_copied_record(route: &Route, chained_routes: &[Arc<Route>], log: LogId) -> bool {
+    // Streams take their messages from the exchange that all protocols share.
+    let stream = shared_route(route, chained_routes).stream.as_ref();
+    stream.is_none_or(|stream| !stream.logs.contains(&log))
 }
 
 /// Adds a routed record to the write of a step.

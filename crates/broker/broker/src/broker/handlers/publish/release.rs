@@ -70,7 +70,7 @@ impl TenantHandle {
         log: LogId,
         step: Option<ReleaseStep>,
     ) {
-        let Some(ReleaseStep { batches, first, mut next }) = step else {
+        let Some(ReleaseStep { batches, first, next: mut next_step_offset }) = step else {
             return self.broker.lock().transaction_handler().suspend_release(log);
         };
 
@@ -85,43 +85,43 @@ impl TenantHandle {
             // Each record needs one reference per durable queue, and a write has a limited number
             // of them. Leave a batch that does not fit for the next step, unless the write is still
             // empty.
-            let references_per_record = durable.len() as u64;
-            let fitting_records = (write.remaining_references(cx) as u64)
-                .checked_div(references_per_record)
-                .unwrap_or(u64::MAX);
+            let fitting_records = match durable.len() {
+                0 => u64::MAX,
+                queue_count => (write.remaining_references(cx) / queue_count) as u64,
+            };
             let batch_fits = fitting_records > batch.last - first_released;
             if !batch_fits && !write.ops.is_empty() {
-                next = first_released;
+                next_step_offset = first_released;
                 break;
             }
 
             // Take the records that fit, and at least one. A batch exceeds a whole write if many
             // queues were bound after it was accepted.
-            let last =
+            let last_released =
                 batch.last.min(first_released.saturating_add(fitting_records.saturating_sub(1)));
             let index_in_batch =
                 |offset: u64| u32::try_from(offset - batch.base).unwrap_or(u32::MAX);
             let pending = PendingAppend::new(log, subject, batch.bytes, route);
-            let pending =
-                PendingAppend { durable, ..pending.at(AppendRole::Released, first_released, last) };
-            write.push_batch(
-                cx,
-                pending,
-                index_in_batch(first_released)..index_in_batch(last + 1),
-                None,
-            );
-            if last < batch.last {
-                next = last + 1;
+            let pending = PendingAppend {
+                durable,
+                ..pending.at(AppendRole::Released, first_released, last_released)
+            };
+            let indexes = index_in_batch(first_released)..index_in_batch(last_released + 1);
+            // The stream already has the batch, so it is not appended there again.
+            let placement = None;
+            write.push_batch(cx, pending, indexes, placement);
+            if last_released < batch.last {
+                next_step_offset = last_released + 1;
                 break;
             }
         }
 
-        write.effect = WriteEffect::Release { log, next };
+        write.effect = WriteEffect::Release { log, next: next_step_offset };
         // Without queue references to store, deliver the batches at once.
         if write.ops.is_empty() {
             return self.on_written(cx, write.without_storing());
         }
-        write.ops.insert(0, cursor_op(log, Some(next)));
+        write.ops.insert(0, cursor_op(log, Some(next_step_offset)));
         write.submit(cx.shared, cx.worker);
     }
 }

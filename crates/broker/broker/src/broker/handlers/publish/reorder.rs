@@ -23,7 +23,7 @@ use crate::queues::dead_letters::count_lost_dead_letter;
 use crate::queues::dispatch::{PushResult, QueueTarget};
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
-use crate::routing::router::{count_receivers, shared_route};
+use crate::routing::router::{count_subscribers, shared_route};
 
 /// The number of reordered messages after which the others wait for the next event-loop iteration.
 const REORDER_RELEASE_MAX: usize = 256;
@@ -168,16 +168,10 @@ impl DeliveryHandler<'_> {
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
     ) {
-        if shared_route(&pending.route, pending.chained_routes()).shared
-            && let Some((log, offset)) = pending.record.position()
-        {
-            // Note the record's position in the message, because the admin API finds a stream's
-            // record in queues by it.
-            pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
-        }
+        note_stream_position(pending);
 
         let has_other_receivers = pending.route.stream.is_some()
-            || count_receivers(&pending.route, pending.chained_routes(), 0) > 0;
+            || count_subscribers(&pending.route, pending.chained_routes()) > 0;
         let Some(queues) = pending.queues.as_deref_mut() else { return };
         if queues.order == QueueOrder::Entered {
             return;
@@ -190,37 +184,44 @@ impl DeliveryHandler<'_> {
         let results =
             self.push_to_targets(cx, &pending.message, queues, stored_position, had_reservation);
 
-        // Decide whether the publisher gets an error.
         let was_full_at_routing = queues.rejected;
-        let needs_all_queues = pending.ack == AckKind::AllQueues;
+        let has_full_queue = was_full_at_routing || results.any_rejected;
         let is_received = results.any_accepted || has_other_receivers;
-        let has_no_copy = !is_received && stored_position.is_none();
-        queues.rejected |= results.any_rejected
-            || (results.any_out_of_memory && (needs_all_queues || has_no_copy));
-        // Report success if anything has received the message, unless the publisher needs all
-        // queues. Its retry would repeat the message for the stream and the other receivers.
-        if is_received && !needs_all_queues && pending.reply_to.is_some() {
-            queues.rejected = false;
-        }
+        queues.rejected = if pending.ack == AckKind::AllQueues {
+            has_full_queue || results.any_out_of_memory
+        } else if is_received {
+            // A client gets no error, because its retry would repeat the message for the receivers.
+            has_full_queue && pending.reply_to.is_none()
+        } else {
+            // A lack of memory loses the message only if it is not stored.
+            has_full_queue || (results.any_out_of_memory && stored_position.is_none())
+        };
 
-        // Count a stored dead letter as lost if its queues were deleted, because its write has
-        // already settled the original. If it had a reservation, the deletion has counted it.
-        let is_lost_to_deletion = results.any_deleted
-            && !is_received
-            && !had_reservation
-            && pending.record.log().is_some();
-        if is_lost_to_deletion && let Some(dead) = queues.dead_letter.as_deref() {
-            count_lost_dead_letter(cx, dead, "the destination queue was deleted");
+        // The deletion of a queue has already counted the messages with a reservation in it.
+        if results.any_deleted && !is_received && !had_reservation {
+            count_dead_letter_without_queue(cx, pending);
         }
+        if was_full_at_routing || results.dropped_by.is_some() {
+            self.count_drop_unless_reported(cx, pending, results.dropped_by);
+        }
+    }
 
-        // Count a drop by a full queue, unless the publisher is told of it.
-        let is_reported =
-            queues.rejected && pending.reply_to.is_some_and(|to| to.request_id.is_some());
-        let is_dropped = was_full_at_routing || results.dropped_by.is_some();
-        if is_dropped && !is_reported && !is_unreceived_dead_letter(pending) {
-            let queue = results.dropped_by.or_else(|| skipped_queue(pending));
-            self.count_unreported_drop(cx, queue, &pending.message.address);
+    /// Counts a message that a full queue has dropped, unless its publisher gets an error.
+    /// `dropped_by` is `None` if the queue was already full when the message was routed.
+    #[inline]
+    fn count_drop_unless_reported(
+        &self,
+        cx: &RequestContext<'_>,
+        pending: &PendingPublish,
+        dropped_by: Option<QueueId>,
+    ) {
+        let has_failed = pending.queues.as_ref().is_some_and(|queues| queues.rejected);
+        let awaits_reply = pending.reply_to.is_some_and(|to| to.request_id.is_some());
+        if (has_failed && awaits_reply) || is_unreceived_dead_letter(pending) {
+            return;
         }
+        let queue = dropped_by.or_else(|| skipped_queue(pending));
+        self.count_unreported_drop(cx, queue, &pending.message.address);
     }
 
     /// Pushes a message to each of its queues. `stored` is the position of its record, if any.
@@ -267,6 +268,28 @@ impl DeliveryHandler<'_> {
         let reason = "the queue is full, and the publisher is not told; consume faster, or raise \
                       the length limit of the queue";
         count_drops(cx, DropKind::QueueFull, 1, location, reason);
+    }
+}
+
+/// Notes the position of a stream's record in its message, by which the admin API finds the record
+/// in queues.
+#[inline]
+fn note_stream_position(pending: &PendingPublish) {
+    // Streams take their messages only from the exchange that all protocols share.
+    let can_be_in_stream = shared_route(&pending.route, pending.chained_routes()).shared;
+    if can_be_in_stream && let Some((log, offset)) = pending.record.position() {
+        pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+    }
+}
+
+/// Counts a message whose queues were deleted as lost if it is a stored dead letter, because its
+/// write has already settled the original.
+#[cold]
+fn count_dead_letter_without_queue(cx: &RequestContext<'_>, pending: &PendingPublish) {
+    if pending.record.log().is_some()
+        && let Some(dead) = pending.dead_letter()
+    {
+        count_lost_dead_letter(cx, dead, "the destination queue was deleted");
     }
 }
 

@@ -87,46 +87,24 @@ impl TenantHandle {
             return state.delivery_handler().on_dead_letter_failed(cx, pending, *dead, error);
         }
 
-        let options = pending.retry_options();
+        let mut options = pending.retry_options();
         let rejection = write_error(error);
         let is_site_buffer_full = matches!(error, SubmitError::Limit(_))
             && pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM);
-        // The buffer in which an edge site keeps messages for its hub is full. That must not stop
-        // local traffic, so deliver the message without storing it. A scheduled message waits for
-        // room instead, because it has been acknowledged.
+        // A delayed message waits for room in the buffer, because it has been acknowledged.
         if is_site_buffer_full && options.scheduled().is_none() {
-            // Report success if an error would cut the publisher off from its local receivers.
-            let reports_success = needs_success(pending, &options);
-            if visibility == Visibility::AtCommit {
-                self.deliver_unbuffered(cx, pending);
-            }
-            // Count the rejections that no publisher notices.
-            if reports_success || options.due.is_some() || is_unconfirmed(pending) {
-                cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
-            }
-
-            // `due` is set for a delayed message whose time has come. It has no publisher to
-            // answer.
-            if options.due.is_some() {
-                let reason = "the sync buffer is full; its local receivers get it";
-                return drop_due(cx, &pending.message.address, options.due, &reason);
-            }
-            if reports_success && let Some(reply_to) = pending.reply_to {
-                add(&cx.shared.counters.publishes_rejected, 1);
-                let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
-                let published = Published { matched: pending.receivers(), queues };
-                return cx.reply(reply_to, Reply::Published(published));
+            let is_finished = self.bypass_full_site_buffer(cx, pending, &mut options, visibility);
+            if is_finished {
+                return;
             }
         }
 
-        // From here on, the publish is blocked or rejected. That includes a message which was
-        // delivered above, if its publisher can be told of the error.
+        // A publisher can ask that subscribers get its message even if the write's condition fails.
         if is_delivered_anyway(&options, &rejection) {
             self.deliver_unstored(cx, &pending.message, &pending.route, pending.chained_routes());
         }
         if visibility == Visibility::BeforeCommit {
-            // Bypass `handle_no_capacity`, which could deliver the message to its subscribers a
-            // second time.
+            // The subscribers already have the message, and `handle_no_capacity` could repeat it.
             return self.block_or_reject(
                 cx,
                 pending.reply_to,
@@ -137,6 +115,44 @@ impl TenantHandle {
         }
 
         self.handle_no_capacity(cx, without_queues(pending), options, rejection);
+    }
+
+    /// Delivers a message locally although the buffer of the site has no room for it, because that
+    /// must not stop local traffic. Returns `false` if the caller must still block or reject the
+    /// publish, so that its publisher learns of the failure.
+    fn bypass_full_site_buffer(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
+        options: &mut PublishOptions,
+        visibility: Visibility,
+    ) -> bool {
+        // Report success if an error would cut the publisher off from its local receivers.
+        let reports_success = needs_success(pending, options);
+        let is_undelivered = visibility == Visibility::AtCommit;
+        if is_undelivered {
+            self.deliver_unbuffered(cx, pending);
+        }
+
+        // Count the rejections that no publisher notices. A will has no publisher to answer.
+        let is_will = options.due.is_some();
+        if reports_success || is_will || is_unconfirmed(pending) {
+            cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
+        }
+
+        if is_will {
+            let reason = "the sync buffer is full; its local receivers get it";
+            drop_due(cx, &pending.message.address, options.due.take(), &reason);
+            return true;
+        }
+        if reports_success && let Some(reply_to) = pending.reply_to {
+            add(&cx.shared.counters.publishes_rejected, 1);
+            let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
+            let published = Published { matched: pending.receivers(), queues };
+            cx.reply(reply_to, Reply::Published(published));
+            return true;
+        }
+        false
     }
 
     /// Delivers a message that the full buffer of a site has rejected. Its queues keep it in memory.

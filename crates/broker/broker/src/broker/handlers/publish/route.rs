@@ -2,18 +2,21 @@
 //!
 //! The chained routes of a message are the further routes that its headers select. Its shared route
 //! is the one on the shared exchange, which decides the stream that captures it.
+//!
+//! With [`AckLevel::Captured`], as in JetStream, the stream that captures a message acknowledges it
+//! with its position. A birth is the message that announces a Sparkplug node or device.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    AckLevel, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Publish, Reply,
-    RequestError, Unroutable, detach_record,
+    AckLevel, BoxedExtras, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Publish,
+    Reply, RequestError, Unroutable, detach_record,
 };
 use bytes::Bytes;
 use model::log_throttle::LogThrottle;
-use model::record::{Address, Exchange};
+use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
 use super::reply::{reject_publish, too_large};
@@ -36,7 +39,8 @@ use crate::routing::bindings::declared_name;
 use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::groups::is_shared_queue;
 use crate::routing::reply_alias::ReplyTarget;
-use crate::routing::router::{Route, count_receivers, shared_route};
+use crate::routing::router::{Route, count_receivers, count_subscribers, shared_route};
+use crate::routing::target::TargetStream;
 
 /// The next step for a message that has been routed.
 pub(crate) enum RouteOutcome {
@@ -85,6 +89,22 @@ impl RoutedPublish {
     }
 }
 
+/// Returns `true` if a message is queued, captured by a stream, retained or persistent.
+#[inline(always)]
+fn outlives_request(record: &Record, queues: &[QueueId], stream_route: &Route) -> bool {
+    !queues.is_empty() || stream_route.stream.is_some() || record.retain || record.is_persistent()
+}
+
+/// Returns `true` if even a transient message without a queue or stream can need a write.
+#[inline(always)]
+fn may_need_write(extras: &BoxedExtras, options: &PublishOptions, stream_route: &Route) -> bool {
+    // The stored form of a will or a delayed message is removed when it is published.
+    let has_stored_source = options.due.is_some();
+    // A reader of a topic takes a lease, which makes the broker store transient messages too.
+    let has_topic_reader = stream_route.capture_lease.is_some();
+    extras.session_state.is_some() || has_stored_source || has_topic_reader
+}
+
 impl TenantHandle {
     /// Returns the route of a publish.
     #[inline(always)]
@@ -96,8 +116,9 @@ impl TenantHandle {
         if publish.retain_only { Arc::new(route.for_retaining()) } else { route }
     }
 
-    /// Applies a route to a message and decides whether it must be stored. `found_queues` is the
-    /// result of an earlier [`Self::find_queues`], which has also checked the exchange.
+    /// Applies a route to a message, and decides whether it is delivered at once, or must be stored
+    /// or queued. `found_queues` is the result of an earlier [`Self::find_queues`], which has also
+    /// checked the exchange.
     #[inline(always)]
     pub(crate) fn route_publish(
         &mut self,
@@ -111,11 +132,9 @@ impl TenantHandle {
         let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         let conn = reply_to.map(|to| to.conn);
         let mut message = Arc::new(Message::new(publish.to, publish.record, conn));
-        let is_from_client = reply_to.is_some();
-        let is_exchange_checked = found_queues.is_some();
-        if is_from_client
-            && !is_exchange_checked
-            && let Err(rejection) = self.check_exchange(route, &message.address)
+
+        let must_check_exchange = conn.is_some() && found_queues.is_none();
+        if must_check_exchange && let Err(rejection) = self.check_exchange(route, &message.address)
         {
             reject_publish(cx, reply_to, &message.address, rejection);
             return RouteOutcome::Stopped;
@@ -126,15 +145,13 @@ impl TenantHandle {
         if let Some(found_queues) = found_queues {
             queues = Cow::Owned(self.with_found_queues(&queues, found_queues));
         }
-        let shared = shared_route(route, &chained_routes);
-        if let Some(stream) = &shared.stream {
+
+        let stream_route = shared_route(route, &chained_routes);
+        if let Some(stream) = &stream_route.stream {
             let record = &mut unshared(&mut message).record;
-            if let Err(rejection) = self.apply_record_rules(cx, stream, record) {
+            if let Err(rejection) = self.admit_to_stream(cx, stream, record, ack_level) {
                 self.block_or_reject(cx, reply_to, &message, options, rejection);
                 return RouteOutcome::Stopped;
-            }
-            if ack_level == AckLevel::Captured && !stream.options.no_ack {
-                record.make_persistent();
             }
         }
 
@@ -142,38 +159,26 @@ impl TenantHandle {
             self.create_reply_alias(cx, &message, &options.principal);
         }
         if options.is_counted() && queues.is_empty() {
-            self.count_unqueued(
-                cx,
-                &message.address,
-                route,
-                &chained_routes,
-                publish.unroutable,
-                &options,
-            );
+            let to = &message.address;
+            self.count_unqueued(cx, to, route, &chained_routes, publish.unroutable, &options);
         }
 
-        // Deliver the message at once, unless it outlives this request or can need a write: for
-        // session state, to remove the row of a delayed message (`due`), or to renew a lease.
-        let outlives_request = !queues.is_empty()
-            || shared.stream.is_some()
-            || message.record.retain
-            || message.record.is_persistent();
-        let may_write = extras.session_state.is_some()
-            || options.due.is_some()
-            || shared.capture_lease.is_some();
-        if !outlives_request && !may_write {
+        // A live message needs no check of `mandatory`. Without a subscriber it goes nowhere, and
+        // its reply reports 0 matches.
+        let is_kept = outlives_request(&message.record, &queues, stream_route);
+        if !is_kept && !may_need_write(&extras, &options, stream_route) {
             defer_birth_certificate(cx, route, &message, &options);
             return RouteOutcome::Live { message, chained_routes };
         }
 
-        let subscribers = count_receivers(route, &chained_routes, 0);
+        let subscribers = count_subscribers(route, &chained_routes);
         if publish.mandatory && subscribers == 0 && queues.is_empty() {
             cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), RequestError::Unmatched);
             return RouteOutcome::Stopped;
         }
 
-        let unshared = unshared(&mut message);
-        let targets = match self.select_targets(cx, &queues, subscribers, unshared, &options) {
+        let message_mut = unshared(&mut message);
+        let targets = match self.select_targets(cx, &queues, subscribers, message_mut, &options) {
             Ok(targets) => targets,
             Err(rejection) => {
                 self.block_or_reject(cx, reply_to, &message, options, rejection);
@@ -181,17 +186,7 @@ impl TenantHandle {
             }
         };
 
-        // Remove a reply address that no receiver needs, which saves copying it.
-        if ack_level == AckLevel::Captured && is_answered_only_by_stream(route, unshared) {
-            remove_reply_address(&mut unshared.record);
-        }
-        if outlives_request {
-            // Copy the message out of the connection's read buffer.
-            detach_routed(unshared, route);
-        }
-        if shared.stores_sender {
-            self.add_sender(cx, unshared);
-        }
+        self.finalize_message(cx, message_mut, route, stream_route, ack_level, is_kept);
         defer_birth_certificate(cx, route, &message, &options);
 
         let route = route.clone();
@@ -199,6 +194,47 @@ impl TenantHandle {
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None },
             PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },
         )
+    }
+
+    /// Applies the rules of the capturing stream to a record, and makes the record persistent if
+    /// the stream will acknowledge it.
+    #[inline(always)]
+    fn admit_to_stream(
+        &self,
+        cx: &RequestContext<'_>,
+        stream: &TargetStream,
+        record: &mut Record,
+        ack_level: AckLevel,
+    ) -> Result<(), RequestError> {
+        self.apply_record_rules(cx, stream, record)?;
+        if ack_level == AckLevel::Captured && !stream.options.no_ack {
+            record.make_persistent();
+        }
+        Ok(())
+    }
+
+    /// Gives a message the form in which it is stored or queued. If it `is_kept` after its request,
+    /// it is copied out of the connection's read buffer.
+    #[inline(always)]
+    fn finalize_message(
+        &mut self,
+        cx: &RequestContext<'_>,
+        message: &mut Message,
+        route: &Route,
+        stream_route: &Route,
+        ack_level: AckLevel,
+        is_kept: bool,
+    ) {
+        // Remove a reply address that no receiver needs, which saves copying it.
+        if ack_level == AckLevel::Captured && is_answered_only_by_stream(route, message) {
+            remove_reply_address(&mut message.record);
+        }
+        if is_kept {
+            detach_routed(message, route);
+        }
+        if stream_route.stores_sender {
+            self.add_sender(cx, message);
+        }
     }
 
     /// Counts a message that reaches no queue: as unroutable if it has no other reader, and
@@ -466,7 +502,7 @@ pub(super) fn counted_exchange(address: &Address) -> Option<&Exchange> {
 /// Returns `true` if a message has no subscriber, no stream captures it, and nobody reads its topic.
 pub(super) fn has_no_readers(route: &Route, chained_routes: &[Arc<Route>]) -> bool {
     let shared = shared_route(route, chained_routes);
-    count_receivers(route, chained_routes, 0) == 0
+    count_subscribers(route, chained_routes) == 0
         && shared.stream.is_none()
         && shared.capture_lease.is_none()
 }

@@ -9,14 +9,14 @@ use broker_api::{Matched, Message};
 use model::filter::Filter;
 use model::subject::Subject;
 
-use super::broadcast::{charge, target_of};
+use super::broadcast::{release_memory, target_of};
 use crate::broker::handle::TenantHandle;
 use crate::connections::ConnectionStates;
 use crate::context::EventContext;
 use crate::event::BroadcastEvent;
 use crate::publish::broadcast::{ChosenMember, QueuedMessage, Slice};
 use crate::request_context::RequestContext;
-use crate::routing::router::{GroupMember, Route, RouteTarget, count_receivers, matched};
+use crate::routing::router::{GroupMember, Route, RouteTarget, count_subscribers, matched};
 use crate::sessions::{SessionEvent, Sessions};
 
 /// The number of connections that a worker is assumed to read per iteration. The acknowledgements
@@ -39,7 +39,7 @@ impl TenantHandle {
             BroadcastEvent::Forwarded(pending) => {
                 self.enqueue_delivery(cx, &pending, &pending.route, None);
                 // Release the memory that was charged for forwarding the message.
-                charge(cx, pending.size(), 0);
+                release_memory(cx, pending.size());
             }
             BroadcastEvent::Barrier(barrier) => self.on_barrier(cx, barrier),
             BroadcastEvent::EndWrite(ticket) => self.end_write(cx, ticket),
@@ -72,15 +72,15 @@ impl TenantHandle {
         }
 
         // Resume a limited number of the sessions that have waited for a broadcast.
-        let sessions_left = self.broadcasts.unparked.len().saturating_sub(UNPARKED_MAX);
-        for id in self.broadcasts.unparked.split_off(sessions_left) {
+        let postponed_sessions = self.broadcasts.unparked.len().saturating_sub(UNPARKED_MAX);
+        for id in self.broadcasts.unparked.split_off(postponed_sessions) {
             cx.post(self.worker, SessionEvent::Resume(id));
         }
 
         // If work remains, ask every worker for a confirmation. The last one calls this function
         // again.
         self.broadcasts.unconfirmed = 0;
-        if !self.broadcasts.is_empty() || sessions_left > 0 {
+        if !self.broadcasts.is_empty() || postponed_sessions > 0 {
             cx.sink.flush();
             let workers = cx.shared.workers.load(Ordering::Relaxed);
             self.broadcasts.unconfirmed = workers;
@@ -109,7 +109,7 @@ impl TenantHandle {
 
             // A message costs one unit of work, and one more per `STEP_BYTES` of its size. That is
             // charged once for the message itself and once for each receiver.
-            let receivers = count_receivers(&slice, &[], 0) as usize;
+            let receivers = count_subscribers(&slice, &[]) as usize;
             let sizes = messages.iter().map(|queued| queued.message.record.size());
             let work_per_receiver: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
             work_done = work_per_receiver * (1 + receivers);
@@ -127,7 +127,7 @@ impl TenantHandle {
     /// replaced by another one of its group.
     fn route_to_members(&self, cx: &RequestContext<'_>, queued: &QueuedMessage) -> Route {
         let state = self.broker.lock();
-        let is_present = |member: &GroupMember| {
+        let is_subscribed = |member: &GroupMember| {
             let active = state
                 .connections
                 .get(member.conn)
@@ -137,7 +137,7 @@ impl TenantHandle {
         };
 
         let current_target = |chosen: &ChosenMember| {
-            if is_present(&chosen.member) {
+            if is_subscribed(&chosen.member) {
                 return Some(target_of(&chosen.member));
             }
 
@@ -145,14 +145,14 @@ impl TenantHandle {
             let group = chosen.route.groups.get(chosen.group)?;
             let first = group.next_position() % group.members.len();
             let (before, after) = group.members.split_at(first);
-            let other = cx.shared.member_limits.choose(|is_below_limit| {
+            let replacement = cx.shared.member_limits.choose(|is_below_limit| {
                 after.iter().chain(before).find(|&member| {
                     let is_excluded =
                         member.no_local && queued.message.publisher == Some(member.conn);
-                    !is_excluded && is_below_limit(member) && is_present(member)
+                    !is_excluded && is_below_limit(member) && is_subscribed(member)
                 })
             });
-            other.map(target_of)
+            replacement.map(target_of)
         };
 
         let live = queued.members.iter().filter_map(current_target).collect();
@@ -175,9 +175,9 @@ impl TenantHandle {
     /// memory, and continues the sessions, publishers and barriers that have waited for it.
     fn finish_batch(&mut self, cx: &mut RequestContext<'_>) {
         let Some(batch) = self.broadcasts.take_finished() else { return };
-        // A ticket holds back the later messages of a publisher until it is returned below.
-        // Unsubscribe requests must wait until those messages are forwarded. So start a barrier, an
-        // event that visits all workers: until it ends, broadcasts still count as in progress.
+        // A ticket stands for a publisher whose later messages wait behind this batch, and an
+        // unsubscribe must not overtake those. It is delayed only while broadcast memory is
+        // charged. So before releasing the last batch, start a barrier, which has its own charge.
         if self.broadcasts.is_empty() && !batch.tickets.is_empty() {
             self.start_barrier(cx, None);
         }
@@ -185,7 +185,7 @@ impl TenantHandle {
         let mut state = self.broker.lock();
         for QueuedMessage { position, bytes, .. } in &batch.messages {
             state.commits.release(position.log, position.offset);
-            charge(cx, *bytes, 0);
+            release_memory(cx, *bytes);
         }
         self.broadcasts.unparked.extend(state.sessions.take_parked());
         drop(state);

@@ -17,7 +17,7 @@ use crate::publish::batch::PendingBatch;
 use crate::publish::durability::{ReplyTime, Visibility};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers, shared_route};
+use crate::routing::router::{Route, count_subscribers, shared_route};
 
 impl TenantHandle {
     /// Publishes a message that has passed the limit checks.
@@ -82,6 +82,7 @@ impl TenantHandle {
     ) {
         // Submit the open batch first, because its messages were published before this one.
         self.submit_batch(cx.sink);
+        // A stream queue stores its own copy of the message, which needs an atomic write.
         if let Some(reply_to) = routed.reply_to
             && has_copies(&routed, &options)
         {
@@ -93,7 +94,7 @@ impl TenantHandle {
         let PlannedWrite { mut pending, mut write, worker, durability } = plan;
         let visibility = durability.visibility;
         if write.ops.is_empty() {
-            if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
+            if count_subscribers(&pending.route, pending.chained_routes()) > 0 {
                 self.deliver_or_hold(cx, &pending);
             }
             return self.finish_unwritten(cx, pending);
@@ -143,8 +144,10 @@ impl TenantHandle {
 
         // The queues lose the message in any case, so count a drop. The publisher gets an error
         // only if no subscriber has the message either.
-        let is_told = matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
-        let kind = if is_told { DropKind::Rejected } else { DropKind::RejectedSilently };
+        let publisher_gets_error =
+            matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
+        let kind =
+            if publisher_gets_error { DropKind::Rejected } else { DropKind::RejectedSilently };
         let location = DropLocation::Address(&routed.message.address);
         count_drops(cx, kind, 1, location, &rejection.to_string());
 

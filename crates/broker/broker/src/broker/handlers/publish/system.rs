@@ -87,6 +87,8 @@ impl TenantHandle {
 
         let mut message = Message::new(publish.to, publish.record, None);
         let route = self.route(cx, &message.address);
+        // Follow the bindings that depend on the message, which can lead to the routes of further
+        // exchanges (`chained_routes`). Only a publish request has routing headers.
         let routing_headers = &[];
         let (queues, chained_routes) =
             resolve_header_bindings(&route, routing_headers, Some(&message.record));

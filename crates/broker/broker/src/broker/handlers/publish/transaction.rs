@@ -13,7 +13,9 @@ use broker_api::{
     AppendTransaction, Consumption, ProducerDetails, Reply, RequestError, StreamRef,
     TransactionPart,
 };
+use bytes::Bytes;
 use catalog::Stream;
+use model::subject::Subject;
 use storage::batch::TransactionOutcome;
 use storage::{BatchKind, LogId, Op, Producer, ProducerStatus, SubmitError, WriteMode, batch};
 
@@ -26,6 +28,7 @@ use crate::context::{Context, EventContext};
 use crate::coordinators::{CoordinatorEvent, PendingEnd};
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::request_context::RequestContext;
+use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, subject_of_stream};
 use crate::sessions::SessionEvent;
 use crate::sharding::moves::MoveEvent;
@@ -44,6 +47,31 @@ pub(super) struct TransactionTarget {
     pub(super) transaction: AppendTransaction,
     pub(super) stream: StreamRef,
     pub(super) partition: u32,
+}
+
+/// Returns the commit or abort marker of a transaction, and the producer that it is appended for.
+fn marker_of(end: &PendingEnd, unix_ms: i64) -> (Bytes, Producer) {
+    const NO_SEQUENCE: i32 = -1;
+    let (kind, outcome) = match end.is_commit {
+        true => (BatchKind::Commit, TransactionOutcome::Commit),
+        false => (BatchKind::Abort, TransactionOutcome::Abort),
+    };
+    let id = end.producer_id;
+    let epoch = end.epoch;
+    let producer = Producer { id, epoch, first_sequence: NO_SEQUENCE, count: 1, kind };
+    (batch::marker(id, epoch, outcome, unix_ms), producer)
+}
+
+/// Submits the append of a marker to a log on this shard. No queue gets a reference to it.
+fn submit_marker(cx: &RequestContext<'_>, mut pending: PendingAppend, producer: Producer) {
+    let worker = cx.worker_of(pending.log);
+    pending.role = AppendRole::Marker(producer.id);
+    let placement = BatchPlacement { producer: Some(producer), ..Default::default() };
+    let queued_records = 0..0;
+
+    let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
+    write.push_batch(cx, pending, queued_records, Some(placement));
+    write.submit(cx.shared, worker);
 }
 
 impl TenantHandle {
@@ -71,6 +99,7 @@ impl TenantHandle {
         } else if let Some(withheld) = state.transactions.logs.get_mut(&pending.log) {
             debug_assert!(withheld.in_flight > 0, "a batch is counted when it is submitted");
             withheld.in_flight -= 1;
+            // The write includes the cursor at the first withheld offset, unless that is stored.
             withheld.has_cursor |= pending.result.is_ok();
             if let Some(last) = last_new_offset {
                 withheld.offsets.end = withheld.offsets.end.max(last + 1);
@@ -177,7 +206,7 @@ impl TransactionHandler<'_> {
     fn withhold(
         &mut self,
         log: LogId,
-        subject: model::subject::Subject,
+        subject: Subject,
         offsets: std::ops::Range<u64>,
         has_cursor: bool,
     ) {
@@ -214,32 +243,21 @@ impl TransactionHandler<'_> {
             return;
         };
 
-        let id = end.producer_id;
-        let epoch = end.epoch;
-        let kind = if end.is_commit { BatchKind::Commit } else { BatchKind::Abort };
-        let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind };
-        let outcome =
-            if end.is_commit { TransactionOutcome::Commit } else { TransactionOutcome::Abort };
-        let marker = batch::marker(id, epoch, outcome, cx.now.unix_ms);
-        let route = Arc::<crate::routing::router::Route>::default();
-        let writes = logs.len();
+        let (marker, producer) = marker_of(&end, cx.now.unix_ms);
+        let no_receivers = Arc::<Route>::default();
+        let awaited_markers = logs.len();
         for (log, subject) in logs.clone() {
+            let batch = marker.clone();
             let is_on_other_shard = self.relays.ends.contains_key(&log);
             if is_on_other_shard {
                 let reply_to = ReplyTo::NOBODY;
-                let batch = marker.clone();
                 self.append_remotely(cx, RemoteAppend { reply_to, log, subject, batch, producer });
-                continue;
+            } else {
+                let pending = PendingAppend::new(log, subject, batch, no_receivers.clone());
+                submit_marker(cx, pending, producer);
             }
-            let mut pending = PendingAppend::new(log, subject, marker.clone(), route.clone());
-            pending.role = AppendRole::Marker(id);
-            let placement = BatchPlacement { producer: Some(producer), ..Default::default() };
-            let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
-            let queued_records = 0..0;
-            write.push_batch(cx, pending, queued_records, Some(placement));
-            write.submit(cx.shared, cx.worker_of(log));
         }
-        self.transactions.ending.insert(id, (*end, writes));
+        self.transactions.ending.insert(producer.id, (*end, awaited_markers));
     }
 
     /// Submits the rows that record whether a transaction commits or aborts.
@@ -317,6 +335,7 @@ impl TransactionHandler<'_> {
     /// Restores the withheld records, and reports the open transactions to the coordinators. The
     /// first maintenance tick continues the releases.
     pub(crate) fn restore_transactions(&mut self, cx: &RequestContext<'_>) {
+        // Each log with withheld records has a stored cursor at the first of them.
         let cursors = stored_cursors(cx.engine());
         let has_withheld =
             |stream: &&Stream| stream.logs.iter().any(|log| cursors.contains_key(&LogId(*log)));
@@ -328,7 +347,8 @@ impl TransactionHandler<'_> {
         for stream in streams {
             let subject = subject_of_stream(&stream.name, Some(&stream)).unwrap_or_default();
             for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
-                let (Some(&first), Some(bounds)) = (cursors.get(&log), cx.engine().bounds(log))
+                let (Some(&first_withheld), Some(bounds)) =
+                    (cursors.get(&log), cx.engine().bounds(log))
                 else {
                     // The partition has no withheld records, or is not stored here.
                     continue;
@@ -337,24 +357,40 @@ impl TransactionHandler<'_> {
                 let end = bounds.end + bounds.unstable;
                 self.commits.advance(log, end.saturating_sub(1));
                 let has_cursor = true;
-                self.withhold(log, subject.clone(), first..end.max(first), has_cursor);
+                self.withhold(
+                    log,
+                    subject.clone(),
+                    first_withheld..end.max(first_withheld),
+                    has_cursor,
+                );
 
-                let producers = cx.engine().producers(log).into_iter();
-                let in_transaction =
-                    producers.filter(|producer| producer.transaction_start.is_some());
-                for ProducerStatus { id, epoch, .. } in in_transaction {
-                    self.transactions.producers.entry(id).or_default().insert(log, subject.clone());
-                    let part =
-                        TransactionPart { producer_id: id, epoch, stream: &stream.name, partition };
-                    self.coordinators.restore_transaction(part);
-                }
+                self.restore_open_transactions(cx, &stream, partition, log, &subject);
             }
         }
 
         self.coordinators.start(cx.now.instant, self.timers);
     }
 
-    /// Schedules the next step of a log's release, or stops withholding if no record is left.
+    /// Notes the transactions that are open in a partition, and reports them to the coordinators.
+    fn restore_open_transactions(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: &Stream,
+        partition: u32,
+        log: LogId,
+        subject: &Subject,
+    ) {
+        let producers = cx.engine().producers(log).into_iter();
+        let in_transaction = producers.filter(|producer| producer.transaction_start.is_some());
+        for ProducerStatus { id, epoch, .. } in in_transaction {
+            self.transactions.producers.entry(id).or_default().insert(log, subject.clone());
+            let part = TransactionPart { producer_id: id, epoch, stream: &stream.name, partition };
+            self.coordinators.restore_transaction(part);
+        }
+    }
+
+    /// Schedules the delivery of a log's withheld records whose transactions have ended. It stops
+    /// withholding if no record is left.
     fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
         // There is nothing to release if a marker was written to a log without withheld records.
         let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
@@ -364,39 +400,51 @@ impl TransactionHandler<'_> {
         }
 
         let first_withheld = withheld.offsets.start;
-        // Records can be released up to the start of the first open transaction. This is `None` if
-        // the log has been deleted.
-        let stable_end = cx.engine().bounds(log).map(|bounds| bounds.end);
-        if !withheld.offsets.is_empty()
-            && let Some(stable_end) = stable_end
+        let bounds = cx.engine().bounds(log);
+        if let Some(bounds) = bounds
+            && !withheld.offsets.is_empty()
         {
-            if stable_end > first_withheld {
+            // The bounds end where the first open transaction starts.
+            let has_ended_transaction = bounds.end > first_withheld;
+            if has_ended_transaction {
                 withheld.is_releasing = true;
                 cx.post(cx.worker_of(log), StreamEvent::Release(log));
             }
-        } else if withheld.in_flight == 0 {
-            // Stop withholding, because all records are released or the log has been deleted.
-            if !withheld.offsets.is_empty() {
-                tracing::warn!(
-                    subject = %String::from_utf8_lossy(withheld.subject.as_bytes()),
-                    offsets = ?withheld.offsets,
-                    "a stream was deleted during a transaction; subscribers and queues do not get \
-                     the transactional records at these offsets, even if they were committed"
-                );
-            }
-
-            self.transactions.logs.remove(&log);
-            cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
-            self.commits.release(log, first_withheld);
-            // Make sessions read the records up to the present end from the log themselves.
-            self.commits.set_unordered(log, self.commits.end(log));
-            // Continue a move of the partition to another shard, which waits until no record is
-            // withheld.
-            if cx.shared.shards.seals.is_paused(log) {
-                cx.post(cx.worker, MoveEvent::Advance(log));
-            }
-            self.resume_parked(cx);
+            return;
         }
+
+        // All records are released, or the log has been deleted. A batch that is still being
+        // written calls this again when it completes.
+        if withheld.in_flight > 0 {
+            return;
+        }
+        if !withheld.offsets.is_empty() {
+            tracing::warn!(
+                subject = %String::from_utf8_lossy(withheld.subject.as_bytes()),
+                offsets = ?withheld.offsets,
+                "a stream was deleted during a transaction; subscribers and queues do not get \
+                 the transactional records at these offsets, even if they were committed"
+            );
+        }
+        self.stop_withholding(cx, log, first_withheld);
+    }
+
+    /// Ends the withholding of a log's records, and continues everything that has waited for that.
+    fn stop_withholding(&mut self, cx: &RequestContext<'_>, log: LogId, first_withheld: u64) {
+        self.transactions.logs.remove(&log);
+        cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
+
+        // Let the cursors of sessions pass the withheld offsets.
+        self.commits.release(log, first_withheld);
+        // Make sessions read the records up to the present end from the log themselves.
+        self.commits.set_unordered(log, self.commits.end(log));
+
+        // Continue a move of the partition to another shard, which waits until no record is
+        // withheld.
+        if cx.shared.shards.seals.is_paused(log) {
+            cx.post(cx.worker, MoveEvent::Advance(log));
+        }
+        self.resume_parked(cx);
     }
 
     /// Ends a step that has failed. The next maintenance tick repeats it.

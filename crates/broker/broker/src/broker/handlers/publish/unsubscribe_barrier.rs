@@ -3,12 +3,15 @@
 //! A barrier visits all workers in three rounds. In the first, it waits behind the queues that
 //! have messages for the client. The second lets the publishers' workers forward the messages that
 //! were held behind those, and the third waits for these. Later messages do not extend the wait.
+//!
+//! A barrier without a subscription waits behind no queue. It follows the last broadcast, so that
+//! unsubscribe requests are still delayed while the held messages are forwarded.
 
 use std::sync::atomic::Ordering;
 
 use broker_api::ConnId;
 
-use super::broadcast::charge;
+use super::broadcast::{charge_memory, release_memory};
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::admission::account_request;
 use crate::context::EventContext;
@@ -66,7 +69,7 @@ impl TenantHandle {
         cx: &RequestContext<'_>,
         subscription: Option<(ConnId, u32)>,
     ) {
-        charge(cx, 0, BARRIER_BYTES);
+        charge_memory(cx, BARRIER_BYTES);
         cx.post(0, BroadcastEvent::Barrier(Barrier { subscription, visits: 0 }));
     }
 
@@ -75,37 +78,44 @@ impl TenantHandle {
     /// broadcasts that this worker has queued for the unsubscribing connection.
     pub(super) fn on_barrier(&mut self, cx: &mut RequestContext<'_>, barrier: Barrier) {
         let workers = cx.shared.workers.load(Ordering::Relaxed);
-        let per_round = VISITS * usize::from(workers);
+        let visits_per_round = VISITS * usize::from(workers);
+        let total_visits = ROUNDS * visits_per_round;
         let Barrier { subscription, visits } = barrier;
-
-        // After the last round, execute the request if it still waits, and release the barrier's
-        // memory.
-        if visits >= ROUNDS * per_round {
-            if let Some((conn, number)) = subscription
-                && self.unsubscribing.get(&conn).is_some_and(|(_, delayed)| *delayed == number)
-            {
-                cx.requester = Some(conn);
-                self.finish_unsubscribe(cx, conn);
-            }
-            charge(cx, BARRIER_BYTES, 0);
+        if visits >= total_visits {
+            self.finish_barrier(cx, barrier);
             return;
         }
 
         let next = Barrier { subscription, visits: visits + 1 };
-        let is_first_visit = visits.is_multiple_of(VISITS);
-        let may_wait = is_first_visit && visits / per_round != FORWARDING_ROUND;
+        let round = visits / visits_per_round;
+        let has_just_arrived = visits.is_multiple_of(VISITS);
+        let may_wait = has_just_arrived && round != FORWARDING_ROUND;
         if may_wait && subscription.is_some_and(|(conn, _)| self.has_queued_for(conn)) {
-            return self.broadcasts.keep_barrier(next);
+            self.broadcasts.keep_barrier(next);
+            return;
         }
 
-        let worker = match subscription {
+        let visit_in_round = next.visits % visits_per_round;
+        let next_worker = match subscription {
             // The barrier ends on the worker that keeps the request.
-            Some((conn, _)) if next.visits == ROUNDS * per_round => conn.worker,
-            _ => u16::try_from(next.visits % per_round / VISITS).unwrap_or(0),
+            Some((conn, _)) if next.visits == total_visits => conn.worker,
+            _ => u16::try_from(visit_in_round / VISITS).unwrap_or(0),
         };
         // Flush the buffered deliveries, so that they reach the connection before the reply does.
         cx.sink.flush();
-        cx.post(worker, BroadcastEvent::Barrier(next));
+        cx.post(next_worker, BroadcastEvent::Barrier(next));
+    }
+
+    /// Ends a barrier after its last round, and executes its request if that still waits.
+    fn finish_barrier(&mut self, cx: &mut RequestContext<'_>, barrier: Barrier) {
+        if let Some((conn, number)) = barrier.subscription
+            && let Some(&(_, delayed_number)) = self.unsubscribing.get(&conn)
+            && delayed_number == number
+        {
+            cx.requester = Some(conn);
+            self.finish_unsubscribe(cx, conn);
+        }
+        release_memory(cx, BARRIER_BYTES);
     }
 
     /// Returns `true` if a message in this worker's queue goes to a connection or to its session.

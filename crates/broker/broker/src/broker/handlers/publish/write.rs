@@ -6,6 +6,9 @@
 //!
 //! A ticket stands for a write in flight. It keeps the later messages of the same publisher from
 //! being delivered before those of the write.
+//!
+//! Such messages are held. They can be sent ahead of the publisher's next write if the tenant's
+//! default worker delivers that write.
 
 use broker_api::ConnId;
 use storage::{Committed, LogId, SubmitError};
@@ -14,8 +17,9 @@ use super::builder::WriteBuilder;
 use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
 use crate::event::{BrokerEvent, EventKind, OrderEvent};
+use crate::publish::batch::PendingBatch;
 use crate::publish::durability::Visibility;
-use crate::publish::write::{PendingWrite, WriteEffect};
+use crate::publish::write::{PendingRecord, PendingWrite, WriteEffect};
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 
@@ -40,19 +44,26 @@ impl WriteBuilder {
         }
     }
 
-    /// Submits the write. The `earlier` events are handled just before its result.
-    fn submit_after(self, shared: &SharedState, worker: u16, earlier: Vec<OrderEvent>) {
+    /// Returns the delivering worker of each record of an atomic publish. For any other write the
+    /// list is empty, because `worker` gets all records together with the result.
+    #[inline]
+    fn record_workers(&self, shared: &SharedState, worker: u16) -> Vec<u16> {
+        if !matches!(self.effect, WriteEffect::Atomic(_)) {
+            return Vec::new();
+        }
+        let logs = self.records.iter().map(|record| record.commit.log());
+        logs.map(|log| self.worker_of(shared, log, worker)).collect()
+    }
+
+    /// Submits the write. Its result goes to `worker`. `earlier_deliveries` are waiting messages of
+    /// the same publisher, which are posted just before that result to keep their order.
+    fn submit_after(self, shared: &SharedState, worker: u16, earlier_deliveries: Vec<OrderEvent>) {
         add(&shared.counters.stored, self.stored);
 
-        // An atomic publish can have records for several workers, so list the worker of each
-        // record. For any other write the list stays empty, and `worker` gets all records.
-        let mut record_workers = Vec::new();
-        if matches!(self.effect, WriteEffect::Atomic(_)) {
-            let logs = self.records.iter().map(|record| record.commit.log());
-            record_workers.extend(logs.map(|log| self.worker_of(shared, log, worker)));
-        }
-        let posts_events = !earlier.is_empty() || !record_workers.is_empty();
-        let sender = posts_events.then(|| (shared.events.clone(), shared.default_worker()));
+        // Most writes cause only the event of their result, and need no sender for further ones.
+        let record_workers = self.record_workers(shared, worker);
+        let has_extra_events = !earlier_deliveries.is_empty() || !record_workers.is_empty();
+        let sender = has_extra_events.then(|| (shared.events.clone(), shared.default_worker()));
 
         let mut write = Box::new(PendingWrite::new(self.records, self.effect));
         // The engine calls this in commit order, so each worker gets its records in that order.
@@ -60,17 +71,16 @@ impl WriteBuilder {
             write.complete(result);
             let Some((sender, default_worker)) = sender else { return EventKind::Written(write) };
 
-            // Post each earlier message and each listed record as an event of its own, so that a
-            // worker can write its output in between.
-            for event in earlier {
+            // Post each earlier message and each record of an atomic publish as an event of its
+            // own, so that a worker can write its output in between.
+            for event in earlier_deliveries {
                 sender.post(default_worker, BrokerEvent(event.into()));
             }
             if write.result.is_ok() {
-                for (record, worker) in
-                    write.records.drain(..record_workers.len()).zip(record_workers)
-                {
+                let separate_records = write.records.drain(..record_workers.len());
+                for (record, record_worker) in separate_records.zip(record_workers) {
                     let part = Box::new(PendingWrite::new(vec![record], WriteEffect::None));
-                    sender.post(worker, BrokerEvent(EventKind::Written(part)));
+                    sender.post(record_worker, BrokerEvent(EventKind::Written(part)));
                 }
             }
             EventKind::Written(write)
@@ -82,6 +92,16 @@ impl WriteBuilder {
             shared.submit_as(self.kind, self.ops, self.mode, worker, complete);
         }
     }
+}
+
+/// Returns the last batch of `records` that can reach subscribers at its commit. Only such batches
+/// need a ticket. The records of one log are delivered in order, so the last one covers them all.
+#[inline]
+fn batch_for_ticket(records: &mut [PendingRecord]) -> Option<&mut PendingBatch> {
+    let mut batches = records.iter_mut().filter_map(|record| record.commit.as_publishes());
+    batches.rfind(|batch| {
+        batch.visibility == Visibility::AtCommit && batch.publishes[0].message.subject().is_some()
+    })
 }
 
 impl TenantHandle {
@@ -99,44 +119,36 @@ impl TenantHandle {
         let Some(conn) = publisher else { return write.submit(cx.shared, worker) };
 
         let mut records = std::mem::take(&mut write.records);
-        let mut earlier = Vec::new();
+        let mut earlier_deliveries = Vec::new();
         let mut has_ticket = false;
-        let mut changes_worker = false;
-        // Take one ticket for each run of records in the same log. A run is delivered in order, so
-        // its last batch carries the ticket.
-        for run in records.chunk_by_mut(|one, next| one.commit.log() == next.commit.log()) {
-            let mut batches = run.iter_mut().filter_map(|record| record.commit.as_publishes());
-            let last_batch = batches.rfind(|batch| {
-                batch.visibility == Visibility::AtCommit
-                    && batch.publishes[0].message.subject().is_some()
-            });
-            // Only a message that can reach subscribers at its commit needs a ticket.
-            let Some(last_batch) = last_batch else { continue };
+        let mut delivers_on_other_worker = false;
+        // Take one ticket for each run of records in the same log.
+        for run in records.chunk_by_mut(|record, next| record.commit.log() == next.commit.log()) {
+            let Some(batch) = batch_for_ticket(run) else { continue };
+            let delivering_worker = write.worker_of(cx.shared, batch.log, worker);
+            delivers_on_other_worker |= delivering_worker != cx.worker;
 
-            let delivering_worker = write.worker_of(cx.shared, last_batch.log, worker);
-            let is_default_worker = delivering_worker == cx.shared.default_worker();
-            // `held` has earlier messages of the publisher that still wait for delivery. They are
-            // posted just before the result of this write.
-            let (ticket, held) = self.order.begin_write(conn, is_default_worker);
-            last_batch.tickets.push(ticket);
-            // A message without `reply_to` does not name its connection, so note it separately.
-            if last_batch.publishes[0].reply_to.is_none() {
-                last_batch.publishes[0].extras_mut().caused_by = Some(conn);
-            }
-            earlier.extend(held.into_iter().map(OrderEvent::Deliver));
+            let can_send_held = delivering_worker == cx.shared.default_worker();
+            let (ticket, held) = self.order.begin_write(conn, can_send_held);
+            earlier_deliveries.extend(held.into_iter().map(OrderEvent::Deliver));
+            batch.tickets.push(ticket);
             has_ticket = true;
-            changes_worker |= delivering_worker != cx.worker;
+
+            // A message without `reply_to` does not name its connection, so note it separately.
+            if batch.publishes[0].reply_to.is_none() {
+                batch.publishes[0].extras_mut().caused_by = Some(conn);
+            }
         }
         write.records = records;
 
         if has_ticket {
             self.limit_publisher(cx, conn);
         }
-        if changes_worker {
+        if delivers_on_other_worker {
             // Flush this worker's buffered deliveries, so that those of the other worker cannot
             // overtake them.
             cx.sink.flush();
         }
-        write.submit_after(cx.shared, worker, earlier);
+        write.submit_after(cx.shared, worker, earlier_deliveries);
     }
 }

@@ -7,6 +7,9 @@
 //!
 //! A copy that would return to a queue where it has already died is discarded, unless a consumer
 //! has rejected it since. Otherwise it would cycle forever.
+//!
+//! With at-least-once dead-lettering (`is_kept`), the source queue keeps the message until all
+//! destinations can take it. Otherwise the copy goes to those that can.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -35,6 +38,7 @@ use crate::queues::entry::load_entry;
 use crate::request_context::{RequestContext, extra_addresses_of, routing_headers_of};
 use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::router::{count_receivers, shared_route};
+use crate::routing::target::TargetStream;
 use crate::streams::single_records::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
@@ -43,6 +47,19 @@ const DEAD_LETTERS_PER_ITERATION: usize = 256;
 // The causes for which the destination of a dead letter does not get it.
 const NO_ROUTE: &str = "its routing key leads to no queue";
 const QUEUE_FULL: &str = "the destination queue is full";
+const CYCLE: &str = "it would return to a queue that has already dead-lettered it";
+
+/// Returns `true` if a copy has a subscriber, a capturing stream, or a queue that accepts it.
+fn has_destination(copy: &RoutedPublish) -> bool {
+    count_receivers(&copy.route, &copy.chained_routes, copy.targets.accepted.len()) > 0
+        || shared_route(&copy.route, &copy.chained_routes).stream.is_some()
+}
+
+/// Returns `true` if a copy has no destination, and no stream could store its subject either.
+fn goes_nowhere(copy: &RoutedPublish) -> bool {
+    let stream_route = shared_route(&copy.route, &copy.chained_routes);
+    !has_destination(copy) && !can_be_stored(&copy.message.address, stream_route, None)
+}
 
 impl TenantHandle {
     /// Publishes the dead letters that queues produced while handling the current request or event.
@@ -63,55 +80,81 @@ impl TenantHandle {
         cx.post(cx.worker, QueueEvent::PublishDeadLetters);
     }
 
-    /// Loads the message of a dropped entry, and publishes its copy or moves it to its stream.
+    /// Sends a message that has left its queue to the dead-letter destination. A stream queue also
+    /// uses this path, to move its messages into its stream.
     fn dead_letter_queue_entry(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut dead: PendingDeadLetter,
     ) {
-        let was_unloaded = dead.entry.message().is_none();
-        if was_unloaded {
-            self.broker.lock().queues.read_dead_letters(cx, &mut dead);
-        }
-        let read = load_entry(cx, &dead.entry);
-        if was_unloaded {
-            // Unload the message from the entry again. The entry can wait for a retry, and the
-            // memory of its message would not be counted meanwhile.
-            dead.entry.evict();
-        }
-
-        let copy = match read {
-            LoadResult::Found(message) => {
-                // Record the size, which is unknown after a restart. It is needed to limit the work
-                // of retries.
-                dead.entry.set_bytes(message.record.payload().len());
-                // A stream queue also uses this path, to move its messages into its stream.
-                if dead.is_for_stream {
-                    return self.move_to_stream(cx, &message, dead);
-                }
-                dead_letter_copy(cx, &dead.to, &dead.name, dead.reason, &message)
+        let message = match self.read_dropped_message(cx, &mut dead) {
+            LoadResult::Found(message) => message,
+            LoadResult::Missing => {
+                self.discard_dead_letter(cx, &dead, "its record is no longer stored");
+                return;
             }
-            LoadResult::Missing => Err("its record is no longer stored"),
-            LoadResult::NotResident => return self.broker.lock().queues.load_dead_letter(cx, dead),
+            LoadResult::NotResident => {
+                // The record must be read from disk. The entry comes here again after that read.
+                self.broker.lock().queues.load_dead_letter(cx, dead);
+                return;
+            }
         };
+        // Retries are limited by the size of their messages, which is unknown after a restart.
+        dead.entry.set_bytes(message.record.payload().len());
 
-        // The copy also goes to the extra addresses of the original, unless the dead-letter route
-        // names a fixed address.
-        let extra = match &copy {
-            Ok(copy) if !matches!(dead.to, DeadLetter::To(_)) => extra_addresses_of(cx, copy),
-            Ok(_) | Err(_) => Vec::new(),
-        };
+        if dead.is_for_stream {
+            self.move_to_stream(cx, &message, dead);
+            return;
+        }
+
+        let copy = dead_letter_copy(cx, &dead.to, &dead.name, dead.reason, &message);
+        drop(message);
         match copy {
-            Ok(copy) if !self.authorize_dead_letter(cx, &dead, &copy, &extra) => {
-                let state = &mut *self.broker.lock();
-                let cause = "the user who set its route cannot publish to the destination";
-                state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
-            }
-            Ok(copy) => self.publish_dead_letter(cx, copy, &extra, dead),
-            Err(cause) => {
-                let state = &mut *self.broker.lock();
-                state.queues.discard_dead_letter(cx, &mut state.timers, &dead, cause);
-            }
+            Ok(copy) => self.publish_dead_letter_if_allowed(cx, copy, dead),
+            Err(cause) => self.discard_dead_letter(cx, &dead, cause),
+        }
+    }
+
+    /// Returns the message of a dropped entry, if that is possible without waiting for the disk.
+    fn read_dropped_message(
+        &self,
+        cx: &RequestContext<'_>,
+        dead: &mut PendingDeadLetter,
+    ) -> LoadResult {
+        if let Some(message) = dead.entry.message() {
+            return LoadResult::Found(message.clone());
+        }
+
+        self.broker.lock().queues.read_dead_letters(cx, dead);
+        let result = load_entry(cx, &dead.entry);
+        // The read has cached the message in the entry. Remove it, because its memory would not be
+        // counted while the entry waits for a retry.
+        dead.entry.evict();
+        result
+    }
+
+    fn discard_dead_letter(&self, cx: &RequestContext<'_>, dead: &PendingDeadLetter, cause: &str) {
+        let state = &mut *self.broker.lock();
+        state.queues.discard_dead_letter(cx, &mut state.timers, dead, cause);
+    }
+
+    /// Publishes the copy of a dead letter with the permissions of the user who set its route.
+    fn publish_dead_letter_if_allowed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        copy: Message,
+        dead: PendingDeadLetter,
+    ) {
+        // Extra addresses are further routing keys of a message, such as AMQP's `CC` header.
+        let has_fixed_address = matches!(dead.to, DeadLetter::To(_));
+        let extra = if has_fixed_address { Vec::new() } else { extra_addresses_of(cx, &copy) };
+
+        if self.authorize_dead_letter(cx, &dead, &copy, &extra) {
+            self.publish_dead_letter(cx, copy, &extra, dead);
+        } else {
+            let state = &mut *self.broker.lock();
+            let cause = "the user who set its route cannot publish to the destination";
+            state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
         }
     }
 
@@ -128,52 +171,20 @@ impl TenantHandle {
         let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
 
+        // Find the stream that stores the subject of the copy, if there is one.
         let stream = &shared_route(&route, &chained_routes).stream;
         let options = PublishOptions::stored();
-        let mut is_over_quota = false;
-        if let Some(stream) = stream {
-            self.count_unmeasured(cx, copy.record.size());
-            is_over_quota = self.is_over_quota(cx, stream, &options);
-        }
-        // A stream refuses a dead letter only if it is over a quota or is a copy from another
-        // cluster. Its other rules do not apply.
-        let rules = stream.as_ref().and_then(|stream| stream.record_rules.as_ref());
-        let stream_refuses = is_over_quota || rules.is_some_and(|rules| rules.is_copy);
+        let stream_refusal =
+            stream.as_deref().and_then(|stream| self.stream_refusal(cx, stream, &copy, &options));
 
         let route_has_queues = !queues.is_empty();
         let Ok(targets) = self.select_dead_letter_queues(cx, &dead, &mut queues, &mut copy) else {
             let state = &mut *self.broker.lock();
-            return state.queues.on_dead_letter_failed(
-                cx,
-                &mut state.timers,
-                dead,
-                &SubmitError::Busy,
-            );
+            state.queues.on_dead_letter_failed(cx, &mut state.timers, dead, &SubmitError::Busy);
+            return;
         };
-
-        // Count the queues that have accepted the copy, because a queue of the route can have been
-        // deleted since the routing.
-        let has_destination = count_receivers(&route, &chained_routes, targets.accepted.len()) > 0
-            || stream.is_some();
-        let is_full_or_missing = targets.rejected || targets.overflows || !has_destination;
-        // The selection has removed the queues in which the copy would cycle. Check whether they
-        // were its only destinations.
-        let is_cycle = route_has_queues
-            && queues.is_empty()
-            && !has_destination
-            && !can_be_stored(&copy.address, shared_route(&route, &chained_routes), None);
-        // The cause is reported only if a destination does not get the copy.
-        let cause = if is_over_quota {
-            "the destination stream is over a storage quota"
-        } else if stream_refuses {
-            "the destination stream is a copy of a topic in another cluster"
-        } else if has_destination || targets.rejected {
-            QUEUE_FULL
-        } else if is_cycle {
-            "it would return to a queue that has already dead-lettered it"
-        } else {
-            NO_ROUTE
-        };
+        // The selection has removed the queues in which the copy would cycle.
+        let cycles_in_all_queues = route_has_queues && queues.is_empty();
 
         detach(&mut copy);
         let mut routed = RoutedPublish {
@@ -185,19 +196,19 @@ impl TenantHandle {
             dead_letter: None,
         };
 
-        // An at-least-once dead letter (`is_kept`) goes back to its queue unless all destinations
-        // can take it. Any other one is unrouted only if it would cycle, or if its stream refuses
-        // it and no queue takes it.
-        let is_unrouted = match dead.is_kept {
-            true => is_full_or_missing || stream_refuses || !self.reserve_destinations(&mut routed),
-            false => is_cycle || (stream_refuses && routed.targets.accepted.is_empty()),
+        let can_publish = match stream_refusal {
+            Some(cause) if dead.is_kept || routed.targets.accepted.is_empty() => Err(cause),
+            None if cycles_in_all_queues && goes_nowhere(&routed) => Err(CYCLE),
+            None if dead.is_kept => self.require_all_destinations(&mut routed),
+            Some(_) | None => Ok(()),
         };
-        if is_unrouted {
+        if let Err(cause) = can_publish {
             let state = &mut *self.broker.lock();
-            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
+            state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
+            return;
         }
 
-        if stream_refuses {
+        if let Some(cause) = stream_refusal {
             // Clear the routes to leave out the stream. The queues in `routed.targets` still get
             // their copies.
             count_lost_dead_letter(cx, &dead, cause);
@@ -206,6 +217,25 @@ impl TenantHandle {
         }
         routed.dead_letter = Some(Box::new(dead));
         self.persist(cx, routed, options);
+    }
+
+    /// Returns the reason why a stream refuses a dead letter, if it does. The stream's other rules
+    /// for records do not apply to dead letters.
+    fn stream_refusal(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: &TargetStream,
+        copy: &Message,
+        options: &PublishOptions,
+    ) -> Option<&'static str> {
+        self.count_unmeasured(cx, copy.record.size());
+        if self.is_over_quota(cx, stream, options) {
+            return Some("the destination stream is over a storage quota");
+        }
+        if stream.record_rules.as_ref().is_some_and(|rules| rules.is_copy) {
+            return Some("the destination stream is a copy of a topic in another cluster");
+        }
+        None
     }
 
     /// Removes the queues from `queues` in which a dead letter would cycle, and selects those of
@@ -234,6 +264,22 @@ impl TenantHandle {
             state.queues.spill(&mut targets);
         }
         Ok(targets)
+    }
+
+    /// Checks that an at-least-once dead letter has a destination, and reserves room in all of its
+    /// queues. The error is the cause for which it must wait.
+    fn require_all_destinations(&self, routed: &mut RoutedPublish) -> Result<(), &'static str> {
+        if routed.targets.rejected {
+            return Err(QUEUE_FULL);
+        }
+        if !has_destination(routed) {
+            return Err(NO_ROUTE);
+        }
+        // A queue that overflows would dead-letter the copy again.
+        if routed.targets.overflows {
+            return Err(QUEUE_FULL);
+        }
+        if self.reserve_destinations(routed) { Ok(()) } else { Err(QUEUE_FULL) }
     }
 
     /// Reserves room for an at-least-once dead letter in all of its queues. Returns `false` if one of

@@ -22,13 +22,13 @@ impl DeliveryHandler<'_> {
         settle: Settle,
     ) {
         let conn = reply_to.conn;
-        let mut touched = Vec::new();
+        let mut settled_queues = Vec::new();
         let mut session_tags = Vec::new();
         let mut returned_tags = Vec::new();
         for tag in settle.tags {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
-                    touched.push(unacked.queue);
+                    settled_queues.push(unacked.queue);
                     self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
                 // The tag is from a queue, but the connection no longer holds its delivery.
@@ -40,7 +40,7 @@ impl DeliveryHandler<'_> {
         let mut has_settled_all = true;
         if !returned_tags.is_empty() {
             has_settled_all &=
-                self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut touched);
+                self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut settled_queues);
         }
         if !session_tags.is_empty() {
             if let Some(id) = self.connections.session_of(conn) {
@@ -54,7 +54,7 @@ impl DeliveryHandler<'_> {
         }
 
         let has_requeued = settle.outcome != Settlement::Ack;
-        self.after_settle(cx, conn, touched, has_requeued);
+        self.after_settle(cx, conn, settled_queues, has_requeued);
         if has_settled_all {
             cx.reply(reply_to, Reply::Done);
         } else {
@@ -115,31 +115,33 @@ impl DeliveryHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
-        mut touched: Vec<QueueId>,
+        mut settled_queues: Vec<QueueId>,
         has_requeued: bool,
     ) {
-        // `after_requeue` also dispatches a queue, so take these queues out of `touched`.
-        if has_requeued {
-            touched.sort_unstable();
-            touched.dedup();
-            for queue in std::mem::take(&mut touched) {
+        let mut to_dispatch = if has_requeued {
+            settled_queues.sort_unstable();
+            settled_queues.dedup();
+            for queue in settled_queues {
+                // This also dispatches the queue.
                 self.queues.after_requeue(cx, self.timers, self.connections, queue);
             }
-        }
+            Vec::new()
+        } else {
+            settled_queues
+        };
 
-        // Add all queues that this connection consumes, because any of them can use the freed
-        // prefetch capacity.
-        touched.extend(self.queues.consumers_of(conn).map(|(_, queue)| queue));
-        touched.sort_unstable();
-        touched.dedup();
-        if touched.len() > 1 {
+        // Any queue that this connection consumes can use the freed prefetch capacity.
+        to_dispatch.extend(self.queues.consumers_of(conn).map(|(_, queue)| queue));
+        to_dispatch.sort_unstable();
+        to_dispatch.dedup();
+        if to_dispatch.len() > 1 {
             // The queues may share one prefetch window, which the first would fill. Start at a
             // random one.
-            let first = next_random(self.random) % touched.len() as u64;
-            touched.rotate_left(usize::try_from(first).unwrap_or(0));
+            let first = next_random(self.random) % to_dispatch.len() as u64;
+            to_dispatch.rotate_left(usize::try_from(first).unwrap_or(0));
         }
 
-        for queue in touched {
+        for queue in to_dispatch {
             self.queues.dispatch(cx, self.timers, self.connections, queue);
         }
     }

@@ -259,11 +259,11 @@ impl TenantHandle {
             // to it.
             let stream = self.broker.lock().catalog.stream(name).map(target_stream_of);
             let Some(stream) = stream.map(Arc::new) else { return Ok(None) };
-            let receivers = match stream.options.no_capture {
+            let subscriber_route = match stream.options.no_capture {
                 true => Route { epoch: route.epoch().into(), ..Route::default() },
                 false => route.to_subscribers(),
             };
-            route = Arc::new(Route { stream: Some(stream), shared: true, ..receivers });
+            route = Arc::new(Route { stream: Some(stream), shared: true, ..subscriber_route });
         }
         let Some(stream) = route.stream.clone() else { return Ok(None) };
 
@@ -306,7 +306,7 @@ impl TenantHandle {
         // the order of its messages.
         let mut message = Message::new(message.address.clone(), message.record.clone(), None);
         detach(&mut message);
-        let (can_wait, cause) = match self.stream_copy(cx, &entry.name, &message) {
+        let (can_retry, cause) = match self.stream_copy(cx, &entry.name, &message) {
             Ok(Some(copy)) if self.authorize_dead_letter(cx, &entry, &copy.message, &[]) => {
                 let routed = RoutedPublish { dead_letter: Some(Box::new(entry)), ..copy };
                 return self.persist(cx, routed, PublishOptions::stored());
@@ -317,7 +317,7 @@ impl TenantHandle {
         };
 
         let state = &mut *self.broker.lock();
-        if can_wait {
+        if can_retry {
             state.queues.on_dead_letter_unrouted(cx, &mut state.timers, entry, &cause);
         } else {
             state.queues.discard_dead_letter(cx, &mut state.timers, &entry, &cause);

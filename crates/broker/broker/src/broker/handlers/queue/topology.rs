@@ -104,12 +104,13 @@ impl TopologyHandler<'_> {
         let target = BindTarget::Queue(name.clone());
         if let Some(ops) = self.queue_handler().shed_bindings(cx, &target) {
             cx.submit_detached(ops, WriteMode::Async);
-            let rest = Delete::Queue { name, if_unused: false, if_empty: false };
-            self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+            let next_step = Delete::Queue { name, if_unused: false, if_empty: false };
+            self.cleanup.push(cx, CleanupTask::Delete(reply_to, next_step));
             return;
         }
-        let is_postponed = self.queue_handler().delete_after_dead_letters(cx, reply_to, &name);
-        if is_postponed {
+        let waits_for_dead_letters =
+            self.queue_handler().delete_after_dead_letters(cx, reply_to, &name);
+        if waits_for_dead_letters {
             return;
         }
 
@@ -364,8 +365,8 @@ impl QueueHandler<'_> {
                 self.catalog.exchange(name.as_bytes()).is_some_and(|source| source.auto_delete);
             if is_auto_delete && self.catalog.bindings_from(binding.source.clone()).next().is_none()
             {
-                let unused = self.take_exchange(cx, name.as_bytes(), &mut ops);
-                removed.extend(self.catalog.unbind(&unused, &mut changes));
+                let exchange_bindings = self.take_exchange(cx, name.as_bytes(), &mut ops);
+                removed.extend(self.catalog.unbind(&exchange_bindings, &mut changes));
             }
         }
 

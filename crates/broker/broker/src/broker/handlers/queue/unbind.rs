@@ -145,8 +145,8 @@ impl TopologyHandler<'_> {
         reply_to: ReplyTo,
         unbinding: Unbinding,
     ) {
-        // Note which queues await records of open transactions. `keep_bound` below ensures that
-        // they still get those records.
+        // Records of open transactions reach queues only at the commit. Note the queues that are
+        // bound now, so that `keep_bound` below can let them still get those records.
         let withheld = self.withheld_subjects(cx);
         if let Err(error) = self.check_unbinding(cx, &unbinding, &withheld) {
             return cx.reject(reply_to, error);

@@ -79,6 +79,14 @@ impl TenantHandle {
     }
 }
 
+/// Returns the limits of a read for `count` offsets, the last of which is `distance` after the
+/// first. Distant offsets are read one by one, each with the smallest possible read.
+fn read_limits(count: usize, distance: u64) -> ReadLimits {
+    let is_dense = distance < DENSE_DISTANCE * count as u64;
+    let max_bytes = if is_dense { count * MESSAGE_BYTES } else { 1 };
+    ReadLimits { max_bytes, include_pinned: true }
+}
+
 /// Reads the messages of the first requested offsets, up to one that is no longer stored. It fails
 /// only if the first one cannot be read.
 ///
@@ -93,35 +101,36 @@ fn read_messages(
     let mut messages = Vec::new();
     let mut bytes = 0;
     while bytes < READ_BYTES {
-        let read_before = messages.len();
-        let rest = reread.offsets.get(read_before..).unwrap_or_default();
-        let (Some(&from), Some(&last)) = (rest.first(), rest.last()) else { break };
-
-        // Distant offsets are read one by one, each with the smallest possible read.
-        let is_dense = last.saturating_sub(from) < DENSE_DISTANCE * rest.len() as u64;
-        let max_bytes = if is_dense { rest.len() * MESSAGE_BYTES } else { 1 };
-        let limits = ReadLimits { max_bytes, include_pinned: true };
-        let stored = match engine.read(LogId(reread.source), from, limits) {
-            Err(_) if read_before > 0 => break,
-            read => read?,
+        let found_so_far = messages.len();
+        let unread_offsets = reread.offsets.get(found_so_far..).unwrap_or_default();
+        let (Some(&from), Some(&last)) = (unread_offsets.first(), unread_offsets.last()) else {
+            break;
         };
 
-        let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
+        let distance = last.saturating_sub(from);
+        let limits = read_limits(unread_offsets.len(), distance);
+        let stored = match engine.read(LogId(reread.source), from, limits) {
+            Ok(stored) => stored,
+            Err(error) if messages.is_empty() => return Err(error),
+            Err(_) => break,
+        };
+
+        // The read also returns the records between the requested ones.
+        let records = usize::try_from(distance + 1).unwrap_or(usize::MAX);
         let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
-        for (offset, message) in step.messages {
+        for (offset, mut message) in step.messages {
             let next_requested = reread.offsets.get(messages.len());
-            if next_requested == Some(&offset) {
-                let message = match inverse {
-                    Some(_) => as_published(&message).unwrap_or(message),
-                    None => message,
-                };
-                // Copy the message, because a slice would keep the whole read in memory while it is
-                // queued.
-                messages.push(detached(&message));
+            if next_requested != Some(&offset) {
+                continue;
             }
+            if inverse.is_some() {
+                message = as_published(&message).unwrap_or(message);
+            }
+            // Copy the message, or it would keep the whole read in memory while it is queued.
+            messages.push(detached(&message));
         }
 
-        if messages.len() == read_before {
+        if messages.len() == found_so_far {
             // The next requested offset is no longer stored.
             break;
         }

@@ -5,7 +5,7 @@
 //! retained store, and the later ones through its route.
 
 use broker_api::{
-    ClientEventKind, ConnId, Limit, Reply, RequestError, SendRetained, Subscribe,
+    ClientEventKind, ConnId, Limit, Reply, RequestError, RequestId, SendRetained, Subscribe,
     SubscriptionDetails, SubscriptionGroup,
 };
 use bytes::Bytes;
@@ -171,38 +171,104 @@ impl SessionHandler<'_> {
             && !self.connections.get(conn).is_some_and(|state| state.has_subscription(number));
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
-        let session = if subscribe.durable { attached_session } else { session_of_replaced };
-        if let Err(error) = self.admit_subscription(cx, conn, session, &subscribe, is_new) {
+        let durable_session =
+            if subscribe.durable { attached_session } else { session_of_replaced };
+        if let Err(error) = self.admit_subscription(cx, conn, durable_session, &subscribe, is_new) {
             return cx.reject(reply_to, error);
         }
 
         let filter = subscribe.filter.detached();
         let exchange = subscribe.exchange.clone();
-        if cx.shared.authorizer.is_foreign_inbox(conn, &exchange, &filter) {
-            cx.deny(conn, format!("consume subject {filter}, an inbox of another user"));
-            return cx.reject(reply_to, RequestError::PermissionDenied);
-        }
-        let owner = session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);
-        if subscribe.exclusive && !self.reserve_exclusive(&exchange, &filter, (owner, number)) {
-            return cx.reject(reply_to, RequestError::InUse);
+        if let Err(error) = self.reserve_filter(cx, conn, durable_session, &subscribe, &filter) {
+            return cx.reject(reply_to, error);
         }
 
+        // A shared subscription can get its messages from a queue.
         let mut ops = Vec::new();
         let queue = self.queue_for(&subscribe, &filter);
+        if let Some(queue) = &queue
+            && let Err(error) = self.create_shared_queue(cx, queue, &exchange, &filter, &mut ops)
+        {
+            return cx.reject(reply_to, error);
+        }
+
+        let retained_mark = self.install_subscription(
+            cx,
+            conn,
+            durable_session,
+            subscribe,
+            &filter,
+            queue,
+            &mut ops,
+        );
+        // Ask the matching partitions on other shards to send their records here.
+        self.relay_handler().start_relays(cx, conn, &exchange, &filter);
+        let retained = retained_mark.map(|mark| {
+            Box::new(RetainedDelivery { conn, number, exchange, filter, mark, after: None })
+        });
+
+        // A durable subscription waits for a write even without operations, because an earlier
+        // identical request may still be in flight.
+        if ops.is_empty() && durable_session.is_none() {
+            return self.confirm_subscription(cx, reply_to, retained);
+        }
+        let create = PendingCreate::new(reply_to, &ops).with_subscription(is_new.then_some(number));
+        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
+            Ok(_) => EventKind::Subscribed { reply_to, retained },
+            Err(error) => EventKind::create_failed(create, &error),
+        });
+    }
+
+    /// Checks that a filter is not another user's inbox, and reserves it if the subscription is
+    /// exclusive.
+    fn reserve_filter(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        durable_session: Option<SessionId>,
+        subscribe: &Subscribe,
+        filter: &Filter,
+    ) -> Result<(), RequestError> {
+        let Subscribe { exchange, number, .. } = subscribe;
+        if cx.shared.authorizer.is_foreign_inbox(conn, exchange, filter) {
+            cx.deny(conn, format!("consume subject {filter}, an inbox of another user"));
+            return Err(RequestError::PermissionDenied);
+        }
+
+        let owner =
+            durable_session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);
+        if subscribe.exclusive && !self.reserve_exclusive(exchange, filter, (owner, *number)) {
+            return Err(RequestError::InUse);
+        }
+        Ok(())
+    }
+
+    /// Puts an admitted subscription in the place of the one with its number. `queue` is the queue
+    /// that it consumes from, if any. Returns its mark if it is to get retained messages.
+    fn install_subscription(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        durable_session: Option<SessionId>,
+        subscribe: Subscribe,
+        filter: &Filter,
+        queue: Option<Bytes>,
+        ops: &mut Vec<Op>,
+    ) -> Option<u64> {
+        // Removing the replaced subscription could leave the queue without members, which would
+        // delete it [MQTT-3.8.4-4]. A durable member keeps a queue even without consuming, so
+        // count the new member as one. If it is not durable, that is undone after it joins.
         if let Some(queue) = &queue {
-            if let Err(error) = self.create_shared_queue(cx, queue, &exchange, &filter, &mut ops) {
-                return cx.reject(reply_to, error);
-            }
-            // Add a durable member to the group, so that removing the replaced subscription does
-            // not delete the queue [MQTT-3.8.4-4]. For a live subscription, this is undone below.
             self.groups.add_durable(queue);
         }
 
-        cx.shared.authorizer.claim_inbox(conn, number, &exchange, &filter);
+        let number = subscribe.number;
+        cx.shared.authorizer.claim_inbox(conn, number, &subscribe.exchange, filter);
         report_subscribe(cx, conn, &subscribe);
         let replaced = self.take_subscription(cx, conn, number);
         if queue.is_none() {
-            self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(&filter)));
+            // The limit on a connection's overlapping filters counts only those in the router.
+            self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
         }
         let wants_retained = match subscribe.send_retained {
             SendRetained::Never => false,
@@ -211,41 +277,24 @@ impl SessionHandler<'_> {
         };
 
         let replaced = replaced.unwrap_or_default();
-        // The subscription is durable if `session` is set, and consumes from a shared queue if
-        // `queue` is set. `mark` is the position of the retained store at which it takes effect.
-        let mark = match (session, queue) {
-            (Some(id), None) => {
-                self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops)
-            }
-            (None, None) => self.subscribe_live(cx, conn, &subscribe, &filter, &replaced.routes),
+        let mark = match (durable_session, queue) {
+            (Some(id), None) => self.subscribe_durable(cx, id, subscribe, filter, replaced, ops),
+            (None, None) => self.subscribe_live(cx, conn, &subscribe, filter, &replaced.routes),
             (Some(id), Some(queue)) => {
-                self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops);
+                self.subscribe_durable(cx, id, subscribe, filter, replaced, ops);
                 self.join_share(cx, conn, number, queue);
                 NO_RETAINED_MARK
             }
             (None, Some(queue)) => {
                 self.unroute(cx, &replaced.routes);
                 self.join_share(cx, conn, number, queue.clone());
-                // This undoes `add_durable` above. The new consumer now keeps the queue.
+                // The member is not durable, so undo `add_durable`. Its consumer now keeps the
+                // queue.
                 self.leave_share(cx, &queue);
                 NO_RETAINED_MARK
             }
         };
-        self.relay_handler().start_relays(cx, conn, &exchange, &filter);
-
-        let retained = wants_retained.then(|| {
-            Box::new(RetainedDelivery { conn, number, exchange, filter, mark, after: None })
-        });
-        // A durable subscription waits for a write even without operations, because an earlier
-        // identical request may still be in flight.
-        if ops.is_empty() && session.is_none() {
-            return self.confirm_subscription(cx, reply_to, retained);
-        }
-        let create = PendingCreate::new(reply_to, &ops).with_subscription(is_new.then_some(number));
-        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
-            Ok(_) => EventKind::Subscribed { reply_to, retained },
-            Err(error) => EventKind::create_failed(create, &error),
-        });
+        wants_retained.then_some(mark)
     }
 
     /// Confirms a subscription and sends its retained messages, once its relays have started.
@@ -298,6 +347,8 @@ impl SessionHandler<'_> {
         self.leave_groups(cx, replaced);
         let target = match &subscribe.group {
             None => {
+                // If the client also has durable subscriptions, live messages must not overtake the
+                // stored ones that its session delivers.
                 let follows_session = self
                     .connections
                     .session_of(conn)
@@ -348,12 +399,12 @@ impl SessionHandler<'_> {
     ) -> u64 {
         let Subscribe { number, exchange, group, options_blob, no_local, exclusive, .. } =
             subscribe;
-        let is_same = |old: &StoredSubscription| {
+        let selects_same_messages = |old: &StoredSubscription| {
             old.group == group && old.exchange == exchange && old.filter == *filter
         };
-        let old = replaced.durable.filter(is_same);
+        let old = replaced.durable.filter(selects_same_messages);
         let is_new = old.is_none();
-        let is_changed = old
+        let needs_new_row = old
             .as_ref()
             .is_none_or(|old| old.options_blob != options_blob || old.no_local != no_local);
         let since = match old {
@@ -378,7 +429,7 @@ impl SessionHandler<'_> {
         // Write an unchanged subscription too if its row is missing, because its earlier write can
         // have failed.
         let has_row = || cx.shared.engine.get(table::SUBSCRIPTIONS, &key).as_ref() == Some(&value);
-        if is_changed || !has_row() {
+        if needs_new_row || !has_row() {
             ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
         }
 
@@ -463,12 +514,16 @@ impl SessionHandler<'_> {
         if consumes {
             self.queue_handler().cancel(cx, conn, number);
         }
+        let suspended = self.queues.end_suspended_share(conn, number);
+        if let Some(queue) = suspended {
+            self.queue_handler().on_consumer_left(cx, queue);
+        }
 
         let durable = self
             .connections
             .session_of(conn)
             .and_then(|id| Some((id, self.sessions.remove_subscription(id, number)?)));
-        let existed = active.is_some() || consumes || durable.is_some();
+        let existed = active.is_some() || consumes || suspended.is_some() || durable.is_some();
 
         let mut routes = Vec::from_iter(active);
         if let Some((id, old)) = &durable {
@@ -536,20 +591,11 @@ impl SessionHandler<'_> {
         let has_left_group =
             removed.routes.iter().any(|active| matches!(active.target, RouteTarget::Member { .. }));
         match request_id {
-            // A member has left its group. Other workers may already have chosen it for messages,
-            // so reply only after a barrier has passed through them.
             Some(request_id) if has_left_group && ops.is_empty() => {
-                let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
-                let undelayed_barrier =
-                    self.confirmation_handler().wait_for_revocations(cx, conn, barrier);
-                // A direct route, on which a publisher bypasses this broker, must be revoked first.
-                // If one is being revoked, the barrier starts afterwards. Otherwise start it now.
-                if undelayed_barrier.is_some() {
-                    cx.reply_after_barrier(conn, request_id, 0);
-                }
+                self.confirm_group_leave(cx, conn, request_id);
             }
-            // Nothing needs to be stored. Reply when no publisher has a direct route to the
-            // subscription.
+            // Publishers with a direct route bypass this broker, and can still reach the
+            // subscription. Reply when those routes are revoked.
             Some(_) if ops.is_empty() => {
                 self.confirmation_handler().reply_after_revocations(
                     cx,
@@ -560,6 +606,23 @@ impl SessionHandler<'_> {
             }
             // A row must be removed, or the client expects no reply.
             Some(_) | None => cx.reply_when_stored(reply_to, ops, Reply::Done),
+        }
+    }
+
+    /// Replies to a member that has left its group. Other workers may already have chosen it for
+    /// messages, so the reply waits for a barrier event that passes through all of them.
+    fn confirm_group_leave(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        request_id: RequestId,
+    ) {
+        let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
+        let undelayed_barrier = self.confirmation_handler().wait_for_revocations(cx, conn, barrier);
+        // A direct route, on which a publisher bypasses this broker, must be revoked first.
+        // If one is being revoked, the barrier starts afterwards. Otherwise start it now.
+        if undelayed_barrier.is_some() {
+            cx.reply_after_barrier(conn, request_id, 0);
         }
     }
 

@@ -65,6 +65,7 @@ impl SessionHandler<'_> {
             log_unstored(cx, name);
         }
 
+        // The row of a will has its own id, which comes from the same counter as session ids.
         let row = match stored_row {
             None if can_store => Some(self.sessions.allocate_id()),
             row => row,
@@ -110,7 +111,6 @@ impl SessionHandler<'_> {
         let needs_storage = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
         let is_over_quota = needs_storage && check_quotas(self.owners, cx, to).is_err();
 
-        let mut removal = None;
         if delay_ms > 0 {
             // A delayed will needs a row until it is due, so discard it if there is no room.
             if is_over_quota {
@@ -123,11 +123,11 @@ impl SessionHandler<'_> {
                 return will.row.map(remove_will_op);
             }
             will.row.get_or_insert_with(|| self.sessions.allocate_id());
-        } else if is_over_quota {
-            // Publish the will without its row, so that the quotas apply to it and it is not
-            // retried.
-            removal = will.row.take().map(remove_will_op);
         }
+
+        // Over a quota, an immediate will is published without its row, so that the quota applies
+        // to it and it is not retried.
+        let removal = if is_over_quota { will.row.take().map(remove_will_op) } else { None };
 
         // Update the principal, because the client may have authenticated again since it connected.
         will.will.principal = cx.shared.authorizer.principal(conn);

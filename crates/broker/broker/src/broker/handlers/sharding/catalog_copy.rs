@@ -13,6 +13,7 @@ use storage::{LogId, Op, RetentionPolicy, WriteBatch, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::TenantHandle;
+use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::context::write_scope::CrossScopeWrite;
@@ -81,45 +82,14 @@ impl TenantHandle {
         // full disk does not refuse them.
         let (deletions, others): (Vec<_>, Vec<_>) =
             tables.into_iter().partition(|rows| rows.table == CopiedTable::RemovedStreams);
-        // Only the last write confirms the version.
-        let deletions = if deletions.is_empty() { None } else { Some((deletions, None)) };
-        let writes = deletions.into_iter().chain([(others, version)]);
-
         let mut changed_streams = Vec::new();
-        for (tables, version) in writes {
-            // Always put a placeholder row, because a write that puts a row cannot overtake earlier
-            // writes. Confirming this version thus also confirms that those are stored.
-            let mut ops = vec![Op::UseReserve, row_op(table::NODE, b"catalog_copy", Some(b"1"))];
-            let is_decoded = tables.into_iter().all(|rows| {
-                state.stream_handler().copy_rows(cx, rows, &mut ops, &mut changed_streams)
-            });
-            // After an undecodable row, reset the channel. The rows before it have been applied in
-            // memory, so they are still written below.
-            if !is_decoded {
-                tracing::error!(
-                    shard = %shard_channel.peer,
-                    "failed to decode the catalog of another shard; run the same version on all nodes"
-                );
-                cx.shared.shards.shard_channels.reset(shard_channel);
-            }
-
-            let kind = Some(CrossScopeWrite::Catalog);
-            // If the write changes the limits of logs, measure those logs before confirming it to
-            // the home. Skip that while the tenant's channel is not open, because the confirmation
-            // that opens it must not wait.
-            let is_open = cx.shared.shards.channel(shard_channel.peer).is_some();
-            let logs_to_measure = if is_open { logs_with_new_limits(cx, &ops) } else { Vec::new() };
-            cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
-                let is_stored = result.is_ok();
-                let applied = ShardEvent::Applied { shard_channel, scope, version, is_stored };
-                match is_stored && !logs_to_measure.is_empty() {
-                    true => {
-                        Measurement::start(logs_to_measure, MeasurementWaiter::Home(applied)).into()
-                    }
-                    false => applied.into(),
-                }
-            });
+        if !deletions.is_empty() {
+            // Only the last write confirms the version.
+            let first = Update { scope, tables: deletions, version: None };
+            Self::copy_in_one_write(&mut state, cx, shard_channel, first, &mut changed_streams);
         }
+        let last = Update { scope, tables: others, version };
+        Self::copy_in_one_write(&mut state, cx, shard_channel, last, &mut changed_streams);
 
         for name in changed_streams {
             if let Some(stream) = state.catalog.stream(&name).cloned() {
@@ -128,6 +98,65 @@ impl TenantHandle {
             }
         }
         state.admission().account_memory(cx);
+    }
+
+    /// Applies a part of an update in memory, and submits it as one write. `changed_streams`
+    /// receives the names of new and changed streams.
+    fn copy_in_one_write(
+        state: &mut TenantState,
+        cx: &mut RequestContext<'_>,
+        shard_channel: ShardChannelId,
+        Update { scope, tables, version }: Update,
+        changed_streams: &mut Vec<Bytes>,
+    ) {
+        // Always put a placeholder row, because a write that puts a row cannot overtake earlier
+        // writes. Confirming this version thus also confirms that those are stored.
+        let mut ops = vec![Op::UseReserve, row_op(table::NODE, b"catalog_copy", Some(b"1"))];
+        for rows in tables {
+            let is_decoded = state.stream_handler().copy_rows(cx, rows, &mut ops, changed_streams);
+            if !is_decoded {
+                tracing::error!(
+                    shard = %shard_channel.peer,
+                    "failed to decode the catalog of another shard; run the same version on all nodes"
+                );
+                cx.shared.shards.shard_channels.reset(shard_channel);
+                // The earlier rows have been applied in memory, so they are still written.
+                break;
+            }
+        }
+
+        Self::submit_catalog_copy(cx, shard_channel, ops, move |is_stored| ShardEvent::Applied {
+            shard_channel,
+            scope,
+            version,
+            is_stored,
+        });
+    }
+
+    /// Submits a write of copied rows. `confirmation` builds the event that tells the home whether
+    /// they were stored.
+    fn submit_catalog_copy(
+        cx: &RequestContext<'_>,
+        shard_channel: ShardChannelId,
+        ops: Vec<Op>,
+        confirmation: impl FnOnce(bool) -> ShardEvent + Send + 'static,
+    ) {
+        let kind = Some(CrossScopeWrite::Catalog);
+        // If the write changes the limits of logs, measure those logs before confirming it to
+        // the home. Skip that while the tenant's channel is not open, because the confirmation
+        // that opens it must not wait.
+        let is_open = cx.shared.shards.channel(shard_channel.peer).is_some();
+        let logs_to_measure = if is_open { logs_with_new_limits(cx, &ops) } else { Vec::new() };
+        cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
+            let is_stored = result.is_ok();
+            let applied = confirmation(is_stored);
+            match is_stored && !logs_to_measure.is_empty() {
+                true => {
+                    Measurement::start(logs_to_measure, MeasurementWaiter::Home(applied)).into()
+                }
+                false => applied.into(),
+            }
+        });
     }
 
     /// Sends changed schemas to the hosts, and replies when they have applied them.
@@ -253,11 +282,11 @@ impl StreamHandler<'_> {
 
         let Some(row) = row.filter(|row| cx.shared.shards.is_copied(row)) else {
             // The row was removed, or this host does not need it.
-            let is_stored = old.is_some() || cx.engine().get(table::CATALOG, key).is_some();
+            let has_local_row = old.is_some() || cx.engine().get(table::CATALOG, key).is_some();
             if let Some(old) = old {
                 self.remove_entry(cx, old, ops);
             }
-            if is_stored {
+            if has_local_row {
                 ops.push(row_op(table::CATALOG, key, None));
             }
             return None;
@@ -272,9 +301,9 @@ impl StreamHandler<'_> {
 
         // A new stream or view replaces any other entry of its name.
         if old.is_none_or(|old| old.id() != row.id())
-            && let Some(other) = StreamRow::named(self.catalog, row.name())
+            && let Some(same_name) = StreamRow::named(self.catalog, row.name())
         {
-            self.remove_entry(cx, other, ops);
+            self.remove_entry(cx, same_name, ops);
         }
 
         self.insert_copied_row(cx, row, ops)

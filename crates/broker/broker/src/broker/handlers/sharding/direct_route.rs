@@ -88,8 +88,8 @@ impl Receivers {
             let matched =
                 if target.conn == publisher { target.own.as_ref() } else { Some(&target.matched) };
             if let Some(matched) = matched {
-                let position = self.add(cx, target.conn, ReceiverRole::Subscriber)?;
-                targets.subscribers.push((position, matched.clone()));
+                let receiver_index = self.add(cx, target.conn, ReceiverRole::Subscriber)?;
+                targets.subscribers.push((receiver_index, matched.clone()));
             }
         }
 
@@ -99,8 +99,8 @@ impl Receivers {
                 if member.no_local && member.conn == publisher {
                     continue;
                 }
-                let position = self.add(cx, member.conn, ReceiverRole::GroupMember)?;
-                members.push((position, member.number));
+                let receiver_index = self.add(cx, member.conn, ReceiverRole::GroupMember)?;
+                members.push((receiver_index, member.number));
             }
             if !members.is_empty() {
                 targets.groups.push(members);
@@ -247,8 +247,10 @@ impl TenantHandle {
             return;
         }
 
-        let ends = |route: &DirectRoute| (route.id.clone(), route.receivers.clone());
-        let Some((id, receivers)) = cx.shared.router.read().direct.get(publisher).map(ends) else {
+        let id_and_receivers = |route: &DirectRoute| (route.id.clone(), route.receivers.clone());
+        let Some((id, receivers)) =
+            cx.shared.router.read().direct.get(publisher).map(id_and_receivers)
+        else {
             return;
         };
         for conn in receivers {

@@ -138,17 +138,16 @@ impl TenantHandle {
             let state = self.broker.lock();
             // List the streams that are spread over shards and whose owners are over their quota.
             let mut streams = Vec::new();
-            for stream in state.catalog.streams() {
-                if !cx.shared.resources.any_owner_over_quota() {
-                    break;
-                }
-                let is_spread = !stream.shards.is_empty();
-                if state.owners.check_bytes(&stream.name).is_err() && is_spread {
-                    streams.push(stream.name.clone());
+            if cx.shared.resources.any_owner_over_quota() {
+                for stream in state.catalog.streams() {
+                    let is_spread = !stream.shards.is_empty();
+                    if state.owners.check_bytes(&stream.name).is_err() && is_spread {
+                        streams.push(stream.name.clone());
+                    }
                 }
             }
-            let tenant = cx.shared.resources.is_over_quota();
-            (ExhaustedQuotas { tenant, streams }, state.ticks)
+            let is_tenant_over_quota = cx.shared.resources.is_over_quota();
+            (ExhaustedQuotas { tenant: is_tenant_over_quota, streams }, state.ticks)
         };
         let before = std::mem::replace(&mut shards.reports().quotas, quotas.clone());
         if before != quotas {
@@ -304,7 +303,7 @@ impl TenantBroker {
 
         let state = self.lock();
         let is_hosted = |log: &u64| shards.is_hosted(LogId(*log));
-        let logs: Vec<_> = state
+        let consumer_counts: Vec<_> = state
             .catalog
             .streams()
             .flat_map(|stream| &stream.logs)
@@ -331,7 +330,7 @@ impl TenantBroker {
         let largest =
             loads.largest.into_iter().map(|(name, load)| (name, load.pending, load.unacked));
         let mut report = Box::new(Report {
-            logs: logs.into_iter().filter_map(of_log).collect(),
+            logs: consumer_counts.into_iter().filter_map(of_log).collect(),
             views: views.into_iter().filter_map(of_view).collect(),
             consumers: Some(ConsumerReport {
                 count: loads.consumers,
@@ -342,6 +341,7 @@ impl TenantBroker {
             traffic: shared.counters.of_traffic().map(model::counter::Counter::get).into(),
         });
 
+        // Reduce the report to what has changed, and remember it as sent.
         let has_changes = shards.reports().keep_changes(shards.own(), &mut report);
         if has_changes && !shards.send_message(channel, TenantMessage::Report(report)) {
             // The home has missed these changes, so the next report must be complete.

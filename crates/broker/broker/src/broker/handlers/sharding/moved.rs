@@ -7,10 +7,13 @@
 //! The home is the shard with a tenant's catalog, sessions and queues. A host is another shard that
 //! stores partitions of the tenant. A `Moved` reply returns the request to the client's router,
 //! which sends it to the named shard.
+//!
+//! A routed write is one whose records can reach subscribers and queues. A restricted writer is a
+//! connection whose routed writes a host sends through the home.
 
 use broker_api::{
-    AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId, ShardNotice,
-    Spread, StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
+    AckLevel, ConnId, Destination, Publish, Reply, Request, RequestError, RequestId, ShardId,
+    ShardNotice, Spread, StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
 };
 use catalog::Catalog;
 use model::record::{Address, Record};
@@ -55,28 +58,46 @@ impl TenantHandle {
             return Some(request);
         }
 
-        // Authorize a write here before redirecting it to a shard other than the home.
-        if shard != shards.home() && is_routed_write(&request) {
-            if let Err(error) = self.authorize(cx, conn, &request) {
-                reject_denied(cx, reply_to, &request, error);
-                return None;
-            }
-            if shards.is_home() {
-                self.remember_origins(cx, conn, &request);
-                self.announce_completed_moves(cx, conn);
-            }
-        }
-
-        // Only a shard other than the home has `session_hashes`, for publishers with a session.
-        if is_routed_write(&request) && self.session_hashes.contains_key(&conn) {
-            // The later messages of the session must follow this one through the home.
-            self.restricted_writers.insert(conn);
+        if is_routed_write(&request)
+            && let Err(error) = self.prepare_redirected_write(cx, conn, shard, &request)
+        {
+            reject_denied(cx, reply_to, &request, error);
+            return None;
         }
 
         let host = if shard == shards.home() { None } else { Some(shard) };
         let reply = Reply::Moved(host, Box::new(request));
         cx.sink.reply(conn, request_id.unwrap_or(RequestId::NONE), reply);
         None
+    }
+
+    /// Does this shard's part of a routed write that `target` will execute. It fails if the write
+    /// is not authorized.
+    #[inline]
+    fn prepare_redirected_write(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        target: ShardId,
+        request: &Request,
+    ) -> Result<(), RequestError> {
+        let is_for_host = target != cx.shared.shards.home();
+        if is_for_host {
+            // A host lacks the bindings, so it could not check the denies that apply through them.
+            self.authorize(cx, conn, request)?;
+            if cx.shared.shards.is_home() {
+                self.remember_origins(cx, conn, request);
+                self.announce_completed_moves(cx, conn);
+            }
+        }
+
+        // The later messages of a publisher with a session must not overtake this one, so they go
+        // through the home. Only hosts keep `session_hashes`.
+        let has_session = self.session_hashes.contains_key(&conn);
+        if has_session {
+            self.restricted_writers.insert(conn);
+        }
+        Ok(())
     }
 
     /// On a host, returns where a write for `shard` must go: to the home if only the home can
@@ -170,7 +191,8 @@ impl TenantHandle {
             };
             logs.extend(stream.logs.get(append.partition as usize).copied().map(LogId));
         }
-        // A binding can apply only if one of the partitions keeps its records for the home.
+        // If a queue is bound to a partition's subjects, the partition keeps its records until they
+        // are relayed to the home. So a partition that does not keep them has no binding.
         logs.iter().any(|log| state.relays.ends.get(log).is_some_and(|end| end.is_kept))
     }
 
@@ -188,18 +210,18 @@ impl TenantHandle {
 
     /// Returns the shard that must execute a request.
     fn shard_of(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) -> ShardId {
-        let own = cx.shared.shards.own();
+        let this_shard = cx.shared.shards.own();
         let home = cx.shared.shards.home();
         let publishes_directly = true;
 
         // The meta shard has no partitions or catalogs, so it sends all but its own requests to the
         // home.
-        if own == ShardId::META {
+        if this_shard == ShardId::META {
             let is_own = matches!(
                 request.destination(publishes_directly),
                 Destination::Login | Destination::Meta
             );
-            return if is_own { own } else { home };
+            return if is_own { this_shard } else { home };
         }
         if let Request::Publish(publish) = request {
             return self.shard_of_publish(cx, conn, publish);
@@ -213,7 +235,7 @@ impl TenantHandle {
                 // returns the decoded records, which the session then publishes.
                 let is_append = matches!(request, Request::Write(WriteRequest::Append(_)));
                 match is_append && find_filter_view(&state.catalog, &stream).is_some() {
-                    true => own,
+                    true => this_shard,
                     false => shard_of_partition(&mut state.catalog, cx, &stream, partition),
                 }
             }
@@ -223,7 +245,7 @@ impl TenantHandle {
                 let shards = read.items.iter().map(|item| {
                     shard_of_partition(&mut state.catalog, cx, &item.stream, item.partition)
                 });
-                first_other(shards, own)
+                first_other(shards, this_shard)
             }
             Destination::Several(Spread::Tail(tail)) => {
                 shard_of_tail(&mut self.broker.lock().catalog, cx, conn, tail)
@@ -232,7 +254,7 @@ impl TenantHandle {
             | Destination::Receiver
             | Destination::Any { creates: false }
             | Destination::Monitoring { needs_home: false }
-            | Destination::Several(Spread::EachShard) => own,
+            | Destination::Several(Spread::EachShard) => this_shard,
             Destination::Meta => ShardId::META,
             Destination::Home
             | Destination::Any { creates: true }
@@ -291,6 +313,9 @@ impl TenantHandle {
 }
 
 /// Returns the shard of a partition. The home answers for one that does not exist.
+///
+/// If the partition is a view whose records are on another shard, this also stores the view's row
+/// unless it has one.
 fn shard_of_partition(
     catalog: &mut Catalog,
     cx: &RequestContext<'_>,

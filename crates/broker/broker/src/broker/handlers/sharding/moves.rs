@@ -4,6 +4,9 @@
 //! shard. [`parked`] holds the requests of clients meanwhile. This module applies the result.
 //!
 //! A partition is sealed for the last part of its move: requests for it wait until the seal ends.
+//!
+//! A partition keeps its `LogId` when it moves, but its copy is stored under a new id, that of its
+//! physical log. A row of `table::MOVES` names a physical log that a move can make obsolete.
 
 mod balance;
 mod home;
@@ -177,28 +180,32 @@ impl TenantState {
         for (key, value) in TableScanner::new(cx.engine(), table::MOVES).flatten() {
             let log = key.first_chunk().map(|id| LogId(u64::from_be_bytes(*id)));
             // A malformed row names nothing to drop.
-            let (Some(log), Some((stream, stored))) = (log, watched(&value)) else { continue };
+            let (Some(log), Some((stream, physical_log))) = (log, watched(&value)) else {
+                continue;
+            };
 
-            // The row names a log, `stored`, that a move has used on this shard. Keep both while
-            // that log is the original or the copy of a running move, or is being written.
-            let moves = stream_by_id(&self.catalog, &stream).map(|stream| &stream.moves);
-            let holds_partition = moves.is_some_and(|moves| moves.stored_log(log.0) == stored);
-            let current = moves.and_then(|moves| moves.current(log.0));
-            let is_used_by_move =
-                current.is_some_and(|moving| holds_partition || moving.copy == stored);
-            if is_used_by_move || self.moves.storing.contains(&log) {
+            let is_being_written = self.moves.storing.contains(&log);
+            if is_being_written || self.is_used_by_running_move(&stream, log, physical_log) {
                 continue;
             }
 
             // The move is over. Drop the log too, unless the partition has ended up on this shard.
             let mut ops = vec![Op::Remove { table: table::MOVES, key }];
             if !cx.is_local(log) {
-                if cx.engine().bounds(LogId(stored)).is_some() {
-                    ops.push(Op::DropLog(LogId(stored)));
+                if cx.engine().bounds(LogId(physical_log)).is_some() {
+                    ops.push(Op::DropLog(LogId(physical_log)));
                 }
                 self.remove_partition_rows(cx, log, &mut ops);
             }
             submit(cx, ops, |_| EventKind::Noop);
         }
+    }
+
+    /// Returns `true` if partition `log` is moving, and `physical_log` is its original or its copy.
+    fn is_used_by_running_move(&self, stream_id: &[u8; 16], log: LogId, physical_log: u64) -> bool {
+        let Some(stream) = stream_by_id(&self.catalog, stream_id) else { return false };
+        let Some(running) = stream.moves.current(log.0) else { return false };
+        let original = stream.moves.stored_log(log.0);
+        physical_log == original || physical_log == running.copy
     }
 }

@@ -3,6 +3,9 @@
 //! Clients see the partitions only after their logs and the stream's row are durable, so a failed
 //! write loses no record and needs no rollback. Data shards serve the partitions of any stored row, so
 //! the row of a spread stream is stored only when the home has accepted the change.
+//!
+//! A stream is spread if its partitions are distributed over the shards of a cluster. The home is
+//! the shard that owns the tenant's catalog.
 
 use broker_api::{AddPartitions, Declared, Limit, Reply, RequestError, StreamRef, StreamViolation};
 use catalog::Stream;
@@ -115,15 +118,16 @@ impl StreamHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        NewPartitions { stream, before, logs, error }: NewPartitions,
+        NewPartitions { stream: stream_id, before: old_count, logs, error }: NewPartitions,
     ) {
         if let Some(error) = error {
             return cx.reject(reply_to, error);
         }
 
-        let name = self.catalog.name_of(&stream);
+        let name = self.catalog.name_of(&stream_id);
         let current = name.and_then(|name| self.catalog.stream(name)).cloned();
-        let Some(mut stream) = current.clone().filter(|stream| stream.logs.len() == before) else {
+        let unchanged = current.as_ref().filter(|stream| stream.logs.len() == old_count);
+        let Some(mut stream) = unchanged.cloned() else {
             // The stream was deleted or extended meanwhile, so drop the new logs. Store its current
             // row again, because the first write may have stored one that names them.
             let mut ops = catalog_ops(current.as_ref().map(Stream::row));
@@ -137,11 +141,20 @@ impl StreamHandler<'_> {
 
         // The change cannot be undone any more, so a full disk must not reject its write.
         let mut ops = vec![Op::UseReserve];
+
+        // Give the durable sessions that subscribe to the stream a cursor in each new partition.
         let sessions = self.sessions_overlapping(cx, &stream.filters);
-        let added = Stream { logs, ..stream.clone() };
+        let only_new_partitions = Stream { logs, ..stream.clone() };
         let first_offset = 0;
-        self.sessions.open_cursors(&added, &sessions, first_offset, CURSORS_MAX, &mut ops);
-        stream.logs.extend(added.logs);
+        self.sessions.open_cursors(
+            &only_new_partitions,
+            &sessions,
+            first_offset,
+            CURSORS_MAX,
+            &mut ops,
+        );
+
+        stream.logs.extend(only_new_partitions.logs);
         let is_spread = !stream.shards.is_empty();
         if is_spread {
             stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());

@@ -112,13 +112,14 @@ impl StreamHandler<'_> {
         catalog::check_options(options)?;
         check_processing(options, old.logs.len())?;
 
-        let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } = *old.options;
-        let changes_consumption = options.consumption != consumption;
-        let has_work_queue = [options.consumption, consumption].contains(&Consumption::WorkQueue);
-        let changes_permanent_option = (changes_consumption && has_work_queue)
+        let changes_consumption = options.consumption != old.options.consumption;
+        let is_or_was_work_queue =
+            [options.consumption, old.options.consumption].contains(&Consumption::WorkQueue);
+        let lifts_protection = (old.options.deny_delete && !options.deny_delete)
+            || (old.options.deny_purge && !options.deny_purge);
+        let changes_permanent_option = (changes_consumption && is_or_was_work_queue)
             || options.counter != old.options.counter
-            || (deny_delete && !options.deny_delete)
-            || (deny_purge && !options.deny_purge);
+            || lifts_protection;
         if changes_permanent_option {
             return Err(RequestError::Stream(StreamViolation::PermanentOption));
         }
@@ -127,6 +128,7 @@ impl StreamHandler<'_> {
         }
 
         // Keep the old first offset, and copy the metadata out of the request's buffer.
+        let first_offset = old.options.first_offset;
         let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
         let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
         let creator = || encoded_requester(cx);
@@ -258,12 +260,13 @@ pub(super) fn check_removal(
         StreamOrView::View(view) => {
             // Check both the stream that owns the view's log and the one that now stores its
             // subject.
-            let target =
+            let current_stream_name =
                 shared.router.target_stream(&view.subject).map(|stream| stream.name.clone());
-            let holds = |stream: &&Stream| {
-                stream.logs.contains(&view.log) || target.as_ref() == Some(&stream.name)
+            let stores_view = |stream: &&Stream| {
+                stream.logs.contains(&view.log)
+                    || current_stream_name.as_ref() == Some(&stream.name)
             };
-            catalog.streams().filter(holds).find_map(violation_of)
+            catalog.streams().filter(stores_view).find_map(violation_of)
         }
     };
     match violation {

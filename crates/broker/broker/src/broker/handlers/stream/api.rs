@@ -1,4 +1,7 @@
 //! Admits and counts the calls of a stream API, and applies the limits on a tenant's streams.
+//!
+//! A stream API, such as that of JetStream, is called by publishing to a subject. A call is
+//! admitted if the client may publish to that subject and its tenant has the API.
 
 use broker_api::{ApiAccount, ApiCall, Durability, Limit, Notice, Reply, RequestError};
 use bytes::Bytes;
@@ -19,54 +22,71 @@ use crate::limits::resources::stored_bytes;
 use crate::request_context::RequestContext;
 
 impl ReadHandler<'_> {
-    /// Handles a request that a protocol makes for a call of its stream API. `Admit` checks that
-    /// the client may use the call's subject and that the tenant has the API. `Get` makes the same
-    /// checks and then reads records. `Count` only updates the metrics.
+    /// Handles a request that a protocol makes for a call of its stream API.
     pub(crate) fn api_call(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, call: ApiCall) {
-        let (to, get) = match call {
-            ApiCall::Admit(to) => (to, None),
-            ApiCall::Get(to, get) => (to, Some(get)),
+        match call {
+            ApiCall::Admit(to) => admit_call(cx, reply_to, &to),
+            ApiCall::Get(to, get) => self.admit_and_get(cx, reply_to, &to, get),
             // An attempt asks only for the permission check that precedes this handler.
-            ApiCall::Attempt(..) => return cx.reply(reply_to, Reply::Done),
+            ApiCall::Attempt(..) => cx.reply(reply_to, Reply::Done),
             ApiCall::Count { failed } => {
                 add(&cx.shared.counters.stream_api_calls, 1);
                 if failed {
                     add(&cx.shared.counters.stream_api_errors, 1);
                 }
-                return cx.reply(reply_to, Reply::Done);
-            }
-        };
-
-        let conn = reply_to.conn;
-        let permissions =
-            cx.permissions.clone().unwrap_or_else(|| cx.shared.authorizer.permissions(conn));
-        if let Err(denied) = check_call_subject(&permissions, &to) {
-            cx.deny(conn, denied);
-            let is_admit = get.is_none();
-            if is_admit {
-                return cx.reject(reply_to, RequestError::PermissionDenied);
-            }
-            // Report the denied subject of a get in a notice, because an error would mean that the
-            // read itself was denied.
-            cx.sink.notice(conn, Notice::PublishDenied(detached_address(&to)));
-            return cx.reply(reply_to, Reply::Done);
-        }
-
-        let node = cx.shared.node.get();
-        let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
-        if limits.disabled_tenants.iter().any(|name: &String| **name == *cx.shared.tenant) {
-            return cx.reject(reply_to, RequestError::Reserved);
-        }
-
-        let Some(get) = get else { return cx.reply(reply_to, Reply::Done) };
-        match self.permission_handler().check_get(&permissions, &get) {
-            Ok(()) => self.get_records(cx, reply_to, get),
-            Err(denied) => {
-                cx.deny(conn, denied);
-                cx.reject(reply_to, RequestError::PermissionDenied);
+                cx.reply(reply_to, Reply::Done);
             }
         }
     }
+
+    /// Admits a call to the subject `to`, and replies with the records that it asks for.
+    #[inline]
+    fn admit_and_get(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        to: &Address,
+        get: broker_api::GetRecords,
+    ) {
+        let conn = reply_to.conn;
+        let permissions =
+            cx.permissions.clone().unwrap_or_else(|| cx.shared.authorizer.permissions(conn));
+        if let Err(denied) = check_call_subject(&permissions, to) {
+            cx.deny(conn, denied);
+            // Use a notice, because an error would mean that the read itself was denied.
+            cx.sink.notice(conn, Notice::PublishDenied(detached_address(to)));
+            cx.reply(reply_to, Reply::Done);
+        } else if is_api_disabled(cx) {
+            cx.reject(reply_to, RequestError::Reserved);
+        } else if let Err(denied) = self.permission_handler().check_get(&permissions, &get) {
+            cx.deny(conn, denied);
+            cx.reject(reply_to, RequestError::PermissionDenied);
+        } else {
+            self.get_records(cx, reply_to, get);
+        }
+    }
+}
+
+/// Replies whether a call to the subject `to` is admitted.
+fn admit_call(cx: &mut RequestContext<'_>, reply_to: ReplyTo, to: &Address) {
+    let conn = reply_to.conn;
+    let permissions =
+        cx.permissions.clone().unwrap_or_else(|| cx.shared.authorizer.permissions(conn));
+    if let Err(denied) = check_call_subject(&permissions, to) {
+        cx.deny(conn, denied);
+        cx.reject(reply_to, RequestError::PermissionDenied);
+    } else if is_api_disabled(cx) {
+        cx.reject(reply_to, RequestError::Reserved);
+    } else {
+        cx.reply(reply_to, Reply::Done);
+    }
+}
+
+#[inline]
+fn is_api_disabled(cx: &RequestContext<'_>) -> bool {
+    let node = cx.shared.node.get();
+    let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
+    limits.disabled_tenants.iter().any(|name: &String| **name == *cx.shared.tenant)
 }
 
 /// Checks the subject of a call. Explicit permissions must allow it. Others must only not deny it.

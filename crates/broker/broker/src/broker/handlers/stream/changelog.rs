@@ -57,12 +57,14 @@ impl TenantHandle {
         }
         drop(state);
 
-        // In a cluster, copy changed schemas to the other shards. Hold the replies until then only
-        // if those shards have partitions of the tenant.
-        if !changed_schemas.is_empty() && cx.shared.shards.has_spread_streams() {
-            self.copy_schemas(cx, changed_schemas, std::mem::take(&mut event.replies));
-        } else if !changed_schemas.is_empty() && cx.shared.shards.shard_channels.is_cluster() {
-            self.copy_schemas(cx, changed_schemas, Vec::new());
+        // The other shards of a cluster keep copies of the schemas.
+        if !changed_schemas.is_empty() {
+            if cx.shared.shards.has_spread_streams() {
+                // They have partitions of the tenant, so the replies wait for the copies.
+                self.copy_schemas(cx, changed_schemas, std::mem::take(&mut event.replies));
+            } else if cx.shared.shards.shard_channels.is_cluster() {
+                self.copy_schemas(cx, changed_schemas, Vec::new());
+            }
         }
         event.send_replies(cx);
     }

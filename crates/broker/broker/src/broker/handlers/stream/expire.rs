@@ -108,6 +108,7 @@ impl TenantHandle {
             ops.push(Op::Advance { log, end: 0, is_exact: false });
         }
         if ops.is_empty() {
+            // There is nothing to delete, which counts as a successful deletion.
             let is_deleted = true;
             self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted);
             return;

@@ -6,6 +6,10 @@
 //!
 //! Records are resident if a worker can read them without waiting. A read that meets other records
 //! is incomplete, and is repeated on a reader thread, which is called a load.
+//!
+//! The stable end of a partition is Kafka's last stable offset. The offsets from there to the high
+//! watermark are unstable: they are in or after an open transaction. A view presents some subjects
+//! of a log as a partition, and is promoted when a new stream takes over its subject.
 
 use std::time::Duration;
 
@@ -117,7 +121,7 @@ impl TenantHandle {
 impl ReadHandler<'_> {
     /// Handles a fetch. It replies at once if it has enough resident records, and is delayed
     /// otherwise.
-    pub(crate) fn read(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, read: Read) {
+    pub(crate) fn read(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, mut read: Read) {
         let ReplyTo { conn, request_id } = reply_to;
         // A fetch without a reply has no purpose.
         let Some(request_id) = request_id else { return };
@@ -128,12 +132,8 @@ impl ReadHandler<'_> {
             return cx.reject(reply_to, error);
         }
 
-        let items = self.sources(cx, conn, read.items);
-        for (_, source) in &items {
-            if let Ok(PartitionSource::View { subject, .. }) = source {
-                renew_capture_lease(cx, subject);
-            }
-        }
+        let items = self.sources(cx, conn, std::mem::take(&mut read.items));
+        renew_view_leases(cx, &items);
 
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         // The result is incomplete if records are not resident and need a load from storage.
@@ -156,37 +156,16 @@ impl ReadHandler<'_> {
             return;
         }
 
-        let state = &mut *guard;
-        let wait_ms = if read.wait_ms == 0 { STORE_WAIT_MS } else { read.wait_ms.min(WAIT_MS_MAX) };
-        let deadline = cx.now.instant + Duration::from_millis(wait_ms);
-        let min_bytes = read.min_bytes.max(1);
-        let id = state.fetches.delay(
-            cx,
-            &mut state.timers,
-            conn,
-            request_id,
-            items,
-            min_bytes,
-            max_bytes,
-            deadline,
-        );
-        if read.wait_ms == 0 {
-            // The client does not wait for new records, so the fetch waits only for its load.
-            state.fetches.expire(id);
+        let id = register_fetch(cx, &mut guard, conn, request_id, &read, items, max_bytes);
+        if first_read.is_incomplete() {
+            drop(guard);
+            self.load_fetch(cx, id);
+            return;
         }
 
-        // Read again if a log grew before the fetch was registered, which has woken nobody, or if
-        // `end_attempt` finds that enough bytes were committed since.
-        let has_grown =
-            |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first_read.log_ends;
-        let must_read_again = !first_read.is_incomplete()
-            && (state.fetches.get(id).is_some_and(has_grown)
-                || state.fetches.end_attempt(id, first_read.bytes));
+        let must_read_again = end_first_attempt(cx, &mut guard, id, &first_read);
         drop(guard);
-
-        if first_read.is_incomplete() {
-            self.load_fetch(cx, id);
-        } else if must_read_again {
+        if must_read_again {
             self.try_complete_fetch(cx, id);
         }
     }
@@ -459,18 +438,19 @@ pub(crate) fn resolve_partition(
             let log = LogId(*stream.logs.get(partition as usize)?);
             // A promoted stream has taken over the subject of a view. Its first partition also
             // reads the older records in the view's log (the predecessor) until they expire.
-            let predecessor =
-                if partition == 0 { stream.predecessor.zip(stream.single_subject()) } else { None };
-            match predecessor
-                .filter(|older| !predecessor_expired(&shared.loader, &stream, log, older))
+            if partition == 0
+                && let Some(older) = stream.predecessor.zip(stream.single_subject())
+                && !predecessor_expired(&shared.loader, &stream, log, &older)
             {
-                Some((older, subject)) => PartitionSource::Promoted {
+                let (predecessor, subject) = older;
+                PartitionSource::Promoted {
                     log,
-                    old: LogId(older.log),
-                    until: older.end_offset,
+                    old: LogId(predecessor.log),
+                    until: predecessor.end_offset,
                     subject,
-                },
-                None => PartitionSource::Log(log),
+                }
+            } else {
+                PartitionSource::Log(log)
             }
         }
     })
@@ -514,31 +494,76 @@ fn load_partitions(
     FetchResult { downloads: Some(downloads), ..result }
 }
 
+/// Makes the broker store even the non-persistent messages of the fetched views for a while,
+/// because they have a reader now.
+#[inline]
+fn renew_view_leases(cx: &RequestContext<'_>, items: &FetchItems) {
+    for (_, source) in items {
+        if let Ok(PartitionSource::View { subject, .. }) = source {
+            renew_capture_lease(cx, subject);
+        }
+    }
+}
+
+/// Registers a fetch, so that a commit, a load or its deadline can complete it. Returns its id.
+#[inline]
+fn register_fetch(
+    cx: &RequestContext<'_>,
+    state: &mut TenantState,
+    conn: ConnId,
+    request_id: RequestId,
+    read: &Read,
+    items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
+    max_bytes: usize,
+) -> u64 {
+    let TenantState { fetches, timers, .. } = state;
+    let waits_only_for_load = read.wait_ms == 0;
+    let wait_ms = if waits_only_for_load { STORE_WAIT_MS } else { read.wait_ms.min(WAIT_MS_MAX) };
+    let deadline = cx.now.instant + Duration::from_millis(wait_ms);
+    let min_bytes = read.min_bytes.max(1);
+
+    let id = fetches.delay(cx, timers, conn, request_id, items, min_bytes, max_bytes, deadline);
+    if waits_only_for_load {
+        // An expired fetch replies with its next complete read, however little that finds.
+        fetches.expire(id);
+    }
+    id
+}
+
+/// Returns `true` if a fetch that was just registered must read again, because records were
+/// committed since its first read. Otherwise that read counts toward its `min_bytes`.
+#[inline]
+fn end_first_attempt(
+    cx: &RequestContext<'_>,
+    state: &mut TenantState,
+    id: u64,
+    first_read: &FetchResult,
+) -> bool {
+    // Commits before the registration have not woken the fetch. Only the logs' ends show them.
+    if let Some(fetch) = state.fetches.get(id)
+        && log_ends(cx.engine(), &fetch.items) != first_read.log_ends
+    {
+        return true;
+    }
+    state.fetches.end_attempt(id, first_read.bytes)
+}
+
 /// Reads the partitions of a fetch in order, which share `max_bytes`.
 fn read_partitions(broker: &TenantBroker, items: &FetchItems, max_bytes: usize) -> FetchResult {
     let mut result = FetchResult::default();
     for (index, (item, source)) in items.iter().enumerate() {
-        // Once a partition is not resident, a worker reads no more records, because a load repeats
-        // the whole fetch.
-        let max_len = if result.is_incomplete() && !storage::may_block() {
-            0
-        } else if result.bytes == 0 {
-            // The first partition with records returns a batch even if the limits are zero.
-            max_bytes.min(item.max_bytes).max(1)
-        } else {
-            max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
-        };
-
-        let (mut outcome, mut is_resident) = read_item(broker, item, source, max_len, &mut result);
+        let max_len = partition_bytes_max(&result, item, max_bytes);
+        let (mut outcome, mut is_complete) = read_item(broker, item, source, max_len, &mut result);
         // Discard the records if the partition has moved to another shard meanwhile. The newest
         // records of this log then get other offsets there.
         if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
             outcome.batches.clear();
             outcome.error = Some(RequestError::ShardUnavailable);
-            is_resident = true;
+            // The error is the answer, so the read need not be repeated on a reader thread.
+            is_complete = true;
         }
 
-        if is_resident {
+        if is_complete {
             // After an error, or with more records than fit, the fetch has no reason to wait.
             result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
         } else {
@@ -548,6 +573,20 @@ fn read_partitions(broker: &TenantBroker, items: &FetchItems, max_bytes: usize) 
         result.outcomes.push(outcome);
     }
     result
+}
+
+/// Returns the number of bytes to read for `item`. `earlier` has the partitions before it.
+#[inline]
+fn partition_bytes_max(earlier: &FetchResult, item: &ReadItem, max_bytes: usize) -> usize {
+    if earlier.is_incomplete() && !storage::may_block() {
+        // An earlier partition needs the disk, so a reader thread will repeat the whole fetch.
+        return 0;
+    }
+    if earlier.bytes == 0 {
+        // The first partition with records returns a batch even if the limits are zero.
+        return max_bytes.min(item.max_bytes).max(1);
+    }
+    max_bytes.saturating_sub(earlier.bytes).min(item.max_bytes)
 }
 
 /// Returns `true` if a partition has records after the ones that were read.
@@ -584,7 +623,8 @@ fn read_batches(
     }
 }
 
-/// Reads one partition. The flag is `false` if its records or its bounds are not resident.
+/// Reads one partition. Returns its outcome, and `false` if the read must be repeated in a load
+/// because records or bounds are not resident. `result` has the earlier partitions of the fetch.
 fn read_item(
     broker: &TenantBroker,
     item: &ReadItem,
@@ -613,26 +653,27 @@ fn read_item(
     // Add to the sum of the logs' ends, by which the fetch later notices that a log has grown.
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
-    let (start, end) = match source.bounds(engine) {
+    let (start, stable_end) = match source.bounds(engine) {
         Ok(bounds) => bounds,
         Err(error) => {
             outcome.error = Some(read_error(&error));
-            return (outcome, error != ReadError::NotResident);
+            let is_resident = error != ReadError::NotResident;
+            return (outcome, is_resident);
         }
     };
 
-    // The high watermark is above `end` while a transaction is open.
-    let high_watermark = match log_end > end {
-        true => source.high_watermark(engine, end),
-        false => end,
-    };
-    let has_open_transaction = high_watermark > end;
-    // A view can end before its log does. If the reader is between the two ends, report its own
-    // offset as the end, so that it is not out of range.
-    let end = if has_open_transaction { end } else { end.max(item.offset.min(log_end)) };
-    outcome.unstable = high_watermark.saturating_sub(end);
     outcome.start = start;
-    outcome.end = end;
+    let high_watermark =
+        if log_end > stable_end { source.high_watermark(engine, stable_end) } else { stable_end };
+    let has_open_transaction = high_watermark > stable_end;
+    if has_open_transaction {
+        outcome.end = stable_end;
+        outcome.unstable = high_watermark - stable_end;
+    } else {
+        // A view can end before its log does. If the reader is between the two ends, report its own
+        // offset as the end, so that it is not out of range.
+        outcome.end = stable_end.max(item.offset.min(log_end));
+    }
 
     let starts_reply = result.bytes == 0;
     let is_resident = read_within_bounds(broker, item, source, max_len, starts_reply, &mut outcome);
@@ -652,22 +693,20 @@ fn read_within_bounds(
 ) -> bool {
     let engine = &*broker.shared.engine;
     let start = outcome.start;
-    // If the offset is in a gap before the first record, read from that record on. An error would
-    // make the client reset its position, by default past the new records.
-    let is_skipped = item.offset < start && source.has_skipped(engine, item.offset, start);
-    let is_in_gap = item.offset < start
-        && (is_skipped
-            || source.begins_in_gap(start)
-            || is_compacted(&broker.lock().catalog, &item.stream));
-    let from = if is_in_gap { start } else { item.offset };
-    if from < start || item.offset > outcome.end + outcome.unstable {
+
+    // An offset below the start is normally out of range, and the client then resets its position,
+    // by default past the new records. Read from the start instead if there is only a gap between.
+    let gap = gap_before_start(broker, item, source, start);
+    let from = if gap.is_some() { start } else { item.offset };
+    let high_watermark = outcome.end + outcome.unstable;
+    if from < start || item.offset > high_watermark {
         outcome.error = Some(RequestError::OutOfRange);
         return true;
     }
 
     let read_end = readable_end(item, outcome);
     if from >= read_end || max_len == 0 {
-        if is_skipped && max_len > 0 {
+        if gap == Some(Gap::SkippedOffsets) && max_len > 0 {
             // An empty control batch moves the reader past the skipped offsets.
             outcome.batches.push(batch::control_filler(start - 1..=start - 1));
         }
@@ -684,7 +723,7 @@ fn read_within_bounds(
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let deleted_below = is_in_gap.then_some(start);
+            let deleted_below = if gap.is_some() { Some(start) } else { None };
             fit_batches(&mut batches, max_len, starts_reply, deleted_below);
             outcome.batches = batches;
         }
@@ -694,6 +733,35 @@ fn read_within_bounds(
         Err(error) => outcome.error = Some(read_error(&error)),
     }
     true
+}
+
+/// Offsets below the start of a partition that a reader passes without an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gap {
+    /// The log has skipped them after a crash or a promotion.
+    SkippedOffsets,
+    /// They precede the first record of a view, or compaction has removed their records.
+    NoRecords,
+}
+
+/// Returns the gap between the requested offset and the partition's `start`. There is none if the
+/// offset is not below the start, or if the records between have expired.
+#[inline]
+fn gap_before_start(
+    broker: &TenantBroker,
+    item: &ReadItem,
+    source: &PartitionSource,
+    start: u64,
+) -> Option<Gap> {
+    if item.offset >= start {
+        None
+    } else if source.has_skipped(&*broker.shared.engine, item.offset, start) {
+        Some(Gap::SkippedOffsets)
+    } else if source.begins_in_gap(start) || is_compacted(&broker.lock().catalog, &item.stream) {
+        Some(Gap::NoRecords)
+    } else {
+        None
+    }
 }
 
 /// Keeps the batches that fit into `max_len` bytes, without their records below `deleted_below`.

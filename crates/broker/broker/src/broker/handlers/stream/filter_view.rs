@@ -97,6 +97,8 @@ impl StreamHandler<'_> {
             "the filter of a view must be a topic filter that does not start with $",
         ))?;
 
+        // The default stream stores the subjects that no other stream does, so its logs always
+        // count.
         let mut logs: Vec<u64> = cx.shared.default_stream.logs.iter().map(|log| log.0).collect();
         let streams = self.catalog.streams_overlapping(&filter);
         logs.extend(
@@ -109,7 +111,7 @@ impl StreamHandler<'_> {
             return Err(TOO_MANY_PARTITIONS);
         }
 
-        let routes = index_memory(&filter);
+        let route_bytes = index_memory(&filter);
         let view = Stream {
             name: Bytes::copy_from_slice(name),
             id: random_id(self.random),
@@ -118,7 +120,7 @@ impl StreamHandler<'_> {
             created_ms: cx.now.unix_ms,
             ..Stream::default()
         };
-        self.admission().admit(cx, Lifetime::Shared, 2 * view.memory() + routes)?;
+        self.admission().admit(cx, Lifetime::Shared, 2 * view.memory() + route_bytes)?;
         Ok(view)
     }
 
@@ -219,14 +221,15 @@ pub(crate) fn addressed_records(
         return Err(RequestError::InvalidRecord("a view cannot take part in a transaction"));
     } else if header.count as usize > WRITE_RECORDS_MAX {
         // Report too many records as an exceeded size, because producers then split the batch.
-        return Err(RequestError::TooLarge(bytes.len() / 2));
+        let reported_limit = bytes.len() / 2;
+        return Err(RequestError::TooLarge(reported_limit));
     }
 
     let mut found = FoundRecords::default();
-    for mut view in batch::records(bytes).map_err(|_| RequestError::Corrupt)? {
+    for mut raw in batch::records(bytes).map_err(|_| RequestError::Corrupt)? {
         // All subject headers are removed, and the last one counts.
-        let named = view.headers.extract_if(.., |(name, _)| name == SUBJECT_HEADER).last();
-        let subject = match named {
+        let subject_header = raw.headers.extract_if(.., |(name, _)| name == SUBJECT_HEADER).last();
+        let subject = match subject_header {
             Some((_, value)) => value.and_then(|text| Subject::from_canonical(text).ok()),
             None => filter.as_literal(),
         };
@@ -236,8 +239,8 @@ pub(crate) fn addressed_records(
              filter matches",
         ))?;
 
-        let (_, record) = storage::record::decode(&subject, &view, BuiltBy::Client);
-        found.records.push(FoundRecord { offset: view.offset, subject, record });
+        let (_, record) = storage::record::decode(&subject, &raw, BuiltBy::Client);
+        found.records.push(FoundRecord { offset: raw.offset, subject, record });
     }
     Ok(found)
 }

@@ -121,36 +121,30 @@ impl ReadHandler<'_> {
                 )
             }
         };
-        let mut selection = match selected {
+        let selection = match selected {
             Ok(selection) => selection,
             Err(error) => return cx.reject(reply_to, error),
         };
 
         let is_single_partition = matches!(selector, StreamSelector::One(..));
-        if detail == StreamDetail::Producers {
-            let mut producers = Vec::new();
-            if is_single_partition {
-                for log in selection.logs.iter().flatten() {
-                    producers.extend(producer_details(cx, *log));
-                }
-            }
-            return cx.reply(reply_to, Reply::Producers(producers));
-        }
-
-        if matches!(detail, StreamDetail::Bounds | StreamDetail::Deleted(_)) {
-            for (details, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
-                // A partition on another shard already has its reported figures.
-                let Some(log) = log else { continue };
+        match detail {
+            StreamDetail::Producers => {
+                let mut producers = Vec::new();
                 if is_single_partition {
-                    fill_offsets(cx.engine(), log, &detail, &mut details.contents);
-                } else {
-                    fill_bounds(cx.engine(), log, &mut details.contents);
+                    for log in selection.logs.iter().flatten() {
+                        producers.extend(producer_details(cx, *log));
+                    }
                 }
+                cx.reply(reply_to, Reply::Producers(producers));
             }
-            return cx.reply(reply_to, Reply::StreamDetails(selection.page));
+            StreamDetail::Bounds | StreamDetail::Deleted(_) => {
+                let page = page_with_offsets(cx, selection, &detail, is_single_partition);
+                cx.reply(reply_to, Reply::StreamDetails(page));
+            }
+            StreamDetail::Contents { .. } | StreamDetail::Usage => {
+                reply_with_contents(cx, reply_to, selection, detail, is_single_partition);
+            }
         }
-
-        reply_with_contents(cx, reply_to, selection, detail, is_single_partition);
     }
 
     /// Replies with the records of a partition that a request selects.
@@ -192,9 +186,13 @@ impl ReadHandler<'_> {
             RecordSelector::Last(filter) => filter.is_literal(),
             RecordSelector::From(..) | RecordSelector::LastPerSubject { .. } => false,
         };
-        if is_point_lookup && let outcome @ Ok(_) = query.run(cx.engine(), cx.batches()) {
-            return cx.reply(reply_to, to_reply(outcome));
+        if is_point_lookup {
+            let outcome = query.run(cx.engine(), cx.batches());
+            if outcome.is_ok() {
+                return cx.reply(reply_to, to_reply(outcome));
+            }
         }
+
         let load_bytes = if query.batch.is_some() { max_bytes } else { 0 };
         cx.load_reply(reply_to, load_bytes, move |engine, cache| {
             to_reply(query.run(engine, cache))
@@ -229,6 +227,26 @@ fn add_mirrors(cx: &RequestContext<'_>, catalog: &Catalog, selection: &mut Selec
             .cloned()
             .collect();
     }
+}
+
+/// Returns the page of a selection with the bounds of each partition. Only a single partition
+/// gets the further offsets that `detail` asks for.
+fn page_with_offsets(
+    cx: &RequestContext<'_>,
+    mut selection: Selection,
+    detail: &StreamDetail,
+    is_single_partition: bool,
+) -> StreamPage {
+    for (partition, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
+        // A partition on another shard already has its reported figures.
+        let Some(log) = log else { continue };
+        if is_single_partition {
+            fill_offsets(cx.engine(), log, detail, &mut partition.contents);
+        } else {
+            fill_bounds(cx.engine(), log, &mut partition.contents);
+        }
+    }
+    selection.page
 }
 
 /// Reads the contents and the usage of a selection on a reader thread, and replies. The history is
@@ -407,8 +425,10 @@ fn select_page(
         }
         for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
             let page = &mut selection.page;
-            let is_on_page =
-                page.total >= skip && page.partitions.len() < limit && page_bytes < bytes_max;
+            let earlier_partitions = page.total;
+            let is_on_page = earlier_partitions >= skip
+                && page.partitions.len() < limit
+                && page_bytes < bytes_max;
             if is_on_page {
                 page_bytes += stream.options.metadata.len();
                 page_bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();

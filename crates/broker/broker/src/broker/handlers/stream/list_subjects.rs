@@ -54,14 +54,18 @@ impl StreamHandler<'_> {
             return false;
         };
 
-        // Read the logs that can hold several subjects: first the local ones, then those of other
-        // shards.
-        let streams = self.catalog.streams().filter(|stream| stream.single_subject().is_none());
-        let captured = streams
-            .filter(|stream| stream.captures_some(&any_subject))
-            .flat_map(|stream| &stream.logs);
-        let logs = cx.shared.default_stream.logs.iter().copied();
-        let logs = logs.chain(captured.map(|log| LogId(*log))).take(LOGS_MAX);
+        // Only the logs that can hold several subjects matter: those of the default stream, and of
+        // the streams with wildcards or several filters.
+        let default_logs = cx.shared.default_stream.logs.iter().copied();
+        let declared_logs = self
+            .catalog
+            .streams()
+            .filter(|stream| {
+                stream.single_subject().is_none() && stream.captures_some(&any_subject)
+            })
+            .flat_map(|stream| &stream.logs)
+            .map(|log| LogId(*log));
+        let logs = default_logs.chain(declared_logs).take(LOGS_MAX);
         let (local, remote): (Vec<LogId>, Vec<LogId>) = logs.partition(|log| cx.is_local(*log));
 
         let shards = cx.shared.shards.clone();
@@ -73,6 +77,7 @@ impl StreamHandler<'_> {
                 return StreamEvent::SubjectsListed(reply_to, found).into();
             }
 
+            // The local logs have not filled the listing, so ask the other shards.
             let mut by_shard: BTreeMap<ShardId, Vec<u64>> = BTreeMap::new();
             for log in remote {
                 by_shard.entry(shards.shard_of(log)).or_default().push(log.0);
@@ -83,11 +88,10 @@ impl StreamHandler<'_> {
             shards.query_all(queries, move |answers| {
                 // Leave out the subjects of a shard that has not answered.
                 for answer in answers {
-                    if let Ok(Answer::Subjects(subjects)) = answer {
-                        for (log, subject, _) in subjects {
-                            found.push((LogId(log), subject));
-                        }
-                    }
+                    let Ok(Answer::Subjects(subjects)) = answer else { continue };
+                    found.extend(
+                        subjects.into_iter().map(|(log, subject, _)| (LogId(log), subject)),
+                    );
                 }
                 found.truncate(limit);
                 let event = StreamEvent::SubjectsListed(reply_to, found);
@@ -99,8 +103,11 @@ impl StreamHandler<'_> {
         true
     }
 
-    /// Asks other shards whether they store the subjects that unknown names stand for, because such a
-    /// name resolves to a view. Returns `false` if the request needs no answer of another shard.
+    /// A name that is not a stream can still resolve to a view, if it stands for a subject that has
+    /// records. This asks other shards about such names, and posts `SubjectsFound` with the result.
+    ///
+    /// Returns `false` if there is nothing to ask. The caller must then continue the request
+    /// itself.
     pub(super) fn look_up_remote_subjects(
         &self,
         cx: &RequestContext<'_>,
@@ -198,10 +205,11 @@ impl StreamHandler<'_> {
         let mut free_bytes =
             available(cx.budget(), Priority::Bulk).saturating_add(old_view_sizes.sum());
 
-        let views = subjects.into_iter().filter_map(|(log, subject)| {
+        let mut views = Vec::new();
+        for (log, subject) in subjects {
             let target = cx.shared.router.target_stream(&subject);
             let target = target.as_ref().unwrap_or(&cx.shared.default_stream);
-            let name = render::stream_name::to_bytes(&subject).ok()?;
+            let Ok(name) = render::stream_name::to_bytes(&subject) else { continue };
             // List a subject only if its new records go to the log in which it was found, because a
             // view reads that log. Also skip the subjects of single-subject streams and the names
             // of changelogs.
@@ -209,13 +217,16 @@ impl StreamHandler<'_> {
                 || target.log(&subject, None, None) != log
                 || self.coordinators.is_changelog(&name)
             {
-                return None;
+                continue;
             }
-            // Skip a view that does not fit into the remaining memory.
-            free_bytes = free_bytes.checked_sub(view_memory(&name, &subject))?;
-            Some(View { id: view_id(seed, &name), name, subject: subject.detached(), log: log.0 })
-        });
-        let views = views.collect();
+
+            let bytes = view_memory(&name, &subject);
+            if bytes <= free_bytes {
+                free_bytes -= bytes;
+                let id = view_id(seed, &name);
+                views.push(View { id, name, subject: subject.detached(), log: log.0 });
+            }
+        }
         self.catalog.set_listed_views(views);
         self.admission().account_memory(cx);
 

@@ -92,6 +92,7 @@ impl ReadHandler<'_> {
             // The request replaces a waiting reader with the same number.
             state.tail_readers.end(cx, key, Reply::Done);
             if let StartPosition::Offsets(positions) = &mut from {
+                // A view can have become a stream with more partitions since the last request.
                 expand_promoted_positions(&state.catalog, &stream, positions);
             }
             cx.permit(&state.catalog, &stream, Access::Replay(&filter))
@@ -240,8 +241,10 @@ impl ReadHandler<'_> {
         result: Result<Option<TailBatch>, ReadError>,
     ) {
         let (conn, number) = key;
-        // There are no new records.
-        let Some(read) = result.transpose() else { return };
+        let Some(read) = result.transpose() else {
+            // There are no new records.
+            return;
+        };
 
         let state = &mut *self.broker.lock();
         let readers = &mut state.tail_readers;
@@ -348,22 +351,23 @@ fn start_reply(
         | StartPosition::Offsets(_) => None,
     };
 
-    let chosen = (0..)
-        .zip(log_readers)
-        .filter(|(partition, _)| only_partition.is_none_or(|only| only == *partition))
-        .filter_map(|(partition, reader)| Some((partition, reader.as_ref()?)));
-    let positions = chosen.map(|(partition, log_reader)| {
-        Ok(PartitionOffset { partition, offset: start_offset(log_reader, filter, from)? })
-    });
-
-    Some(match positions.collect::<Result<Vec<_>, ReadError>>() {
-        Err(ReadError::NotResident) => return None,
-        Err(error) => Reply::Error(read_error(&error)),
-        Ok(positions) if positions.is_empty() => Reply::Error(RequestError::OutOfRange),
-        Ok(next_offsets) => {
-            Reply::TailBatch(TailBatch { number, messages: Vec::new(), next_offsets })
+    let mut next_offsets = Vec::new();
+    for (partition, log_reader) in (0..).zip(log_readers) {
+        let Some(log_reader) = log_reader else { continue };
+        if only_partition.is_some_and(|only| only != partition) {
+            continue;
         }
-    })
+        match start_offset(log_reader, filter, from) {
+            Ok(offset) => next_offsets.push(PartitionOffset { partition, offset }),
+            Err(ReadError::NotResident) => return None,
+            Err(error) => return Some(Reply::Error(read_error(&error))),
+        }
+    }
+
+    if next_offsets.is_empty() {
+        return Some(Reply::Error(RequestError::OutOfRange));
+    }
+    Some(Reply::TailBatch(TailBatch { number, messages: Vec::new(), next_offsets }))
 }
 
 /// Resolves a start position in one partition.

@@ -22,7 +22,7 @@ fn key_of(connection: &Connection) -> ConnectionKey {
 pub(crate) async fn find(services: &Services, keys: Vec<ConnectionKey>) -> Vec<Connection> {
     let mut wanted: HashSet<_> = keys.into_iter().filter(|key| key.address.is_some()).collect();
     let mut found = Vec::new();
-    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut scan = ConnectionScan::all(services);
     while !wanted.is_empty()
         && let Some(snapshots) = scan.next().await
     {
@@ -48,8 +48,9 @@ pub(crate) async fn find_by_id(services: &Services, ids: &[String]) -> Vec<Conne
         .collect()
 }
 
-/// Adds the connections that other shards know by the ids `others`. Then it gives each connection the id
-/// under which shard 0 lists it. What a shard does not answer stays as it is.
+/// Adds to `open` the connections that other shards know by the ids `others`. Then it sets the `id`
+/// field of each connection to the id under which shard 0 lists it; the map's keys do not change.
+/// A shard that does not answer is skipped.
 pub(in crate::api) async fn complete(
     cx: &ApiContext,
     others: &BTreeSet<(ShardId, ConnId)>,
@@ -75,7 +76,7 @@ pub(in crate::api) async fn complete(
     }
 
     let keys = on_data_shards.iter().map(|connection| key_of(connection)).collect();
-    let on_shard_0 = ask(cx, ShardId::META, keys).await.unwrap_or_default();
+    let on_shard_0 = find_on_shard(cx, ShardId::META, keys).await.unwrap_or_default();
     let ids: HashMap<_, _> = on_shard_0.into_iter().map(|one| (key_of(&one), one.id)).collect();
     for connection in on_data_shards {
         if let Some(id) = ids.get(&key_of(connection)) {
@@ -84,12 +85,13 @@ pub(in crate::api) async fn complete(
     }
 }
 
-async fn ask(
+/// Returns the connections with these keys as a shard knows them.
+async fn find_on_shard(
     cx: &ApiContext,
-    home: ShardId,
+    shard: ShardId,
     keys: Vec<ConnectionKey>,
 ) -> ApiResult<Vec<Connection>> {
-    send(cx, home, &AdminRequest::Connections(keys)).await
+    send(cx, shard, &AdminRequest::Connections(keys)).await
 }
 
 async fn send(
@@ -123,7 +125,7 @@ pub(super) async fn add_consumers(
     for (home, connections) in by_home {
         let keys = connections.iter().map(|connection| key_of(connection)).collect();
         // A home without a leader has no consumers, and must not hide the other connections.
-        let at_home = ask(cx, home, keys).await.unwrap_or_default();
+        let at_home = find_on_shard(cx, home, keys).await.unwrap_or_default();
         let mut channels_by_key: HashMap<_, _> = at_home
             .into_iter()
             .map(|connection| (key_of(&connection), connection.channels))
@@ -147,5 +149,5 @@ pub(in crate::api) async fn id_at(
     let (snapshots, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
     let Some(one) = snapshots.first().filter(|one| one.conn == conn) else { return Ok(None) };
     let key = key_of(&view(services, one, Default::default()));
-    Ok(ask(cx, home, vec![key]).await?.pop().map(|found| found.id))
+    Ok(find_on_shard(cx, home, vec![key]).await?.pop().map(|found| found.id))
 }

@@ -47,6 +47,8 @@ impl TenantState {
             .collect();
         targets.retain(|id, free_bytes| *free_bytes > 0 && Some(*id) != topology.retiring);
 
+        // Partitions must move if a shard that is being removed still has some, or if the targets
+        // differ from those of the last balancing.
         let needs_balancing = match topology.retiring {
             Some(shard) => self.uses_shard(shard),
             None => {

@@ -167,6 +167,35 @@ impl TenantState {
         // Fill in the list of shards, which is empty for a stream that is entirely at the home.
         stream.shards.resize(stream.logs.len(), shards.home());
 
+        Self::log_move(cx, &stream, partition, moving);
+
+        // The stream keeps up to two moves per partition: the last completed one and the current
+        // one.
+        let mut last_completed = stream.moves.completed(log.0);
+        match moving.map(|moving| (moving.phase, moving.to)) {
+            Some((MovePhase::Done, to)) => {
+                stream.shards[partition] = to;
+                // This move takes the place of the last completed one.
+                last_completed = None;
+            }
+            Some((MovePhase::Sealed, _)) => shards.seals.set(log, Some(Seal::Paused)),
+            Some((MovePhase::Copying, _)) | None => {}
+        }
+        stream.moves.set(log.0, last_completed.into_iter().chain(moving));
+
+        shards.add_stream(&stream);
+        self.relay_handler().on_spread_stream_stored(cx, &stream);
+        self.catalog.insert(StreamRow::Stream(stream));
+        self.save_move(cx, log, ops, reply_to);
+    }
+
+    /// Logs the new phase of a partition's move, or its cancellation if `moving` is `None`.
+    fn log_move(
+        cx: &RequestContext<'_>,
+        stream: &Stream,
+        partition: usize,
+        moving: Option<PartitionMove>,
+    ) {
         let tenant = &*cx.shared.tenant;
         let name = stream.name.escape_ascii();
         let from = stream.shards[partition];
@@ -178,28 +207,11 @@ impl TenantState {
                 tracing::info!(tenant, stream = %name, partition, "cancelled the move of a partition")
             }
         }
-
-        // The stream keeps up to two moves per partition: the last completed one and the current
-        // one.
-        let mut completed = stream.moves.completed(log.0);
-        match moving.map(|moving| (moving.phase, moving.to)) {
-            Some((MovePhase::Done, to)) => {
-                stream.shards[partition] = to;
-                // This move takes the place of the last completed one.
-                completed = None;
-            }
-            Some((MovePhase::Sealed, _)) => shards.seals.set(log, Some(Seal::Paused)),
-            Some((MovePhase::Copying, _)) | None => {}
-        }
-        stream.moves.set(log.0, completed.into_iter().chain(moving));
-
-        shards.add_stream(&stream);
-        self.relay_handler().on_spread_stream_stored(cx, &stream);
-        self.catalog.insert(StreamRow::Stream(stream));
-        self.save_move(cx, log, ops, reply_to);
     }
 
-    /// Stores the row of a stream. Its views are stored again, so that routers learn their shards.
+    /// Stores the row of the stream that `log` belongs to, together with `further_ops` and even on
+    /// a full disk. Its views are stored again, so that routers learn their shards. The result
+    /// leads to [`Self::on_move_saved`].
     fn save_move(
         &mut self,
         cx: &RequestContext<'_>,
@@ -214,16 +226,16 @@ impl TenantState {
 
         let views =
             self.catalog.views().filter(|view| view.log == log.0).cloned().map(StreamRow::View);
-        let named = self.catalog.filter_views().filter(|view| view.logs.contains(&log.0));
-        let views = views.chain(named.cloned().map(StreamRow::FilterView));
+        let filter_views = self.catalog.filter_views().filter(|view| view.logs.contains(&log.0));
+        let views = views.chain(filter_views.cloned().map(StreamRow::FilterView));
 
         let mut ops = vec![Op::UseReserve];
         ops.extend(catalog_ops(
             views.map(|view| (view.key(), Some(view.encode()))).chain([stream.row()]),
         ));
         ops.extend(further_ops.iter().cloned());
-        // Allocate an unused log id only to store the id counter, from which `start_move` has taken
-        // the id of the copy.
+        // `start_move` has taken a log id for the copy, so the id counter must be stored.
+        // Allocating another id adds that operation. The id itself is not used.
         allocate_log(&mut self.catalog, &mut ops);
 
         let ticket = self.moves.begin_save(log, further_ops);
@@ -246,7 +258,8 @@ impl TenantState {
             reply_to,
             if is_stored { Reply::Done } else { Reply::Error(RequestError::UnknownOutcome) },
         );
-        if !self.moves.end_save(ticket, is_stored) {
+        let can_continue = self.moves.end_save(ticket, is_stored);
+        if !can_continue {
             return;
         }
 
@@ -374,8 +387,8 @@ impl TenantState {
                 self.advance_move(cx, log);
             }
             Ok(StepResult::NotAdopted) => {
-                // The target cannot take over the objects, so their records are read and sent
-                // instead.
+                // Some records are in object storage, and the target cannot take over those
+                // objects. Read and send the records instead.
                 run.needs_records = true;
                 self.advance_move(cx, log);
             }
@@ -439,10 +452,11 @@ impl TenantState {
             if let Some(moving) = self.current_move(log)
                 && let Some(run) = self.moves.runs.get_mut(&log)
             {
+                // Count this sweep toward the run's timeouts, such as the expiry of its seal.
                 run.sweep();
-                if topology.retiring == Some(moving.to)
-                    || topology.room_bytes.get(&moving.to) == Some(&0)
-                {
+                let is_target_unusable = topology.retiring == Some(moving.to)
+                    || topology.room_bytes.get(&moving.to) == Some(&0);
+                if is_target_unusable {
                     tracing::warn!(shard = %moving.to, "cancelling a move to a shard that is nearly full or being removed");
                     self.set_move(cx, log, None, Vec::new(), ReplyTo::NOBODY);
                 } else if run.stage.is_seal_expired() {

@@ -122,7 +122,8 @@ impl TenantHandle {
             let has_waiting_request =
                 self.parked.contains_key(&conn) || self.unsubscribing.contains_key(&conn);
             if !has_waiting_request {
-                cx.sink.suspend_requests(conn, self.suspended.contains(&conn));
+                let waits_for_broadcast = self.suspended.contains(&conn);
+                cx.sink.suspend_requests(conn, waits_for_broadcast);
             }
         }
         self.submit_batch(cx.sink);

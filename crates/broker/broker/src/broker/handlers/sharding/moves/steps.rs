@@ -128,16 +128,17 @@ impl TenantState {
     pub(super) fn freeze(&mut self, cx: &mut RequestContext<'_>, caller: StepCaller, id: MoveId) {
         let log = LogId(id.log);
         let shards = &cx.shared.shards;
-        // Do not freeze a log with an open transaction. It becomes a relay log, which never gets
-        // the marker that ends the transaction.
+        // Do not freeze a log with an open transaction, because the move would turn it into a relay
+        // log, which never gets the marker that ends the transaction.
         let can_freeze = !self.transactions.logs.contains_key(&log);
-        let stored = match self.find_move(id) {
+        let physical_log = match self.find_move(id) {
             Ok((stream, moving)) if can_freeze && moving.phase == MovePhase::Sealed => {
                 stream.moves.stored_log(id.log)
             }
             Ok(_) | Err(_) => return finish(cx, caller, Err(NOT_READY)),
         };
 
+        // Stop the consumers and tail readers of the partition on this shard.
         self.consumers.unload(cx, &mut self.timers, log);
         self.tail_readers.reply_with_positions(cx, log, |_| true);
         shards.seals.set(log, Some(Seal::Frozen));
@@ -147,7 +148,7 @@ impl TenantState {
         // drop the original after the move.
         let ops = match shards.is_home() {
             true => Vec::new(),
-            false => vec![Op::UseReserve, watch_op(id.stream, id.log, stored)],
+            false => vec![Op::UseReserve, watch_op(id.stream, id.log, physical_log)],
         };
         write(cx, caller, id, ops, None);
     }
@@ -174,21 +175,22 @@ impl TenantState {
             return Err(NOT_READY);
         }
 
-        let end = end_of(cx.engine(), id.copy).unwrap_or(0);
-        if end != from {
+        let current_end = end_of(cx.engine(), id.copy).unwrap_or(0);
+        if current_end != from {
             // The home learns the actual end of the copy, and continues from there.
-            finish(cx, caller, Ok(StepResult::Stored { end, is_complete: false }));
+            finish(cx, caller, Ok(StepResult::Stored { end: current_end, is_complete: false }));
             return Ok(());
         }
         if part.records.evicted.as_ref().is_some_and(|evicted| !evicted.is_adopted) {
+            // The records are in object storage, and the copy must first take over their objects.
             return adopt_objects(cx, caller, copy, part);
         }
 
         let PartitionPart { records, floor, rows, .. } = part;
         let end = records.offsets.end;
         let is_complete = records.is_last();
-        // If the original is at the home, the home already has the copied records. Set the floor
-        // to their end, so that only later records are relayed to it.
+        // The floor is the offset from which a partition keeps its records for the relay to the
+        // home. If the original is at the home, that needs only the records after the copied ones.
         let is_from_home = cx.shared.shards.shard_of(log) == cx.shared.shards.home();
         let [set_floor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });
         let policy = policy_of_copy(stream);

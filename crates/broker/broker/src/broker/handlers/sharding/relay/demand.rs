@@ -119,7 +119,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// At home, continues both directions of relays whose partitions are reachable on a channel.
+    /// Runs at the home when another shard reports that it is ready for these logs. It resumes
+    /// sending records to that shard, and tells it again which records the home needs.
     pub(super) fn resume_relays(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -200,7 +201,8 @@ impl RelayHandler<'_> {
         for log in logs {
             // A partition at the home has no relay.
             let Some(end) = self.relays.ends.get_mut(&log) else { continue };
-            // Queues must get the records in any case. A deletion skips a shard that is down.
+            // If the partition's shard is down, wait for it only on behalf of queues, which must
+            // get the records. The deletion of a stream goes ahead without them.
             let is_reachable = end.sends_on.is_some();
             let is_needed = end.demand > Demand::None && (is_for_queues || is_reachable);
             if !is_needed {

@@ -70,7 +70,7 @@ impl RelayHandler<'_> {
             .map(|(log, shard)| (LogId(*log), *shard))
             .filter(|(_, shard)| *shard != home && (is_home || *shard == own_shard))
             .collect();
-        let mut logs: Vec<_> = relayed.iter().map(|(log, _)| *log).collect();
+        let logs: Vec<_> = relayed.iter().map(|(log, _)| *log).collect();
 
         // At the home, start to track whether subscriptions or queues need the stream's records.
         let mut demand = Demand::None;
@@ -81,8 +81,8 @@ impl RelayHandler<'_> {
             self.relays.streams.insert(id, logs.clone());
         }
 
-        // Keep only the logs whose ends the loop below creates, because they are the result.
-        logs.retain(|log| !self.relays.ends.contains_key(log));
+        let mut new_logs = logs;
+        new_logs.retain(|log| !self.relays.ends.contains_key(log));
         for (log, shard) in relayed {
             let peer = if is_home { shard } else { home };
             let end = self.relays.ends.entry(log).or_insert_with(|| RelayEnd::new(peer, demand));
@@ -96,7 +96,7 @@ impl RelayHandler<'_> {
             end.rules = append_rules(stream);
             end.subject = stream.single_subject();
         }
-        logs
+        new_logs
     }
 
     /// Removes the ends of a deleted stream's relays, and adds the removal of their rows.
@@ -186,29 +186,22 @@ impl RelayHandler<'_> {
         let is_home = cx.shared.shards.is_home();
         let mut backlog = 0;
         let mut stalled = 0;
-        for (&log, end) in &mut self.relays.ends {
+        for (&log, relay) in &mut self.relays.ends {
             // The write that creates the log may not have committed yet.
             let Some(bounds) = cx.engine().bounds(log) else { continue };
 
-            retry_and_store_floor(cx, log, end);
+            retry_and_store_floor(cx, log, relay);
 
-            let unsent = bounds.end.saturating_sub(end.position);
+            let unsent = bounds.end.saturating_sub(relay.position);
             backlog += unsent;
-            if let Some(channel) = end.idle_channel() {
-                if unsent > 0 {
-                    schedule_send(cx, log);
-                } else if end.is_peer_full {
-                    // Send no records, only to learn from the answer whether there is room again.
-                    send(cx, channel, end, RelayStep { log: log.0, ..RelayStep::default() });
-                }
-            }
+            resume_if_idle(cx, log, relay, unsent);
 
-            let mut is_stalled = end.check_stall(unsent > 0);
+            let mut is_stalled = relay.check_stall(unsent > 0);
             if is_home {
                 post_replies(cx, cx.shared.forwarding.sweep(log));
-                let is_over_limit = limit_backlog(cx, log, end, bounds);
+                let is_over_limit = limit_backlog(cx, log, relay, bounds);
                 is_stalled |= is_over_limit;
-                trim(cx, log, end, bounds);
+                trim(cx, log, relay, bounds);
             }
             if is_stalled {
                 stalled += 1;
@@ -257,7 +250,7 @@ fn report_backlog(cx: &RequestContext<'_>, backlog: u64, stalled: usize) {
 }
 
 /// On a partition whose stream is being deleted, logs the records that its home will not get.
-fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &RelayEnd) {
+fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, relay: &RelayEnd) {
     // A log that was never created has no records to lose.
     let Some(bounds) = cx.engine().bounds(log) else { return };
     if cx.shared.shards.is_home() {
@@ -266,8 +259,8 @@ fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &
 
     // The home loses the unconfirmed records that were kept for it, and the unstable ones, which
     // are in or after an open transaction.
-    let first = if end.is_kept { end.position.min(bounds.end) } else { bounds.end };
-    let offsets = first..bounds.end + bounds.unstable;
+    let first_lost = if relay.is_kept { relay.position.min(bounds.end) } else { bounds.end };
+    let offsets = first_lost..bounds.end + bounds.unstable;
     let cause = match bounds.unstable {
         0 => "before the home of its tenant had confirmed its records",
         _ => "during a transaction",
@@ -280,6 +273,18 @@ fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &
             "a stream was deleted {cause}; subscribers and queues may not get the records at these \
              offsets, even if they were committed"
         );
+    }
+}
+
+/// Sends the next step of an idle relay, if it has `unsent` records or its peer was full.
+fn resume_if_idle(cx: &RequestContext<'_>, log: LogId, relay: &mut RelayEnd, unsent: u64) {
+    if let Some(channel) = relay.idle_channel() {
+        if unsent > 0 {
+            schedule_send(cx, log);
+        } else if relay.is_peer_full {
+            // Send no records, only to learn from the answer whether there is room again.
+            send(cx, channel, relay, RelayStep { log: log.0, ..RelayStep::default() });
+        }
     }
 }
 
@@ -302,14 +307,14 @@ fn subjects_of(stream: &Stream) -> Vec<StreamSubjects> {
 
 /// Rejects the publishes to a relay log while its partition is full, or while its unsent records
 /// exceed the byte limit. Returns `true` if they exceed that limit.
-fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) -> bool {
+fn limit_backlog(cx: &RequestContext<'_>, log: LogId, relay: &RelayEnd, bounds: Bounds) -> bool {
     let forwarding = &cx.shared.forwarding;
-    let unsent = bounds.end.saturating_sub(end.position).min(bounds.records);
+    let unsent = bounds.end.saturating_sub(relay.position).min(bounds.records);
     let average_record_bytes = bounds.bytes.div_ceil(bounds.records.max(1));
-    let bytes = unsent.saturating_mul(average_record_bytes);
-    let is_over = bytes >= forwarding.backlog_bytes_max.load(Ordering::Relaxed);
+    let unsent_bytes = unsent.saturating_mul(average_record_bytes);
+    let is_over = unsent_bytes >= forwarding.backlog_bytes_max.load(Ordering::Relaxed);
 
-    let rejection = match end.is_peer_full {
+    let rejection = match relay.is_peer_full {
         true => Some(PARTITION_FULL),
         false => is_over.then_some(RequestError::ResourceExhausted),
     };
@@ -317,9 +322,9 @@ fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bo
     if has_changed && is_over {
         tracing::warn!(
             tenant = &*cx.shared.tenant,
-            shard = end.peer.0,
+            shard = relay.peer.0,
             log = log.0,
-            bytes,
+            bytes = unsent_bytes,
             "publishing to a partition is blocked: too many records wait for its shard; check that \
              the shard has a leader and disk space; publishing resumes automatically"
         );

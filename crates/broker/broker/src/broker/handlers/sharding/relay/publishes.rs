@@ -65,19 +65,21 @@ impl TenantHandle {
         // Register the relays that the reply must wait for.
         match stage {
             PublishStage::Stored => {}
+            // Wait until the partition's shard has the records that the home has stored for it.
             PublishStage::Forwarded(partition) => {
                 if let Some(log) = log_of(&state.catalog, partition)
-                    && let Some(end) = state.relays.ends.get(&log)
+                    && let Some(relay) = state.relays.ends.get(&log)
                     && let Some(bounds) = cx.engine().bounds(log)
-                    && end.position < bounds.end
+                    && relay.position < bounds.end
                 {
-                    if !end.is_flowing() {
+                    if !relay.is_flowing() {
                         return cx.reject(reply_to, RequestError::ShardUnavailable);
                     }
                     let awaited = AwaitedRelay { log, drain: None, forwarded: bounds.end };
                     state.confirmations.wait_for(cx.now.instant, conn, vec![awaited]);
                 }
             }
+            // Wait until the home has the records that were written directly to these partitions.
             PublishStage::Delivered(partitions) => {
                 let logs: Vec<_> = partitions
                     .iter()

@@ -60,7 +60,8 @@ impl RelayHandler<'_> {
 }
 
 impl TenantHandle {
-    /// Stores the new records of a step with the position after them and with their mark.
+    /// Stores the new records of a step with the position after them and with their mark, which
+    /// says that they came from the other shard and must not be sent back.
     pub(super) fn receive_step(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -85,10 +86,9 @@ impl TenantHandle {
         let entries = step.entries;
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), WriteMode::Durable);
         if cx.shared.shards.is_home() {
-            let planned =
+            let is_accepted =
                 self.plan_relayed(cx, entries, first_new_offset, demand, &mut pending, &mut write);
-            let is_refused = planned.is_none();
-            if is_refused {
+            if !is_accepted {
                 // The home is short of memory, or too many broadcasts are waiting.
                 self.broker.lock().relay_handler().finish_step(cx, (channel, refusal(log)));
                 return;
@@ -114,8 +114,9 @@ impl TenantHandle {
         write.submit(cx.shared, cx.worker);
     }
 
-    /// Updates the relay after the write of a step, and returns the acknowledgement for the sender.
-    /// `result` has the offset of the last stored record, or `None` if the step stored none.
+    /// Updates the relay after the write of a step, continues the readers and requests that have
+    /// waited for it, and returns the acknowledgement for the sender. `result` has the offset of
+    /// the last stored record, or `None` if the step stored none.
     pub(crate) fn on_step_stored(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -123,33 +124,28 @@ impl TenantHandle {
         result: Result<Option<u64>, SubmitError>,
     ) -> PendingAck {
         let PendingStep { log, channel, position, count, bytes } = *step;
-        let last = result.as_ref().ok().copied().flatten();
+        let last_offset = result.as_ref().ok().copied().flatten();
         let is_home = cx.shared.shards.is_home();
 
-        if let Some(end) = self.broker.lock().relays.ends.get_mut(&log) {
-            end.is_writing = false;
-            end.is_in_doubt |= matches!(result, Err(SubmitError::InDoubt));
+        if let Some(relay) = self.broker.lock().relays.ends.get_mut(&log) {
+            relay.is_writing = false;
+            relay.is_in_doubt |= matches!(result, Err(SubmitError::InDoubt));
             if result.is_ok() {
-                end.received = position;
+                relay.received = position;
             }
-            if let Some(last) = last {
-                debug_assert!(count <= last + 1, "each record of a step has an offset");
-                end.marks.push_back(Mark { offsets: last + 1 - count..last + 1, position });
+            if let Some(last_offset) = last_offset {
+                debug_assert!(count <= last_offset + 1, "each record of a step has an offset");
+                // Remember which offsets came from the other side, so that they are not sent back.
+                relay.marks.push_back(Mark {
+                    offsets: last_offset + 1 - count..last_offset + 1,
+                    position,
+                });
             }
         }
 
         let ack = match result {
             Ok(_) => {
-                let counters = cx.counters();
-                let relayed = match is_home {
-                    true => &counters.relay_records_to_home,
-                    false => &counters.relay_records_to_partitions,
-                };
-                let count = usize::try_from(count).unwrap_or(usize::MAX);
-                add(relayed, count);
-                if last.is_some() {
-                    add(&counters.stored, count);
-                }
+                Self::count_relayed(cx, count, last_offset);
                 let is_full = !is_home && is_at_limit(cx.engine(), log);
                 RelayAck { log: log.0, position, is_refused: false, is_full }
             }
@@ -158,14 +154,29 @@ impl TenantHandle {
             }
         };
 
-        if !is_home && let Some(last) = last {
-            self.broker.lock().delivery_handler().on_committed(cx, log, last);
+        // On a shard other than the tenant's home, the log is the partition that clients read.
+        if !is_home && let Some(last_offset) = last_offset {
+            self.broker.lock().delivery_handler().on_committed(cx, log, last_offset);
             self.read_handler().wake_readers(cx, log, bytes);
         }
         // Continue the opposite direction, whose records can have been committed during the write.
         self.read_handler().send_step(cx, log);
         self.broker.lock().relay_handler().confirm_started(cx);
         (channel, ack)
+    }
+
+    /// Counts the records of a received step. `last_offset` is `None` if they were not stored.
+    fn count_relayed(cx: &RequestContext<'_>, count: u64, last_offset: Option<u64>) {
+        let counters = cx.counters();
+        let relayed = match cx.shared.shards.is_home() {
+            true => &counters.relay_records_to_home,
+            false => &counters.relay_records_to_partitions,
+        };
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        add(relayed, count);
+        if last_offset.is_some() {
+            add(&counters.stored, count);
+        }
     }
 }
 

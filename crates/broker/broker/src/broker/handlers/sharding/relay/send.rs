@@ -71,18 +71,19 @@ impl RelayHandler<'_> {
         cx: &RequestContext<'_>,
         log: LogId,
     ) -> Option<(TenantChannel, StepRead)> {
-        let end = self.relays.ends.get_mut(&log)?;
-        let channel = end.idle_channel()?;
+        let relay = self.relays.ends.get_mut(&log)?;
+        let channel = relay.idle_channel()?;
         let bounds = cx.engine().bounds(log)?;
-        let read = end.next_read(log, bounds.end);
+        let read = relay.next_read(log, bounds.end);
 
         // The home can have asked to be told when it has all records below an offset (a drain).
         // Tell it once the position has reached that offset, even if there is nothing to read.
-        if let Some((number, _)) = end.drain_end.take_if(|(_, offset)| *offset <= end.position) {
+        if let Some((number, _)) = relay.drain_end.take_if(|(_, offset)| *offset <= relay.position)
+        {
             let log_end = bounds.end + bounds.unstable;
             // Report the end of the records that are still unsent, such as those of open
             // transactions. The value 0 means that there are none.
-            let withheld_end = if end.position < log_end { log_end } else { 0 };
+            let withheld_end = if relay.position < log_end { log_end } else { 0 };
             let drained = RelayMessage::Drained { log: log.0, number, withheld_end };
             cx.shared.shards.send(channel, drained);
         }
@@ -92,7 +93,7 @@ impl RelayHandler<'_> {
             self.relays.congested.insert(log);
             return None;
         }
-        end.sending = Some((channel, Sending::Reading));
+        relay.sending = Some((channel, Sending::Reading));
         Some((channel, read))
     }
 
