@@ -21,7 +21,7 @@ ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
-CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators
+CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
@@ -166,7 +166,7 @@ interop-auth: test-build clients ## clients: the protocol tests with authenticat
 	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(PROTOCOL_TESTS)) \
 		$(PARALLEL) -m "not performance" $(PYTEST_ARGS)
 
-interop-jvm: test-build clients ## clients: Kafka's tools, Streams, Connect, MirrorMaker and Flink, connectors to Kafka, and RocketMQ's Java clients
+interop-jvm: test-build clients ## clients: Kafka's tools, Streams, Connect, MirrorMaker, Flink and Spark, connectors to Kafka, and RocketMQ's Java clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
 
 interop-databases: test-build clients ## clients: the sinks for ClickHouse, InfluxDB and S3, and the telemetry example
@@ -202,8 +202,8 @@ serializers: test-build clients ## compatibility: exchange records between Confl
 	@scripts/install-peers.sh serializers
 	$(WITH_TEST_BUILD) $(PYTEST) tests/serializers $(PYTEST_ARGS)
 
-rabbitmq: test-build clients ## compatibility: compare with RabbitMQ, and run the suites of its Go clients and a Spring AMQP application
-	@scripts/install-peers.sh rabbitmq amqp091-go spring-amqp amqp10-go-suite artemis
+rabbitmq: test-build clients ## compatibility: compare with RabbitMQ, and run the suites of its Go clients, and Spring AMQP and JMS applications
+	@scripts/install-peers.sh rabbitmq amqp091-go spring-amqp amqp10-go-suite artemis jms-applications
 	$(WITH_TEST_BUILD) $(PYTEST) tests/rabbitmq $(PYTEST_ARGS)
 
 console-test: test-build clients ## checks: test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
@@ -257,6 +257,8 @@ simulate: toolchain ## resilience: simulate a cluster under faults for each of t
 	cargo run -q --profile simulation --locked -p simulation -- $(SEEDS)
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --standby
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --services
+	cargo run -q --profile simulation --locked -p simulation -- 0..100 --handovers
+	cargo run -q --profile simulation --locked -p simulation -- 0..30 --slow
 
 embeddings: toolchain console clients ## checks: semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

@@ -5,13 +5,14 @@
 #
 #   nats-server, nats         bin/nats-server and the CLI bin/nats, from their Go modules
 #   nats-top, nats-exporter   the monitoring tools of NATS in bin, also from Go modules
-#   kafka, perftest, flink    jars in peers/NAME, from Maven Central
+#   kafka, perftest, flink, spark   jars in peers/NAME, from Maven Central
 #   rocketmq-grpc, rocketmq-remoting, rocketmq-apache   RocketMQ's clients and server, also from Maven Central
 #   mosquitto, rabbitmq       peers/conda, from conda-forge (needs micromamba, mamba or conda)
 #   kafka-tests               the jars of Kafka's client tests in peers/kafka-tests, from Maven Central
 #   spring-amqp               the jars of Spring AMQP in peers/spring-amqp, from Maven Central
 #   amqp091-go                bin/amqp091-go, the integration suite of that Go client
 #   amqp10-java, artemis      the Java clients for AMQP 1.0, and the reference broker for JMS, from Maven Central
+#   jms-applications          Spring JMS, Spring Integration and Camel, also from Maven Central
 #   amqp10-go                 bin/amqp10-go, a program with RabbitMQ's AMQP 1.0 client for Go
 #   amqp10-go-suite           the test suite of that client in peers/amqp10-go-suite
 #   serializers               Confluent's Go and JavaScript serializers in peers/serializers
@@ -132,7 +133,7 @@ for name in "$@"; do
     nats-top) from_go nats-top github.com/nats-io/nats-top@v0.6.4 ;;
     nats-exporter) from_go prometheus-nats-exporter github.com/nats-io/prometheus-nats-exporter@v0.20.2 ;;
     kafka) from_maven kafka tests/interop/clients/java/pom.xml ;;
-    flink) from_maven flink tests/interop/clients/flink/pom.xml ;;
+    flink | spark) from_maven "$name" "tests/interop/clients/$name/pom.xml" ;;
     kafka-tests) from_maven kafka-tests tests/kafka-java/pom.xml ;;
     perftest) from_maven perftest bench/perftest/pom.xml ;;
     rocketmq-grpc | rocketmq-remoting | rocketmq-apache)
@@ -143,6 +144,7 @@ for name in "$@"; do
     amqp091-go) amqp091_suite ;;
     amqp10-java) from_maven amqp10-java tests/interop/clients/amqp10/pom.xml ;;
     artemis) from_maven artemis tests/rabbitmq/artemis/pom.xml ;;
+    jms-applications) from_maven jms-applications tests/rabbitmq/jms/pom.xml ;;
     amqp10-go) amqp10_go ;;
     amqp10-go-suite) amqp10_go_suite ;;
     serializers) serializers ;;

@@ -315,6 +315,14 @@ groups:
         annotations:
           summary: "The standby site is more than 30 seconds behind"
           runbook_url: docs/guides/monitor/runbook.md#robuststandbylag
+      - alert: RobustSlowNode
+        expr: robust_alarm{alarm="slow_node"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk or the links of a node are much slower than those of the other nodes"
+          runbook_url: docs/guides/monitor/runbook.md#robustslownode
       - alert: RobustClockSkew
         expr: robust_alarm{alarm="clock_skew"} == 1
         for: 1m

@@ -5,11 +5,18 @@ namespace. The host's network is therefore never changed, and the kernel removes
 """
 
 import ctypes
+import fcntl
 import os
 import shutil
+import struct
 import subprocess
+import sys
+from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
+TUNSETIFF = 0x400454CA
+IFF_TAP = 0x0002
+IFF_NO_PI = 0x1000
 LIBC = ctypes.CDLL(None, use_errno=True)
 # Frames for this address reach no interface, so they are lost without an error.
 UNUSED_MAC = "02:00:00:00:00:00"
@@ -40,6 +47,7 @@ class Network:
         if missing := [name for name in ("ip", "tc", "nsenter") if not shutil.which(name)]:
             raise NamespacesUnavailable(f"network namespaces need the programs {missing} (iproute2, util-linux)")
         self.descriptors, self.repairs = [], []
+        self.relays = []
         self.original = self.open_current()
         try:
             checked(LIBC.unshare(CLONE_NEWNET))
@@ -56,17 +64,30 @@ class Network:
         self.descriptors.append(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
         return self.descriptors[-1]
 
-    def add_host(self, number):
-        """Returns the address and the path of a new namespace on the bridge."""
+    def add_host(self, number, delay_ms=0):
+        """Returns the address and the path of a new namespace, whose packets need `delay_ms` to and from the bridge."""
         checked(LIBC.unshare(CLONE_NEWNET))
         namespace = f"/proc/{os.getpid()}/fd/{self.open_current()}"
         checked(LIBC.setns(self.own, CLONE_NEWNET))
-        run(f"ip link add name port{number} type veth peer name eth0 netns {namespace}")
+        if delay_ms:
+            self.add_delayed_link(f"port{number}", "eth0", delay_ms)
+            run(f"ip link set eth0 netns {namespace}")
+        else:
+            run(f"ip link add name port{number} type veth peer name eth0 netns {namespace}")
         run(f"ip link set port{number} master bridge0 up")
         run(f"ip address add 10.0.0.{number}/24 dev eth0", namespace)
         run("ip link set eth0 up", namespace)
         run("ip link set lo up", namespace)
         return f"10.0.0.{number}", namespace
+
+    def add_delayed_link(self, one, other, delay_ms):
+        """Creates two interfaces that a process connects, because not every kernel has netem."""
+        devices = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)]
+        self.descriptors += devices
+        for device, name in zip(devices, (one, other)):
+            fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
+        command = [sys.executable, Path(__file__).with_name("delayed_link.py"), *map(str, [delay_ms, *devices])]
+        self.relays.append(subprocess.Popen(command, pass_fds=devices))
 
     def drop(self, sender, receiver):
         """Silently drops all packets from one node to another. Clients still reach both."""
@@ -100,6 +121,9 @@ class Network:
         return self
 
     def __exit__(self, *_):
+        for relay in self.relays:
+            relay.kill()
+            relay.wait()
         LIBC.setns(self.original, CLONE_NEWNET)
         while self.descriptors:
             os.close(self.descriptors.pop())

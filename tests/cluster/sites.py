@@ -1,6 +1,8 @@
 """A primary site and its standby, with a delay between them."""
 
 import json
+import time
+from datetime import datetime
 
 from harness.cluster import SETTLE_TIMEOUT, Cluster, Node
 from harness.links import Proxy
@@ -56,13 +58,12 @@ class Sites:
 
     def await_copy(self):
         """Waits until the standby has every write that was acknowledged before this call."""
-        points = set()
+        began = time.time()
 
         def has_new_point():
-            if (status := self.status()).get("state") == "following":
-                points.add(status["complete_until"])
-            # The round of the second point can have begun before the call.
-            return len(points) >= 3
+            status = self.status()
+            is_following = status.get("state") == "following"
+            return is_following and datetime.fromisoformat(status["complete_until"]).timestamp() > began
 
         wait_until(has_new_point, "the standby follows", SETTLE_TIMEOUT, interval=0.7)
 

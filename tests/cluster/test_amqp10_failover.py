@@ -11,10 +11,13 @@ from harness.paths import CLIENTS
 from test_failover import await_resumed
 
 
-def test_links_keep_their_credit_through_a_handover(cluster):
+def test_handover_keeps_the_credit_of_links_and_a_temporary_queue(cluster):
     leader = cluster.settle()
     with connect(cluster.others(leader)[1].address("amqp")) as connection:
         publisher, consumer = sender(connection, "jobs"), receiver(connection, "jobs")
+        replies = receiver(connection, None, dynamic=True)
+        replier = sender(connection, replies.remote_source.address)
+        assert send(replier, "before", durable=False) == "accepted"
         consumer.link.flow(2)
         # The answer to this attach shows that the server has read the credit.
         sender(connection, "jobs")
@@ -24,6 +27,8 @@ def test_links_keep_their_credit_through_a_handover(cluster):
         connection.wait(lambda: consumer.fetcher.has_message == 2)
         assert take(receiver(connection, "jobs"))[0].body == "c"
         assert [message.body for message in take(consumer, 2)] == ["a", "b"]
+        assert send(replier, "after", durable=False) == "accepted"
+        assert [message.body for message in take(replies, 2)] == ["before", "after"]
 
 
 def test_unsettled_message_returns_after_a_failover(cluster):
@@ -50,3 +55,19 @@ def test_jms_application_continues_when_its_node_is_killed(cluster):
         assert application.stdout.readline() == "ready\n"
         cluster.fail_over()
         assert application.communicate("\n")[0].splitlines() == ["rolled back", "committed before", "committed after"]
+
+
+@pytest.mark.slow
+def test_message_group_stays_with_its_busy_consumer_through_a_handover(cluster):
+    with connect(cluster.others(cluster.settle())[1].address("amqp")) as connection:
+        publisher = sender(connection, "jobs")
+        owner = receiver(connection, "jobs")
+        other = receiver(connection, "jobs")
+        for body in ("a1", "a2", "b1"):
+            send(publisher, body, group_id=body[0])
+        assert owner.receive().body == "a1"
+
+        cluster.hand_over()
+        await_resumed(cluster.running())
+
+        assert [link.receive().body for link in (other, owner)] == ["b1", "a2"]

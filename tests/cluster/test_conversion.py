@@ -9,6 +9,7 @@ import pytest
 from harness import amqp, kafka, mqtt, nats
 from harness.api import Api
 from harness.cluster import HOME, SETTLE_TIMEOUT, Cluster
+from harness.ctl import Ctl
 from harness.server import run_cli
 from harness.waiting import wait_until
 from operations import PERSISTENT
@@ -46,7 +47,7 @@ def assert_filled(node):
 def grown(tmp_path_factory):
     """The leader of the home, the leader of shard 0, and a third node."""
     settings = {"election_timeout": "2s"}
-    with contextlib.closing(Cluster(tmp_path_factory.mktemp("grown"), data_shards=0, settings=settings)) as cluster:
+    with contextlib.closing(Cluster(tmp_path_factory.mktemp("grown"), settings=settings)) as cluster:
         nodes = [cluster.add() for _ in range(3)]
         fill(nodes[0])
         for node in nodes:
@@ -114,3 +115,30 @@ def test_interrupted_conversion_starts_no_single_node_and_is_repeated(empty, dir
     node.start()
     empty.initialize(node)
     assert_filled(empty.settle())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("content", ["message", "user", "topic"])
+def test_former_single_node_joins_only_if_it_was_never_used(empty, tmp_path, content):
+    founder, unused, used = [empty.add() for _ in range(3)]
+    for node in empty.nodes:
+        node.is_clustered = False
+        node.start()
+        wait_until(node.is_ready, "the single node is ready")
+    if content == "message":
+        with mqtt.Client(used.address("mqtt")) as client:
+            client.publish("before", PAYLOAD, 1)
+    elif content == "user":
+        assert Api(used).request("POST", "setup", ADMIN)[0] == 201
+    else:
+        with kafka.RawClient(used.address("kafka")) as wire:
+            kafka.create_topic(wire, "before")
+
+    for node in empty.nodes:
+        node.kill()
+        node.is_clustered = True
+        node.start()
+        wait_until(node.status, f"{node} serves its status", SETTLE_TIMEOUT, interval=0.1)
+    assert f'node "{used}" cannot join' in Ctl(tmp_path, founder).run("cluster", "init", code=1)
+    empty.settle([founder, unused])
+    assert not used.is_ready()

@@ -85,8 +85,8 @@ class Traffic:
             yield number
             number = self.progress[name] = number + 1
 
-    def mqtt(self, name, source, target, qos, version):
-        options = {"version": version, "clean": False, "expiry": 600, "keepalive": 5}
+    def mqtt(self, name, source, target, qos, version, clean):
+        options = {"version": version, "clean": clean, "expiry": 0 if clean else 600, "keepalive": 5}
         with with_will(target, f"to-{name}", **options) as reader, with_will(source, name, **options) as writer:
             reader.subscribe(name, qos)
             count = 0
@@ -167,7 +167,7 @@ class Traffic:
 
 
 @contextlib.contextmanager
-def traffic(first, second):
+def traffic(first, second, clean=False):
     """Runs clients on two nodes. Returns a function that waits until each has sent some more messages."""
     clients, running = Traffic(), {}
 
@@ -185,7 +185,7 @@ def traffic(first, second):
             for node, other, version in ((first, second, mqtt.V311), (second, first, mqtt.V5)):
                 for qos in (1, 2):
                     name = f"qos{qos}-{node}"
-                    running[name] = pool.submit(clients.mqtt, name, node, other, qos, version)
+                    running[name] = pool.submit(clients.mqtt, name, node, other, qos, version, clean)
                 for client in (clients.jetstream, clients.librdkafka, clients.kafka_connection):
                     name = f"{client.__name__}-{node}"
                     running[name] = pool.submit(client, name, node, other)

@@ -10,7 +10,7 @@ import confluent_kafka
 import pytest
 
 from harness import kafka, rocketmq
-from harness.cluster import Cluster
+from harness.cluster import SMALL_SEGMENTS, Cluster
 from harness.waiting import wait_until
 from test_moves import brokers_of, reassign, remove, shards_of
 from test_spread_topics import produce, read_all, settings
@@ -69,7 +69,7 @@ def longest_pauses(history, excused):
 
 
 def test_single_node_grows_to_six_and_shrinks_to_three(tmp_path):
-    with contextlib.closing(Cluster(tmp_path, data_shards=0, settings={"balance_partitions": True})) as cluster:
+    with contextlib.closing(Cluster(tmp_path, more=SMALL_SEGMENTS)) as cluster:
         cluster.joins_leaders = False
         first = cluster.add()
         first.is_clustered = False
@@ -93,6 +93,9 @@ def test_single_node_grows_to_six_and_shrinks_to_three(tmp_path):
             cluster.settle()
             for _ in range(3):
                 cluster.add(("broker", "engine")).start()
+            cluster.settle()
+            for _ in range(5):
+                first.operate("/shards?confirm=true")
 
             def moving_node():
                 return next((node for node in cluster.nodes if "moving a partition" in node.log()), None)

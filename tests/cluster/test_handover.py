@@ -13,7 +13,7 @@ from harness.api import Api
 from harness.cluster import HOME, SETTLE_TIMEOUT, Cluster
 from harness.waiting import let_time_pass, wait_until
 from operations import PERSISTENT
-from test_failover import PACE, await_resumed, traffic
+from test_failover import PACE, await_resumed, traffic, watching_wills, with_will
 
 QUORUM = {"x-queue-type": "quorum"}
 HEARTBEAT, CONSUMER_LIST, LOCK, UNLOCK = 34, 38, 41, 42
@@ -123,77 +123,73 @@ def test_clients_of_running_nodes_notice_no_rolling_restart(steady):
 
 
 @pytest.mark.slow
-def test_clients_of_all_protocols_continue_after_transfers(steady):
+@pytest.mark.parametrize("clean", [False, True], ids=["durable", "clean"])
+def test_clients_of_all_protocols_continue_after_transfers(steady, clean):
     first, second, _ = steady.nodes
-    with traffic(first, second) as others, amqp_traffic(first, "one") as one, amqp_traffic(second, "two") as two:
+    with traffic(first, second, clean) as others, amqp_traffic(first, "one") as one, amqp_traffic(second, "two") as two:
         for _ in range(3):
             hand_over(steady)
             others(), one(), two()
     assert [node.metric("robust_cluster_failover_closed_connections_total") for node in steady.nodes] == [0, 0, 0]
 
 
-@one_shard
-def test_amqp_connection_closes_only_if_it_relies_on_the_memory_of_the_leader(steady):
+def test_stop_of_the_leader_keeps_transient_state_and_publishes_no_will(steady):
     leader = steady.settle()
     node = steady.others(leader)[1]
-    exclusive, transient, exchange, behind, tidy = (amqp.connect(node.address("amqp")).channel() for _ in range(5))
-    exclusive.queue_declare("", exclusive=True)
-    transient.queue_declare("transient")
-    exchange.exchange_declare("transient")
-    tidy.queue_delete(tidy.queue_declare("", exclusive=True).method.queue)
-    tidy.confirm_delivery()
-    for channel, queue, count in ((behind, "behind", 3), (tidy, "current", 1)):
-        tidy.queue_declare(queue, durable=True)
-        [tidy.basic_publish("", queue, b"old") for _ in range(count)]
-        channel.basic_qos(prefetch_count=1)
-    amqp.Consumer(behind, "behind").next()
-    consumer = amqp.Consumer(tidy, "current")
-    old = consumer.next()[0]
-    hand_over(steady)
-    for channel in (exclusive, transient, exchange, behind):
-        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
-            channel.connection.sleep(SETTLE_TIMEOUT)
-    # The count includes the two messages that were delivered and not acknowledged.
-    assert leader.metric(DROPPED) == 4
-    # The acknowledgement of the old leader's message must not settle the new one.
-    tidy.basic_publish("", "current", b"new")
-    new = consumer.next()[0]
-    tidy.basic_ack(old.delivery_tag)
-    tidy.basic_nack(new.delivery_tag)
-    method, _, body = consumer.next()
-    assert (body, method.redelivered) == (b"new", True)
+    channel = amqp.connect(node.address("amqp")).channel()
+    channel.confirm_delivery()
+    channel.exchange_declare("events", "fanout")
+    queue = channel.queue_declare("", exclusive=True).method.queue
+    channel.queue_bind(queue, "events")
+    channel.basic_qos(prefetch_count=1)
+    consumer = amqp.Consumer(channel, queue)
+    [channel.basic_publish("events", "", body) for body in (b"held", b"waiting")]
+    held = consumer.next()[0]
+
+    with (
+        watching_wills(node) as wills,
+        with_will(leader, "device"),
+        mqtt.Client(node.address("mqtt")) as subscriber,
+        nats.RawClient(node.address("nats")) as core,
+    ):
+        subscriber.subscribe("plant", 2)
+        subscriber.subscribe("$share/workers/jobs", 1)
+        core.send("SUB plant 1\r\n").ping()
+        assert leader.stop() == 0
+        await_resumed(steady.running())
+
+        with with_will(node, "device") as device:
+            for topic in ("plant", "jobs"):
+                device.publish(topic, "hello", 2)
+                assert subscriber.next().topic == topic
+        assert core.message()[-1] == b"hello"
+        assert wills() == []
+
+    channel.basic_publish("events", "", b"new")
+    channel.basic_nack(held.delivery_tag)
+    for expected in (b"held", b"waiting", b"new"):
+        method, _, body = consumer.next()
+        assert (body, method.redelivered) == (expected, expected == b"held")
+        channel.basic_ack(method.delivery_tag)
 
 
-def test_amqp_connection_closes_when_it_requeues_a_message_that_the_handover_has_dropped(steady):
-    node = steady.others(steady.settle())[1]
-    nacking, transactional = (amqp.connect(node.address("amqp")).channel() for _ in range(2))
-    for channel, queue in ((nacking, "one"), (transactional, "two")):
-        channel.queue_declare(queue, durable=True)
-        channel.basic_publish("", queue, b"transient")
-        amqp.Consumer(channel, queue).next()
-    transactional.tx_select()
-    transactional.basic_nack(1)
-    hand_over(steady)
-    nacking.basic_nack(1)
-    for step in (lambda: nacking.connection.sleep(5), transactional.tx_commit):
-        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
-            step()
-
-
+@pytest.mark.slow
 @one_shard
-def test_amqp_consumer_closes_when_its_queue_loses_a_binding_of_another_connection(steady):
-    node = steady.others(steady.settle())[1]
-    setup, direct, chained = (amqp.connect(node.address("amqp")).channel() for _ in range(3))
-    setup.exchange_declare("transient", "fanout")
-    setup.exchange_bind("amq.fanout", "transient")
-    for channel, queue, exchange in ((direct, "direct", "transient"), (chained, "chained", "amq.fanout")):
-        setup.queue_declare(queue, durable=True)
-        setup.queue_bind(queue, exchange)
-        amqp.Consumer(channel, queue)
+def test_handover_carries_64_mib_and_disconnects_the_owner_of_a_larger_backlog(steady):
+    leader = steady.settle()
+    kept, dropped = (amqp.connect(steady.others(leader)[1].address("amqp")).channel() for _ in range(2))
+    for channel, queue, count in ((kept, "kept", 1024), (dropped, "dropped", 1100)):
+        channel.confirm_delivery()
+        channel.queue_declare(queue, exclusive=True)
+        [channel.basic_publish("", queue, bytes(64 << 10)) for _ in range(count)]
+
     hand_over(steady)
-    for channel in (direct, chained):
-        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
-            channel.connection.sleep(5)
+
+    assert kept.queue_declare("kept", passive=True).method.message_count == 1024
+    with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
+        dropped.connection.sleep(SETTLE_TIMEOUT)
+    assert leader.metric(DROPPED) == 1100
+    assert "dropping the transient messages of queue dropped" in leader.log()
 
 
 def limited_queue(node, queue, limit):
@@ -226,22 +222,6 @@ def test_handovers_dead_letter_no_message_that_a_consumer_holds(steady):
     channels["tries"].connection.sleep(0.5)
     channels["tries"].basic_nack(3)
     assert dead.next()[2] == b"requeued"
-
-
-@pytest.mark.slow
-@one_shard
-def test_held_message_expires_after_a_handover_unless_it_is_acknowledged_in_time(steady):
-    channel = limited_queue(steady.nodes[2], "jobs", {"x-message-ttl": 1000})
-    tags = [channel.basic_get("jobs")[0].delivery_tag for _ in range(2)]
-    let_time_pass(1, "the TTL of the held messages ends")
-    hand_over(steady)
-    channel.basic_ack(tags[0])
-
-    def count(queue):
-        return channel.queue_declare(queue, passive=True).method.message_count
-
-    assert count("dead") == 0
-    wait_until(lambda: (count("jobs"), count("dead")) == (0, 1), "the other message expires", 30, interval=0.5)
 
 
 @pytest.mark.slow
@@ -305,7 +285,7 @@ def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect
 
 
 @pytest.mark.parametrize("is_on_leader", [False, True])
-def test_unconfirmed_messages_of_a_connection_that_a_handover_closes_arrive_or_are_counted(steady, is_on_leader):
+def test_unconfirmed_messages_that_are_published_during_a_handover_arrive(steady, is_on_leader):
     leader = steady.settle()
     successor, slow = steady.others(leader)
     node = leader if is_on_leader else successor
@@ -324,13 +304,11 @@ def test_unconfirmed_messages_of_a_connection_that_a_handover_closes_arrive_or_a
     slow.resume()
     assert steady.settle() is successor
     await_resumed(steady.running())
-    channel = amqp.connect(successor.address("amqp")).channel()
 
-    def is_accounted_for():
-        dropped = sum(one.metric(DROPPED) for one in steady.nodes)
-        return channel.queue_declare("jobs", passive=True).method.message_count + dropped == 4
+    def have_arrived():
+        return channel.queue_declare("jobs", passive=True).method.message_count == 4
 
-    wait_until(is_accounted_for, "each message has arrived or is counted", SETTLE_TIMEOUT, interval=0.1)
+    wait_until(have_arrived, "all messages have arrived", SETTLE_TIMEOUT, interval=0.1)
 
 
 @one_shard
@@ -423,7 +401,7 @@ def test_held_messages_do_not_fill_a_queue_that_rejects_publishes(steady):
 
 
 @one_shard
-def test_transaction_commits_unless_its_message_has_returned_to_the_queue(steady):
+def test_transaction_commits_after_a_handover(steady):
     connection = amqp.connect(steady.nodes[2].address("amqp"))
     consuming, getting, other = (connection.channel() for _ in range(3))
     other.confirm_delivery()
@@ -437,11 +415,10 @@ def test_transaction_commits_unless_its_message_has_returned_to_the_queue(steady
         channel.basic_publish("", "results", b"done", PERSISTENT)
     hand_over(steady)
     consuming.tx_commit()
-    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="406.*rolled back"):
-        getting.tx_commit()
-    consuming.close()
+    getting.tx_commit()
+    consuming.close(), getting.close()
     counts = [other.queue_declare(name, passive=True).method.message_count for name in ("consumed", "got", "results")]
-    assert counts == [0, 1, 2]
+    assert counts == [0, 0, 3]
 
 
 @pytest.mark.slow

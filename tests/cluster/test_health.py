@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import operations
+from harness import mqtt
 from harness.cluster import SECRET, SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
-from harness.server import run_cli
+from harness.server import preloaded, run_cli
 from harness.waiting import let_time_pass, wait_until
 from network import REMOTE_CLIENTS
 
@@ -169,3 +170,77 @@ def test_lost_leadership_is_not_logged_as_a_disk_failure(sharded):
     sharded.settle()
     advice = ("fsync failure", "fsync failed", "restart the server", "check the disk")
     assert not [line for line in leader.log().splitlines() if any(text in line for text in advice)]
+
+
+def test_checks_fail_while_the_default_home_has_no_leader(empty):
+    front = empty.add(["broker", "meta"])
+    engine = empty.add(["engine"])
+    front.start()
+    engine.start()
+    empty.initialize(front)
+    empty.settle()
+    paths = ["/health/available", "/health/ready", "/healthz", "/api/health/checks/ready-to-serve-clients"]
+
+    def statuses():
+        return {front.http(path)[0] for path in paths}
+
+    engine.kill()
+    wait_until(lambda: not passes(front, "available"), "the time for a failover has passed", SETTLE_TIMEOUT, 0.5)
+    assert statuses() == {503} and "shard 1 has no leader" in front.http("/health/available")[1]
+    assert front.status()["state"] == "no_home_leader"
+    assert passes(front, "live") and passes(front, "startup") and front.http("/healthz?js-enabled-only=true")[0] == 200
+
+    engine.start()
+    wait_until(lambda: statuses() == {200}, "the checks pass again", SETTLE_TIMEOUT, 0.5)
+
+
+def test_status_shows_the_load_and_why_a_node_must_not_stop(cluster, ctl):
+    leader = cluster.settle()
+    busy, absent = cluster.others(leader)
+
+    def status_of(node):
+        return next(one for one in leader.status()["nodes"] if one["name"] == node.name)
+
+    with mqtt.Client(busy.address("mqtt")) as client:
+        client.subscribe("load")
+
+        def shows_the_client():
+            client.publish("load", b"x", 1)
+            load = status_of(busy)["load"]
+            return load and load["connections"] == 1 and all(load.values())
+
+        wait_until(shows_the_client, "the load is reported", SETTLE_TIMEOUT, 0.02)
+    assert status_of(leader)["leads"] == [0, 1] and status_of(busy)["stop_risk"] is None
+
+    absent.kill()
+    wait_until(lambda: not status_of(absent)["online"], "the node is offline", SETTLE_TIMEOUT)
+    assert status_of(absent)["load"] is None
+    table = ctl(leader).run("cluster", "status")
+    assert "CPU %" in table and table.count("do not stop it now: shard 0 needs 2 of its 3 voters") == 2, table
+
+
+def test_node_with_a_slow_disk_leads_nothing_until_it_has_recovered(sharded, tmp_path):
+    flag = tmp_path / "slow"
+    slow, other = sharded.others(sharded.settle())
+    slow.stop()
+    slow.start(preloaded("slow_syncs", tmp_path) | {"SLOW_SYNCS_DIR": "/", "SLOW_SYNCS_FLAG": str(flag)})
+    sharded.settle()
+    for shard, node in enumerate([slow, *sharded.others(slow)], 1):
+        node.operate("/transfer-leader", {"node": node.name, "shard": shard})
+    sharded.balance()
+    alarm = 'robust_alarm{alarm="slow_node"}'
+
+    def leads():
+        return slow.name in [shard["leader"] for shard in sharded.shards()]
+
+    assert leads()
+    flag.touch()
+    wait_until(lambda: not leads(), "the slow node hands over", 60, 0.5)
+    wait_until(lambda: other.metric(alarm) == 1, "the alarm is raised", SETTLE_TIMEOUT, 0.5)
+
+    terms = [shard["term"] for shard in sharded.shards()]
+    let_time_pass(40, "the balancer would have moved a leader")
+    assert not leads() and [shard["term"] for shard in sharded.shards()] == terms
+
+    flag.unlink()
+    wait_until(lambda: other.metric(alarm) == 0 and leads(), "the node has recovered", 90, 0.5)

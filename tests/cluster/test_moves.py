@@ -1,14 +1,21 @@
 """Partitions move between data shards, and shards are removed (ADR 148)."""
 
 import contextlib
+import itertools
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import confluent_kafka
+import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness import kafka, nats, tier
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT
 from harness.waiting import wait_until
 from test_spread import relay_clients
-from test_spread_topics import read_all
+from test_spread_topics import TIMEOUT, produce, read_all, results, settings
 from workload import JetStream, Workload, transaction_clients
 
 INVALID_REPLICATION_FACTOR, INVALID_REPLICA_ASSIGNMENT = 38, 39
@@ -96,3 +103,65 @@ def test_pipelined_messages_keep_their_order(sharded):
         publisher.join()
     wait_until(lambda: Api(node).get("streams/events")["records"] >= len(sent), "all messages are stored")
     assert read_all(sharded, "events", 1) == [sent]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_partition_leaves_its_home_under_overlapping_transactions(sharded, has_failover):
+    node = sharded.balance()
+    admin = AdminClient(settings(sharded))
+    results(admin.create_topics([NewTopic("orders", 3)]))
+    partition = shards_of(node, "orders").index(1)
+    is_moved = threading.Event()
+    acknowledged = []
+
+    def produce_plainly():
+        producer = confluent_kafka.Producer(settings(sharded) | {"enable.idempotence": True})
+        while not is_moved.wait(0.05):
+            produce(producer, "orders", 3, f"plain {len(acknowledged)}")
+            acknowledged.append(time.monotonic())
+
+    jobs = {}
+    for name in ("committed", "aborted"):
+        options = {"transactional.id": name, "transaction.timeout.ms": 600_000}
+        jobs[name] = confluent_kafka.Producer(settings(sharded) | options)
+        jobs[name].init_transactions(TIMEOUT)
+        jobs[name].begin_transaction()
+
+    def write(step):
+        for name, job in jobs.items():
+            produce(job, "orders", 3, f"{name} {step}")
+
+    def move(shard):
+        assert reassign(node, "orders", brokers_of(node, shard), partition) == 0
+        wait_until(lambda: shards_of(node, "orders")[partition] == shard, "the partition has moved", SETTLE_TIMEOUT)
+
+    with ThreadPoolExecutor() as pool:
+        plain = pool.submit(produce_plainly)
+        try:
+            write(1)
+            wait_until(lambda: len(acknowledged) > 5, "the plain producer runs", TIMEOUT)
+            move(2)
+            write(2)
+            before = len(acknowledged)
+            wait_until(lambda: len(acknowledged) > before + 5, "the plain producer continues", TIMEOUT)
+        finally:
+            is_moved.set()
+    plain.result()
+    pauses = [later - earlier for earlier, later in itertools.pairwise(acknowledged) if later - earlier > 2]
+    assert len(pauses) <= 1, pauses
+
+    move(3)
+    if has_failover:
+        for shard in (1, 3):
+            sharded.shard_leader(shard).kill_and_restart()
+            sharded.settle()
+    write(3)
+    jobs["aborted"].abort_transaction(TIMEOUT)
+    jobs["committed"].commit_transaction(TIMEOUT)
+
+    for values in read_all(sharded, "orders", 3):
+        # The sort is stable, so it keeps the order of each producer.
+        values.sort(key=lambda value: value.split()[0])
+        assert values[:3] == [b"committed 1", b"committed 2", b"committed 3"]
+        assert values[3:] == [b"plain %d" % number for number in range(len(acknowledged))]

@@ -11,7 +11,7 @@ import pytest
 
 from conftest import closing
 from harness import kafka, mqtt, nats, tier
-from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.cluster import SETTLE_TIMEOUT, SMALL_SEGMENTS, Cluster
 from harness.ctl import Ctl
 from harness.s3 import S3, to_toml
 from harness.server import run_cli
@@ -167,17 +167,24 @@ def stored_shards(node):
 
 @pytest.fixture
 def growing(tmp_path):
-    """A cluster that chooses its number of data shards."""
-    yield from closing(Cluster(tmp_path, data_shards=0))
+    """A cluster with the default number of data shards."""
+    yield from closing(Cluster(tmp_path, more=SMALL_SEGMENTS))
 
 
 def test_new_node_gets_partitions_and_its_share_of_the_replicas(growing, tmp_path):
     sharded = growing.found()
-    assert [shard["id"] for shard in sharded.shards()] == [1]
     create_topic(sharded.nodes[0], "old")
     with Load(sharded, "old") as load:
         new, began = sharded.add(), time.monotonic()
         new.start()
+        sharded.settle()
+        ctl = Ctl(tmp_path, new)
+        ctl.run("setup", "--password-stdin", text="admin-password\n")
+        assert "cannot return to one" in ctl.run("cluster", "add-shard", code=2)
+        assert new.request("POST", "/shards", {})[0] == 409
+        assert [shard["id"] for shard in sharded.shards()] == [1]
+        for _ in range(3):
+            ctl.run("cluster", "add-shard", "--yes")
         await_shards(sharded, lambda shards: [shard["active"] for shard in shards] == [True] * 4, "four shards exist")
         sharded.settle()
         for topic in ("one", "two", "three"):
@@ -196,8 +203,6 @@ def test_new_node_gets_partitions_and_its_share_of_the_replicas(growing, tmp_pat
         load.await_progress()
     load.check()
     assert sum(node.metric("robust_shard_appended_records_total") for node in sharded.nodes) > 0
-    ctl = Ctl(tmp_path, new)
-    ctl.run("setup", "--password-stdin", text="admin-password\n")
     ctl.run("cluster", "add-shard")
     assert len(await_shards(sharded, lambda shards: shards[-1]["active"], "the added shard is active")) == 5
 

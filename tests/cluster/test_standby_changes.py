@@ -53,7 +53,7 @@ def test_standby_follows_new_and_removed_shards_with_their_objects(start, tmp_pa
     tier.Writer(old, "events").write(COUNT)
     wait_until(lambda: old.metric("robust_storage_tier_evicted_bytes_total") > 0, "records are evicted", 40)
     for _ in range(3):
-        ctl.run("cluster", "add-shard")
+        ctl.run("cluster", "add-shard", "--yes")
     move(ctl, old, 3)
     sites.await_copy()
     assert (second.data / "shards/3").exists()
@@ -74,21 +74,16 @@ def test_standby_follows_new_and_removed_shards_with_their_objects(start, tmp_pa
         assert reader.poll(20).offset() == COUNT + 10**9
 
 
-def test_promotion_with_changed_peers_is_refused_and_deletes_nothing(start):
+def test_minority_is_promoted_only_after_the_lost_nodes_have_left_the_peers(start):
     sites = start(1, 2)
     old, first, second = sites.nodes
     tier.create_stream(old, "events")
     tier.Writer(old, "events").write(3)
-    restart([first, second], [second, first])
-    wait_until(lambda: "remain the first" in (sites.status().get("fault") or ""), "the new order is refused")
-    restart([first, second], [first])
     sites.await_copy()
     old.kill()
-    restart([first, second], [first, second])
-    refusal = standby_command(first, "promote", "--force").stderr
-    assert (first.data / "shards/1").exists()
-    assert "cluster.peers" in refusal
     second.kill()
+    assert sites.status()["state"] == "interrupted"
+    assert "cluster.peers" in standby_command(first, "promote", "--force").stderr
     restart([first], [first])
     sites.standby.nodes.remove(second)
     second.close()
@@ -106,7 +101,7 @@ def test_reader_of_an_empty_partition_keeps_its_position(start):
     sites.promote("--force")
     with kafka.RawClient(new.address("kafka")) as wire:
         answer = kafka.fetch(wire, "events", 0, wait_ms=0)
-        assert answer.error_code == 0 and answer.records, "a control batch moves the reader to the end"
+        assert (answer.error_code, answer.high_watermark) == (0, 0) and not answer.records
     tier.Writer(new, "events").write(1)
     # The second reader has received records that are lost.
     for position in (0, 7):

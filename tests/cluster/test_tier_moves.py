@@ -72,7 +72,7 @@ def test_new_node_takes_its_share_without_evicted_records(site):
     new = site.cluster.add(("broker", "engine"))
     new.start()
     wait_until(lambda: any(n["name"] == new.name for n in site.node.status()["nodes"]), "the node has joined", 30)
-    site.ctl.run("cluster", "add-shard")
+    site.ctl.run("cluster", "add-shard", "--yes")
     wait_until(lambda: site.shards() == [2, 1], "the balancer has moved the full partition", 60, interval=0.5)
     assert new.name in site.cluster.shards()[1]["planned"]
     assert site.downloaded() < BYTES / 10
@@ -83,7 +83,7 @@ def test_new_node_takes_its_share_without_evicted_records(site):
 def test_objects_outlive_their_shard_until_their_stream_is_deleted(site):
     site.fill(1)
     for _ in range(2):
-        site.ctl.run("cluster", "add-shard")
+        site.ctl.run("cluster", "add-shard", "--yes")
     site.move(3)
     writer = tier.Writer(site.node, "events")
     writer.sent = COUNT
@@ -115,7 +115,7 @@ def test_restore_finds_a_moved_partition(site, source):
         return {int(shard): (name, time) for name, shard, time in found}
 
     site.fill(1)
-    site.ctl.run("cluster", "add-shard")
+    site.ctl.run("cluster", "add-shard", "--yes")
     site.move(2)
     backup = site.ctl.json("backup", "create")["backup"]
     # Each shard uploads its catalog after a start.

@@ -165,6 +165,13 @@ def test_rocketmq_values_configure_both_listeners():
     assert variables["ROBUST_SERVER_ROCKETMQ_REMOTING_ADVERTISED_ADDRESS"] == "mq.example:9877"
 
 
+def test_internal_kafka_port_advertises_the_service():
+    documents = rendered("ports.kafka-internal=9094", "advertise=kafka.example.org:9092")
+    assert environment(documents)["ROBUST_SERVER_KAFKA_LISTEN"] == "0.0.0.0:9092,0.0.0.0:9094"
+    service = documents["Service"]["metadata"]["name"]
+    assert f'advertised_address = "{service}.default.svc:9094"' in documents["ConfigMap"]["data"]["robust.toml"]
+
+
 def test_port_zero_disables_protocol():
     documents = rendered("ports.kafka=0", "ports.mqtt=2883")
     names = [port["name"] for port in documents["Service"]["spec"]["ports"]]

@@ -55,8 +55,7 @@ class Deployment:
                 "http": [f"management_port = {reserve_port()}"],
             }
             options = {"workers": WORKERS, "sections": sections, "more": to_toml(SETTINGS | store)}
-            shards = node_count if node_count > 1 else 0
-            self.cluster = Cluster(directory, data_shards=shards, settings=CLUSTER_SETTINGS, **options)
+            self.cluster = Cluster(directory, data_shards=node_count, settings=CLUSTER_SETTINGS, **options)
             stack.callback(self._close_cluster)
             self._start(node_count)
             self.startup_lines = {node: len(node.log().splitlines()) for node in self.cluster.nodes}

@@ -41,7 +41,7 @@ class Deployment:
         self.is_cluster = topology == "cluster"
         # The cluster encrypts its stored secrets, and the single node does not.
         config = CONFIG + SECURITY + (ENCRYPTION if self.is_cluster else "")
-        shards = DATA_SHARDS if self.is_cluster else 0
+        shards = DATA_SHARDS if self.is_cluster else 1
         self.cluster = Cluster(directory, host=HOST, data_shards=shards, settings=TIMING, more=config)
         self.nodes = [self.cluster.add() for _ in range(3 if self.is_cluster else 1)]
         for port, node in enumerate(self.nodes, FIRST_CLUSTER_PORT):

@@ -23,6 +23,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
         "wire",
         "wire-derive",
     ],
+    &["selector"],
     &["broker-api", "storage", "admin-api"],
     &["jetstream", "schema-registry"],
     &["mqtt", "kafka", "nats", "amqp", "rocketmq", "storage-journal"],

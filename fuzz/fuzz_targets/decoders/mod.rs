@@ -137,6 +137,7 @@ pub(crate) fn session(protocol: &dyn Protocol, data: &[u8]) {
     let peer = Peer {
         remote: address,
         local: address,
+        listener_port: 0,
         seed: Seed([0; 32]),
         conn: ConnId { worker: 0, slot: 0, generation: 0 },
         auth_required: false,

@@ -126,6 +126,7 @@ impl Server {
         let peer = Peer {
             remote: address,
             local: address,
+            listener_port: 0,
             seed: broker_api::Seed([0; 32]),
             conn: id(self.next),
             auth_required: false,

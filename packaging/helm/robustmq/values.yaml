@@ -11,8 +11,8 @@ cluster:
   enabled: false
   # The nodes that store the data and vote. Before you lower this, remove the last ones with `robust-ctl cluster remove`.
   replicas: 3
-  # The number of data shards, which store the messages. With 0, up to three storage nodes have one, and a larger cluster
-  # has one for each node. Each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes.
+  # The number of data shards, which store the messages. 0 keeps the server's default of one. Several are a preview, and
+  # the cluster cannot return to one. Each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes.
   dataShards: 0
   # Spreads the pods evenly over the zones, and passes their label topology.kubernetes.io/zone to the servers. Kubernetes
   # copies that label from the node to the pod since version 1.35.
@@ -44,6 +44,8 @@ cluster:
 ports:
   mqtt: 1883
   kafka: 9092
+  # A second Kafka port, which advertises a name inside Kubernetes while the first one advertises an external name.
+  kafka-internal: 0
   nats: 4222
   amqp: 5672
   # RocketMQ's gRPC protocol, and its remoting protocol with the name server. Both ports also accept TLS.

@@ -15,11 +15,11 @@ from confluent_kafka import Consumer
 
 from harness import amqp, mqtt
 from harness.api import Api
-from harness.certificates import CertificateAuthority
+from harness.certificates import KEY, CertificateAuthority
 from harness.config import PROTOCOLS
 from harness.ctl import Ctl
 from harness.probes import MqttProbe
-from harness.server import Server, run_cli
+from harness.server import Server, run_cli, shifted_clock
 from harness.terminal import Terminal
 from harness.waiting import TIMEOUT, wait_until
 
@@ -210,6 +210,30 @@ def test_kafka_tail_requires_one_existing_topic(ctl, token):
     assert "one topic" in ctl.run("tail", f"{token}/#", *kafka, code=2)
     assert f"topic {token} not found" in ctl.run("tail", token, *kafka, code=1)
     assert token not in ctl.run("stream", "list", "-o", "name").splitlines(), "tail must not create the topic"
+
+
+def test_self_signed_certificate_is_accepted_only_from_the_ca_file_with_its_name_and_dates(tmp_path, monkeypatch):
+    for name in ("own", "other"):
+        command = ["openssl", "req", "-x509", *KEY, "-days", "30", "-subj", "/CN=localhost"]
+        command += ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
+        subprocess.run(command, cwd=tmp_path, capture_output=True, check=True)
+    server = Server(tmp_path, more='[tls]\ncertificates = ["own.pem"]\nkeys = ["own.key"]\n', tls=True)
+
+    def run(host, ca_file, *arguments, code=0):
+        url = f"https://{host}:{server.ports['http tls']}"
+        return Ctl(tmp_path).run("--url", url, "--ca", tmp_path / ca_file, *arguments, code=code)
+
+    try:
+        assert "_default" in run("127.0.0.1", "own.pem", "stream", "list")
+        address = f"127.0.0.1:{server.ports['mqtt tls']}"
+        run("127.0.0.1", "own.pem", "publish", "a", "hello", "--protocol", "mqtt", "--address", address)
+        assert "invalid peer certificate" in run("127.0.0.1", "other.pem", "stream", "list", code=7)
+        assert "not valid for name" in run("localhost", "own.pem", "stream", "list", code=7)
+        for name, value in shifted_clock("+31d").items():
+            monkeypatch.setenv(name, value)
+        assert "expired" in run("127.0.0.1", "own.pem", "stream", "list", code=7)
+    finally:
+        server.close()
 
 
 def test_protocol_connection_uses_tls_when_api_url_does(tmp_path):

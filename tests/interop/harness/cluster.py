@@ -21,6 +21,8 @@ ALL_ROLES = ("broker", "meta", "engine")
 SETTLE_TIMEOUT = 40
 # The shard of the default tenant.
 HOME = 1
+# For nodes with several replicas, each of which would otherwise prepare several segments of 64 MiB.
+SMALL_SEGMENTS = '\n[storage]\nsegment_bytes = "4MiB"\n'
 
 
 class Node(Server):
@@ -51,8 +53,7 @@ class Node(Server):
         settings = {"listen": self.cluster_address, "peers": self.peers, "roles": self.roles, "secret": self.secret}
         section = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (settings | self.settings).items())
         if self.settings.get("data_shards", 1) != 1 and "[storage]" not in self.more:
-            # Each replica would otherwise prepare several segments of 64 MiB.
-            section += '\n[storage]\nsegment_bytes = "4MiB"\n'
+            section += SMALL_SEGMENTS
         more = f"\n[cluster]\n{section}\n{self.more}" if self.is_clustered else self.more
         self.launch(more, env, ["nsenter", f"--net={self.namespace}"] if self.namespace else [])
 
@@ -103,15 +104,15 @@ class Node(Server):
 
 
 class Cluster:
-    """Nodes named n1, n2 and so on. Node N listens on 127.0.0.N, or in its own namespace of `network`.
-
-    `data_shards=0` leaves the number of shards to the cluster.
-    """
+    """Nodes named n1, n2 and so on. Node N listens on 127.0.0.N, or in its own namespace of `network`."""
 
     def __init__(self, directory, network=None, host=None, data_shards=1, **options):
-        options["settings"] = options.get("settings", {}) | {"data_shards": data_shards}
+        # The nodes of one cluster share their settings, and tests change them.
+        options["settings"] = dict(options.get("settings", {}))
+        if data_shards > 1:
+            options["settings"]["data_shards"] = data_shards
         self.directory, self.network, self.shared_host, self.options = Path(directory), network, host, options
-        self.nodes, self.data_shards = [], max(data_shards, 1)
+        self.nodes, self.data_shards = [], data_shards
         # Whether `settle` moves the leader of shard 0 to that of the home, so that one fault hits both.
         self.joins_leaders = True
 
@@ -127,7 +128,7 @@ class Cluster:
         return node
 
     def found(self, count=3):
-        """Starts new nodes, initializes the first, and waits until all are voters."""
+        """Starts new nodes, initializes the first, and waits until all are in sync."""
         for node in [self.add() for _ in range(count)]:
             node.start()
         for node in self.nodes:
@@ -161,7 +162,7 @@ class Cluster:
             if not all(has_shards(view, self.data_shards, nodes) for view in views):
                 return None
             is_settled = all(is_complete(node, members.get(node.name)) and node.is_ready() for node in nodes)
-            if not is_settled:
+            if not is_settled or not has_voters(members, nodes):
                 return None
             homes = {view["shards"][0]["leader"] for view in views}
             can_lead = all(members[name]["replica"] == "voter" and not members[name]["draining"] for name in homes)
@@ -242,11 +243,16 @@ def has_shards(view, count, nodes):
     return len(shards) >= count and all(map(is_settled, shards))
 
 
+def has_voters(members, nodes):
+    """Returns whether all nodes with the meta role vote, or shard 0 has as many voters as it gets by default."""
+    voters = {name for name, member in members.items() if member["replica"] == "voter"}
+    candidates = {node.name for node in nodes if "meta" in node.roles}
+    return candidates <= voters or len(voters) == (5 if len(candidates | voters) >= 5 else 3)
+
+
 def is_complete(node, member):
     """Returns whether the leader sees a node in the state that its roles imply."""
     if member is None or not member["online"]:
-        return False
-    if "meta" in node.roles and member["replica"] != "voter":
         return False
     return member["in_sync"] or node.roles == ("broker",)
 

@@ -1,4 +1,5 @@
-/* A preloaded library that delays each fdatasync below the directory SLOW_SYNCS_DIR by 0.9 seconds. */
+/* A preloaded library that delays each fdatasync below the directory SLOW_SYNCS_DIR by 0.9 seconds.
+ * If SLOW_SYNCS_FLAG is set, it does so only while that file exists. */
 
 #define _GNU_SOURCE
 #include <stdio.h>
@@ -10,7 +11,9 @@
 int fdatasync(int file) {
     char link[32], path[4096] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    if (readlink(link, path, sizeof path - 1) > 0 && strstr(path, getenv("SLOW_SYNCS_DIR"))) {
+    const char *flag = getenv("SLOW_SYNCS_FLAG");
+    int is_slow = !flag || access(flag, F_OK) == 0;
+    if (is_slow && readlink(link, path, sizeof path - 1) > 0 && strstr(path, getenv("SLOW_SYNCS_DIR"))) {
         usleep(900000);
     }
     return syscall(SYS_fdatasync, file);

@@ -29,7 +29,7 @@ STATEMENTS = {
     "README.md": [
         "a message broker for {protocols}.",
         "| Stable | A single node with {stable_protocols},",
-        "| Preview | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
+        "| Stable | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
         "| Missing | STOMP, MQTT-SN, CoAP, Kerberos,",
         "The first build takes about {build_minutes[0]} minutes on two fast cores, and {build_minutes[1]} ",
         "on these ports: {ports}.",
@@ -47,7 +47,7 @@ STATEMENTS = {
     "README.zh-CN.md": [
         "同时支持 {protocols} 的消息中间件",
         "| 稳定 | 单节点上的 {stable_protocols}，",
-        "| 预览 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
+        "| 稳定 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
         "| 不支持 | STOMP、MQTT-SN、CoAP、Kerberos、",
         "约需 {build_minutes[0]} 分钟，在较慢的双核机器上约需 {build_minutes[1]} 分钟。",
         "端口如下：{ports}。",

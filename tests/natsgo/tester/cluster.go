@@ -192,7 +192,7 @@ func (c *cluster) form() error {
 	isComplete := func() bool {
 		return !slices.ContainsFunc(c.servers, func(s *server) bool {
 			online, voters := c.count(c.members[s])
-			isWhole := online == len(c.storage)+len(c.servers) && voters == len(c.voters)
+			isWhole := online == len(c.storage)+len(c.servers) && voters == min(len(c.voters), replicationFactor)
 			return !isWhole || s.call("GET", "/health/ready", nil) != nil
 		})
 	}
@@ -236,7 +236,7 @@ func eventually(condition func() bool) bool {
 	return true
 }
 
-// replicationFactor is the number of replicas of the data shard.
+// replicationFactor is the number of voters of each shard.
 const replicationFactor = 5
 
 // count returns the numbers of online nodes and of voters in sync, as a member knows them. A voter is left out for

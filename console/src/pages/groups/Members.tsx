@@ -94,9 +94,25 @@ const assignmentColumn: Column<Member> = {
   layout: "wrap",
 };
 
+const selectorColumn: Column<Member> = {
+  header: text.selector,
+  cell: ({ selector, blocked }) => (
+    <>
+      {selector ? <code>{selector}</code> : NONE}{" "}
+      {blocked && (
+        <span title={text.blockedHint}>
+          <Badge tone="warning">{text.blocked}</Badge>
+        </span>
+      )}
+    </>
+  ),
+  layout: "wrap",
+};
+
 /** Returns the columns that show what members do. A column is left out if no member has a value for it. */
 export const workColumns = (members: Member[]): Column<Member>[] => [
   ...(members.some(({ assignment }) => assignment.length > 0) ? [assignmentColumn] : []),
+  ...(members.some(({ selector, blocked }) => selector || blocked) ? [selectorColumn] : []),
   ...(members.some(({ prefetch }) => prefetch != null)
     ? [countColumn<Member>(text.prefetch, (it) => it.prefetch)]
     : []),

@@ -5,7 +5,7 @@ import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
 import { Badge, Badges } from "@/ui/Badge";
-import { backlogColumn, countColumn, stateColumn } from "@/ui/columns";
+import { backlogColumn, countColumn, sizeColumn, stateColumn } from "@/ui/columns";
 import { History } from "@/ui/History";
 import { Link } from "@/ui/Link";
 import { Card, Facts, PageHeader } from "@/ui/layout";
@@ -17,23 +17,23 @@ const text = t.cluster;
 type NodeState = keyof typeof text.states;
 type Row = Schema<"ClusterNode"> & { state: NodeState; error?: string | null };
 
-function stateOf({ online, fault, draining, replica, in_sync }: Schema<"ClusterNode">): NodeState {
+function stateOf({ online, fault, draining, slowness, replica, in_sync }: Schema<"ClusterNode">): NodeState {
   if (!online) return "offline";
   if (fault) return "fault";
   if (draining) return "draining";
+  if (slowness) return "slow";
   return replica === "none" || in_sync ? "online" : "behind";
 }
 
 const columns: Column<Row>[] = [
   {
     header: text.node,
-    cell: ({ name, leader, stoppable }) => (
+    cell: ({ name, leader }) => (
       <span className="inline">
         <Link to="/cluster" params={{ name }} className="name">
           {name}
         </Link>
         {leader && <Badge tone="good">{text.leader}</Badge>}
-        {!stoppable && <Badge tone="warning">{text.neededForQuorum}</Badge>}
       </span>
     ),
   },
@@ -44,12 +44,34 @@ const columns: Column<Row>[] = [
   stateColumn<NodeState>(text.states, {
     online: "good",
     behind: "warning",
+    slow: "warning",
     draining: "warning",
     fault: "bad",
     offline: "bad",
   }),
+  {
+    header: text.stoppable,
+    cell: ({ stoppable, stop_risk }) => (
+      <>
+        <Badge tone={stoppable ? "good" : "warning"}>{stoppable ? t.common.yes : text.neededForQuorum}</Badge>
+        {stop_risk && <p className="cell-note reason">{stop_risk}</p>}
+      </>
+    ),
+    layout: "lines",
+  },
   backlogColumn(text.lag, ({ lag_entries }) => lag_entries),
   { header: text.version, cell: ({ version }) => version, secondary: true },
+];
+
+const loadColumns: Column<Row>[] = [
+  { header: text.node, cell: ({ name }) => name },
+  { header: text.leads, cell: ({ leads }) => leads.join(", ") || NONE },
+  { header: text.cpu, cell: ({ load }) => (load ? `${load.cpu_percent}%` : NONE), layout: "number" },
+  sizeColumn(text.memory, ({ load }) => load?.memory_resident_bytes),
+  sizeColumn(text.diskFree, ({ load }) => load?.disk_free_bytes),
+  countColumn(text.connections, ({ load }) => load?.connections),
+  countColumn(text.published, ({ load }) => load?.published_per_second),
+  countColumn(text.delivered, ({ load }) => load?.delivered_per_second),
 ];
 
 const shardColumns: Column<Schema<"ClusterShard">>[] = [
@@ -65,12 +87,17 @@ const shardColumns: Column<Schema<"ClusterShard">>[] = [
   countColumn(text.appended, (shard) => shard.appended_records),
 ];
 
-function NodeTable({ nodes }: { nodes: Schema<"ClusterNode">[] }) {
-  const rows = nodes.map((node) => ({ ...node, state: stateOf(node), error: node.fault }));
+function NodeTables({ nodes }: { nodes: Schema<"ClusterNode">[] }) {
+  const rows = nodes.map((node) => ({ ...node, state: stateOf(node), error: node.fault ?? node.slowness }));
   return (
-    <Card>
-      <Table columns={columns} rows={rows} rowKey={({ name }) => name} />
-    </Card>
+    <>
+      <Card>
+        <Table columns={columns} rows={rows} rowKey={({ name }) => name} />
+      </Card>
+      <Card title={text.load}>
+        <Table columns={loadColumns} rows={rows} rowKey={({ name }) => name} />
+      </Card>
+    </>
   );
 }
 
@@ -89,7 +116,9 @@ function Nodes({ cluster }: { cluster: Schema<"Cluster"> }) {
   if (!cluster.enabled) return <SingleNode />;
   return (
     <>
-      {cluster.state !== "available" && <Notice tone="bad">{text.unavailable}</Notice>}
+      {cluster.state !== "available" && (
+        <Notice tone="bad">{cluster.state === "no_home_leader" ? text.noHomeLeader : text.unavailable}</Notice>
+      )}
       <Facts
         variant="tiles"
         facts={[
@@ -99,7 +128,7 @@ function Nodes({ cluster }: { cluster: Schema<"Cluster"> }) {
           [text.answeredBy, cluster.node],
         ]}
       />
-      <NodeTable nodes={cluster.nodes} />
+      <NodeTables nodes={cluster.nodes} />
       {!!cluster.shards?.length && (
         <Card title={text.shards}>
           <Table columns={shardColumns} rows={cluster.shards} rowKey={({ id }) => String(id)} />
@@ -122,7 +151,7 @@ export function NodeDetail({ name }: { name: string }) {
       <Loaded query={query}>
         {({ nodes }) => {
           const node = nodes.find((node) => node.name === name);
-          return node ? <NodeTable nodes={[node]} /> : <EmptyState {...t.states.notFound} />;
+          return node ? <NodeTables nodes={[node]} /> : <EmptyState {...t.states.notFound} />;
         }}
       </Loaded>
       {canSeeHistory && <History kind="node" name={name} />}

@@ -39,6 +39,7 @@ use crate::context::tables::{OpenError, SPOOL, table, write_blocking};
 use crate::context::write_scope::ScopeChecker;
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
+use crate::handover::HandoverMark;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
 use crate::log_owners::{LogOwner, load_catalog, log_owners};
@@ -53,7 +54,6 @@ use crate::queues::Queues;
 use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
-use crate::routing::bindings::transiently_bound_queues;
 use crate::routing::cache::RouteCache;
 use crate::routing::captures::Captures;
 use crate::routing::large::SliceSize;
@@ -137,6 +137,7 @@ impl TenantBroker {
             engine = Self::prepare_host(engine, &mut options, &shards);
         }
 
+        let handover = HandoverMark::read(&*engine)?;
         let mut catalog = load_catalog(&*engine)?;
         shards.restore(&catalog);
         let policy = restore_policy(&*engine)?;
@@ -225,7 +226,7 @@ impl TenantBroker {
             &shared.partitions,
         );
         state.scheduler.set_bytes_max(options.max_delayed_bytes);
-        state.restore(&shared, options.builtins, options.now)?;
+        state.restore(&shared, options.builtins, handover.as_ref(), options.now)?;
         state.finish_recovery(&shared, &options.streams, options.now)?;
 
         Ok(Arc::new(Self {
@@ -304,10 +305,9 @@ impl TenantBroker {
         self.lock().queues.transient_messages()
     }
 
-    /// Returns a worker's connections that rely on a queue, a binding or messages that are not stored.
-    pub(crate) fn consumers_of_transient_state(&self, worker: u16) -> Vec<broker_api::ConnId> {
-        let state = self.lock();
-        state.queues.consumers_of_transient_state(worker, &transiently_bound_queues(&state.catalog))
+    /// Leaves the timers to the next leader.
+    pub(crate) fn stop_timers(&self) {
+        self.lock().timers.stop();
     }
 
     /// Submits the buffered cursors, settlements and audit events at shutdown.
@@ -325,11 +325,7 @@ impl TenantBroker {
     /// Stores the rows that tell the next start that these brokers have saved all deliveries. The
     /// brokers share `engine`, and must have submitted their last flush. The call blocks for two
     /// commits, however many brokers there are, and holds no state lock while it waits.
-    pub(crate) fn record_clean_shutdown(
-        engine: &dyn Engine,
-        brokers: &[Arc<Self>],
-        is_handover: bool,
-    ) {
+    pub(crate) fn record_clean_shutdown(engine: &dyn Engine, brokers: &[Arc<Self>]) {
         // Each call that stores a row only submits its write, and returns a function that waits for
         // it.
         let mut session_waits = Vec::new();
@@ -339,7 +335,7 @@ impl TenantBroker {
             let unacknowledged = broker.lock().sessions.unacknowledged_row();
             session_waits.push(store_unacknowledged(tenant_engine, unacknowledged));
 
-            let queues_row = broker.lock().queues.clean_shutdown_row(tenant_engine, is_handover);
+            let queues_row = broker.lock().queues.clean_shutdown_row(tenant_engine);
             if let Some(row) = queues_row {
                 shutdown_rows.push((broker, row));
             } else if recovery::delays_writes(&broker.lock().catalog) {

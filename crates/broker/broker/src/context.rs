@@ -93,8 +93,17 @@ pub(crate) trait Context {
     /// message in a queue. A denial is recorded in the audit log.
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool;
 
-    /// Returns the permission steps of the deliveries of this request or event.
+    /// Returns the steps of the permission checks and selectors of this request or event.
     fn turn_steps(&self) -> TurnSteps;
+
+    /// Adds to [`Self::turn_steps`].
+    fn add_turn_steps(&mut self, steps: usize);
+
+    /// Returns the fields of a message that selectors test.
+    fn selector_fields(&self, message: &Message) -> selector::Fields;
+
+    /// Returns the message group of a message, if its publisher has named one.
+    fn message_group<'m>(&self, message: &'m Message) -> Option<&'m [u8]>;
 
     /// Records the change of a coordinator in the audit log.
     fn audit(&self, conn: ConnId, change: AuditedChange);

@@ -10,7 +10,7 @@ use std::ops::{Add, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use broker_api::{CONSUMER_FILTERS_MAX, Message};
+use broker_api::{CONSUMER_FILTERS_MAX, Message, Position};
 use hashbrown::{DefaultHashBuilder, HashMap};
 use model::filter::{Filter, FilterToken};
 use model::record::DeliveryGuarantee;
@@ -204,7 +204,7 @@ impl LagCounter {
                 Some(bounds) if skips_others(search) => {
                     self.estimate_upper_bound(search, &bounds, unread.offsets.clone())
                 }
-                Some(_) | None => unread.offsets.end - unread.offsets.start,
+                Some(_) | None => self.count_unskipped(unread.log, &unread.offsets),
             }
         });
         unread.sum::<u64>() + session.taken
@@ -342,14 +342,23 @@ impl LagCounter {
         offsets: Range<u64>,
     ) -> u64 {
         if offsets.is_empty() || search.reader == Reader::Plain {
-            return offsets.end.saturating_sub(offsets.start).min(bounds.records);
+            return self.count_unskipped(search.log, &offsets).min(bounds.records);
         }
         if is_indexed(search, bounds, offsets.start)
             && let Some((counted_end, records)) = self.count_indexed(search, offsets.clone())
         {
             return records + (offsets.end - counted_end);
         }
-        offsets.end - offsets.start
+        self.count_unskipped(search.log, &offsets)
+    }
+
+    /// Returns the length of a range without the offsets that a forced promotion has skipped.
+    fn count_unskipped(&self, log: LogId, offsets: &Range<u64>) -> u64 {
+        if offsets.is_empty() || offsets.end < Position::SKIPPED_IN_PROMOTION {
+            return offsets.end.saturating_sub(offsets.start);
+        }
+        let used = storage::ranges::gaps(offsets, &self.engine.skipped_offsets(log));
+        used.iter().map(|range| range.end - range.start).sum()
     }
 
     /// Like [`Self::step`], with the subject index alone.

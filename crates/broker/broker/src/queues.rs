@@ -12,9 +12,10 @@
 
 pub(crate) mod ack;
 mod assignments;
-mod awaited;
 pub(crate) mod backlog;
+mod browse;
 mod cache;
+pub(crate) mod carried;
 pub(crate) mod clients;
 pub(crate) mod consumers;
 mod credit;
@@ -27,12 +28,14 @@ pub(crate) mod expiry;
 mod former_bindings;
 mod load;
 pub(crate) mod members;
+pub(crate) mod placeholders;
 mod policy;
 mod ready;
 pub(crate) mod record_status;
 mod revocation;
 pub(crate) mod room;
 pub(crate) mod search;
+pub(crate) mod selection;
 pub(crate) mod shutdown;
 pub(crate) mod traffic;
 mod ttl_history;
@@ -42,15 +45,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use broker_api::{ConnId, DeliveryTag, MessageMeter, Overflow, QueueDeclaration, QueueStatus};
+use broker_api::{
+    Browse, ConnId, DeliveryTag, MessageMeter, Overflow, QueueDeclaration, QueueStatus,
+};
 use bytes::Bytes;
 use catalog::memory::queue_memory;
 use hashbrown::{HashMap, HashSet};
 use model::budget::{MemoryAccount, MemoryClass, slot_bytes};
+use selector::Selector;
 use storage::{LogId, Op, RefState};
 
 use self::assignments::WorkerAssignments;
-use self::awaited::AwaitedMessages;
 use self::backlog::Backlog;
 use self::cache::{CacheShare, MessageCache};
 use self::clients::{QueueClients, UnackedDelivery};
@@ -59,6 +64,7 @@ use self::dead_letters::{DeadLetterBuffer, RetryBackoff};
 use self::entry::QueueEntry;
 use self::load::QueueLoads;
 use self::room::ReservedRoom;
+use self::selection::Selection;
 use self::ttl_history::TtlHistory;
 use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::{QueueId, SessionId};
@@ -87,6 +93,10 @@ pub(crate) struct Queue {
     creators: Option<Arc<DeadLetterCreators>>,
     backlog: Backlog,
     consumers: QueueConsumers,
+    /// The compiled selector of the declaration.
+    selector: Option<Box<Selector>>,
+    /// It exists only while the queue has selectors or message groups.
+    selection: Option<Box<Selection>>,
     /// The strategy that chooses the next consumer.
     strategy: BalanceStrategy,
     /// The memory of the queue's transient messages in bytes.
@@ -105,15 +115,14 @@ pub(crate) struct Queue {
     opened_ms: i64,
     /// Number of deliveries that have not been settled yet.
     unacked: u64,
+    /// The payload bytes of those deliveries.
+    pub(crate) unacked_bytes: u64,
     /// Number of messages that are assigned to consumers, and that their workers have yet to deliver.
     assigned: u32,
     /// A [`QueueEvent::Dispatch`] is on its way, or will be posted by a worker that the queue awaits.
     is_dispatch_scheduled: bool,
     /// A crash may have lost the delivery counts of the references below this queue offset.
     uncounted_below: u64,
-    /// The ready messages that clients held at a handover (ADR 118). No limit
-    /// applies to them, and the messages behind them are not dropped or expired before their turn.
-    awaited: AwaitedMessages,
     /// The engine time before which no further warning about waiting dead letters is logged.
     quiet_until_ms: i64,
     /// The sequence number of the queue's latest dead letter, or 0.
@@ -141,6 +150,9 @@ impl Queue {
 
         Self {
             strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
+            // A build without selectors keeps all messages, and one with them tests these at delivery.
+            selector: selection::matching::compile(declaration.options().selector.as_deref())
+                .unwrap_or_default(),
             may_have_ttls: declaration.options().message_ttl_ms.is_some(),
             opened_ms: clock_ms,
             declaration,
@@ -180,7 +192,11 @@ impl Queue {
         let entries = (self.backlog.ready() * size_of::<QueueEntry>())
             .saturating_sub(self.backlog.saved_bytes());
         let payloads = self.transient_bytes + self.backlog.cached.bytes();
-        declared_memory(&self.declaration) + entries + payloads
+        declared_memory(&self.declaration) + entries + payloads + self.selection_bytes()
+    }
+
+    fn selection_bytes(&self) -> usize {
+        self.selection.as_ref().map_or(0, |selection| selection.charged_bytes)
     }
 
     /// Returns the number of messages that were assigned or delivered but not yet acknowledged.
@@ -199,7 +215,7 @@ impl Queue {
     /// Returns the priority level for a message priority.
     pub(crate) fn priority_level(&self, priority: Option<u8>) -> u8 {
         let options = self.declaration.options();
-        let priority = priority.unwrap_or(0);
+        let priority = priority.unwrap_or(options.default_priority);
         match options.fair_priorities {
             true => u8::from(priority > NORMAL_PRIORITY_MAX),
             false => priority.min(options.max_priority.unwrap_or(0)),
@@ -209,10 +225,7 @@ impl Queue {
     /// Returns `true` if the queue rejects another message of this size.
     pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
-            && self.is_over_without_awaited(
-                self.backlog.ready() as u64 + 1,
-                self.backlog.bytes() + bytes,
-            )
+            && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
     }
 
     /// Returns `true` if the queue rejects another message of this size without dead-lettering it.
@@ -227,7 +240,6 @@ impl Queue {
             return self.backlog.ready() > 0;
         }
         self.declaration.options().overflow == Overflow::DropHead
-            && self.awaited.is_empty()
             && self.is_over(self.backlog.ready() as u64, self.backlog.bytes())
     }
 
@@ -235,12 +247,6 @@ impl Queue {
     fn has_limits(&self) -> bool {
         let options = self.declaration.options();
         self.may_have_ttls || options.max_messages.is_some() || options.max_bytes.is_some()
-    }
-
-    /// Like [`Self::is_over`], for totals that include the messages that clients still hold.
-    fn is_over_without_awaited(&self, messages: u64, bytes: u64) -> bool {
-        let (messages, bytes) = self.awaited.subtract_from(messages, bytes);
-        self.is_over(messages, bytes)
     }
 
     fn is_over(&self, messages: u64, bytes: u64) -> bool {
@@ -279,6 +285,8 @@ pub(crate) struct Queues {
     /// The estimated memory of consumers and prefetch windows in bytes. Requests that change them
     /// update it, and a periodic measurement corrects it.
     client_bytes: usize,
+    /// The memory for the selectors of consumers and for message groups in bytes.
+    selection_bytes: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
     /// The restored messages that full queues had rejected. They wait here until the workers exist.
@@ -288,6 +296,7 @@ pub(crate) struct Queues {
     drains: Vec<credit::Drain>,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
+    placeholders: placeholders::Placeholders,
     /// The messages that each worker has yet to deliver, by worker number.
     assigned: Vec<WorkerAssignments>,
     /// Unacknowledged deliveries that are reserved for the next connection of a session.
@@ -314,6 +323,7 @@ impl Queues {
 
     /// Recomputes the estimates, and evicts some queues if the others lack room in the cache.
     pub(crate) fn measure_memory(&mut self) {
+        self.trim_selections();
         self.saved_bytes = self.iter().map(|queue| queue.backlog.saved_bytes()).sum();
         self.assigned_memory = self.assigned_bytes();
         self.cache.update_limit(&self.budget);
@@ -354,6 +364,7 @@ impl Queues {
     pub(crate) fn state_memory(&self) -> usize {
         self.declared_bytes
             + self.client_bytes
+            + self.selection_bytes
             + self.former_bindings.memory()
             + self.traffic.memory()
     }
@@ -401,6 +412,7 @@ impl Queues {
         let bytes = declared_memory(&queue.declaration);
         debug_assert!(bytes <= self.declared_bytes, "every declaration is counted");
         self.declared_bytes = self.declared_bytes.saturating_sub(bytes);
+        self.selection_bytes -= queue.selection_bytes();
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
         self.unwritten_states.remove(&id);
@@ -492,6 +504,7 @@ impl Queues {
             // Take them in one pass, because the queue may be long.
             for entry in queue.backlog.take_if(&|entry| sent.contains_key(&entry.tag(id))) {
                 queue.unacked += 1;
+                queue.unacked_bytes += entry.bytes();
                 let windows = [SHARE_WINDOW].into();
                 taken.push((entry.tag(id), UnackedDelivery { queue: id, entry, windows }));
             }
@@ -590,7 +603,12 @@ fn latest_states(changes: VecDeque<RefState>) -> Vec<RefState> {
 pub(crate) fn declared_memory(declaration: &QueueDeclaration) -> usize {
     /// The first allocations of the backlog and of the list of consumers.
     const LISTS: usize = 512;
-    slot_bytes::<(QueueId, Queue)>() + LISTS + MessageMeter::HEAP_BYTES + queue_memory(declaration)
+    let selector_bytes = declaration.options().selector.as_deref().map_or(0, selector::memory);
+    slot_bytes::<(QueueId, Queue)>()
+        + LISTS
+        + selector_bytes
+        + MessageMeter::HEAP_BYTES
+        + queue_memory(declaration)
 }
 
 /// Events that continue work on queues. Queues are identified by id.
@@ -604,6 +622,8 @@ pub(crate) enum QueueEvent {
     DeliverAssigned,
     /// A load has read the next messages of the queue.
     Loaded(QueueId, LoadedRecords),
+    /// A load has read the next messages for a browser.
+    BrowseLoaded(ReplyTo, Box<Browse>, LoadedRecords),
     /// This worker repeats its pull requests that have waited for a load of the queue.
     ResumePulls(QueueId),
     /// This worker completes the drain of its consumer with this number.
@@ -625,6 +645,9 @@ pub(crate) enum QueueTimer {
     RetryDeletions,
     /// The dead letters of deleted and of full queues are continued after a restart.
     RestoreDeadLetters,
+    /// The placeholders of a handover are checked. Contains the time of the first check, if this
+    /// is a later one.
+    Placeholders(Option<std::time::Instant>),
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include

@@ -15,9 +15,11 @@ const PUBLIC_KEYS: &[&[u8]] = &[
     b"cluster-id",
     b"default_stream",
     b"epoch/",
+    b"handover",
     b"meta_copy",
     b"producers",
     b"server/leader-epoch",
+    b"server/replaced-sites",
 ];
 /// The rows of the node table that the server creates again by itself.
 const RECREATED_KEYS: &[&[u8]] = &[

@@ -414,6 +414,19 @@ impl Context for RequestContext<'_> {
         self.turn_steps
     }
 
+    fn add_turn_steps(&mut self, steps: usize) {
+        self.turn_steps.add(steps);
+    }
+
+    fn selector_fields(&self, message: &Message) -> selector::Fields {
+        let mut protocols = self.shared.protocols.0.iter();
+        protocols.find_map(|protocol| protocol.selector_fields(message)).unwrap_or_default()
+    }
+
+    fn message_group<'m>(&self, message: &'m Message) -> Option<&'m [u8]> {
+        self.shared.protocols.0.iter().find_map(|protocol| protocol.message_group(message))
+    }
+
     fn audit(&self, conn: ConnId, AuditedChange { action, details }: AuditedChange) {
         self.record(conn, AuditKind::Change, action, details);
     }
@@ -456,17 +469,18 @@ impl<E: Into<EventKind>> EventContext<E> for RequestContext<'_> {
     }
 }
 
-/// Reconstructs the routing headers of a dead letter, if its route depends on them.
+/// Reconstructs the routing headers of a message from its record, if its route depends on them.
+#[inline]
 pub(crate) fn routing_headers_of(
     cx: &RequestContext<'_>,
     route: &Route,
-    copy: &Message,
+    message: &Message,
 ) -> Vec<(Bytes, Bytes)> {
     if route.conditional.is_empty() {
         return Vec::new();
     }
     let mut protocols = cx.shared.protocols.0.iter();
-    protocols.find_map(|protocol| protocol.routing_headers(copy)).unwrap_or_default()
+    protocols.find_map(|protocol| protocol.routing_headers(message)).unwrap_or_default()
 }
 
 /// Reconstructs the extra addresses of a dead letter or a delayed message.

@@ -11,7 +11,7 @@
 
 mod backlog_index;
 pub(crate) mod catch_up;
-mod claims;
+pub(crate) mod claims;
 pub(crate) mod cursor;
 pub(crate) mod deliver;
 pub(crate) mod drain;
@@ -91,7 +91,7 @@ pub(crate) struct Session {
     expires_ms: Option<NonZero<i64>>,
     /// The will of the current or the previous connection.
     will: Option<Box<SessionWill>>,
-    /// The session has been durable at some point, so it can have rows.
+    /// The session can have rows: it has been durable, or was stored for a handover or a will.
     persisted: bool,
     /// An administrator deleted the session. It ends when its connection detaches, regardless of
     /// its expiry.
@@ -431,7 +431,7 @@ impl Sessions {
 
         let StoredSession { expiry, expires_ms, user, .. } = stored;
         let expires_ms = expires_ms.and_then(NonZero::new);
-        let session = Session { expires_ms, ..Session::new(name, expiry) };
+        let session = Session { expires_ms, persisted: true, ..Session::new(name, expiry) };
         self.insert(id, session);
         self.set_user(id, user);
         self.map.pack(id);

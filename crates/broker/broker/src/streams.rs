@@ -25,6 +25,8 @@ pub(crate) mod sources;
 pub(crate) mod subject_reader;
 pub(crate) mod tail;
 pub(crate) mod transactions;
+pub(crate) mod view_history;
+pub(crate) mod view_sweep;
 pub(crate) mod views;
 pub(crate) mod write_rules;
 
@@ -93,6 +95,10 @@ pub(crate) enum StreamEvent {
     ExpiryDeleted(Box<ExpiryPass>, bool),
     /// A measurement of record sizes continues with its next step.
     Measure(Box<measurement::Measurement>),
+    /// A load has prepared the write of a view's first history.
+    ViewExamined(Vec<storage::Op>),
+    /// A load has prepared the writes of the outdated histories in a page of the sweep.
+    ViewsSwept(Box<view_sweep::ViewSweep>, Vec<storage::Op>),
     /// A purge continues with its next page.
     Purge(Box<PendingPurge>),
     /// The next withheld records of a log can be released.

@@ -4,9 +4,12 @@
 //! A connection starts in the tenant of its listener port, or else in the default tenant. It moves
 //! when its client authenticates as a user of another tenant. The default tenant stores the users,
 //! roles and bans of all tenants.
+//!
+//! A protocol can have its own tenant, which takes the place of the default tenant for its clients.
 
 pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
+mod handover;
 mod meta_copy;
 pub(crate) mod overview;
 pub(crate) mod reconcile;
@@ -29,7 +32,7 @@ use self::meta_copy::MetaCopy;
 use crate::broker::TenantBroker;
 use crate::broker::close::ClosedTenant;
 use crate::broker::options::TenantOptions;
-use crate::context::reserved_logs::RESERVED_LOGS;
+use crate::context::reserved_logs::{HANDOVER, RESERVED_LOGS};
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 use crate::event::{BrokerEvent, EventKind, EventSender, LifecycleEvent};
 use crate::log_owners::next_log;
@@ -78,6 +81,9 @@ pub enum TenantError {
     /// The name is invalid.
     #[error("invalid tenant name: use 1 to 255 bytes without control characters, other than /")]
     Name,
+    /// The name is that of a protocol's own tenant, which only the configuration controls.
+    #[error("tenant {0:?} is reserved for a protocol; change security.separate_protocols instead")]
+    OfProtocol(String),
     /// A tenant with this name exists or is still being removed.
     #[error("tenant {0:?} already exists")]
     Exists(String),
@@ -114,9 +120,12 @@ pub struct Tenants {
     node: broker_api::CurrentNode,
     workers: u16,
     ports: TenantPorts,
+    /// See [`broker_api::Node::protocol_tenants`].
+    protocol_tenants: BTreeMap<u8, String>,
     others: RwLock<OtherTenants>,
     change_lock: Mutex<()>,
     meta: MetaCopy,
+    handover: handover::HandoverProgress,
     ledger: Mutex<daily_usage::UsageLedger>,
 }
 
@@ -175,12 +184,14 @@ impl Tenants {
             engine,
             events,
             options,
+            protocol_tenants: node.get().protocol_tenants.clone(),
             node,
             workers,
             ports,
             others: RwLock::default(),
             change_lock: Mutex::default(),
             meta,
+            handover: handover::HandoverProgress::default(),
             ledger: Mutex::default(),
         };
 
@@ -194,7 +205,9 @@ impl Tenants {
             }
         }
         tenants.clear_removed()?;
-        if HAS_SHARDS && shard != ShardId::META {
+        if shard == ShardId::META {
+            tenants.create_protocol_tenants()?;
+        } else if HAS_SHARDS {
             // A data shard has a copy of shard 0's list of tenants. Open and delete its own to
             // match.
             tenants.follow_meta()?;
@@ -204,6 +217,24 @@ impl Tenants {
         // writes, because the rows are out of date as soon as a message is delivered.
         tenants.await_writes();
         Ok(Arc::new(tenants))
+    }
+
+    /// Creates the missing tenants of protocols, to which `limits.max_tenants` does not apply.
+    fn create_protocol_tenants(&self) -> Result<(), OpenError> {
+        for name in self.protocol_tenants.values() {
+            if self.broker(name).is_some() {
+                continue;
+            }
+            match self.store_and_open(name, self.first.home()) {
+                Ok(()) => tracing::info!(
+                    "created the tenant {name} for security.separate_protocols; data that its \
+                     clients have stored earlier stays in the default tenant"
+                ),
+                Err(TenantError::Open(error)) => return Err(error),
+                Err(error) => tracing::error!("failed to create the tenant {name}: {error}"),
+            }
+        }
+        Ok(())
     }
 
     /// Returns the shard whose kernel this is.
@@ -317,6 +348,11 @@ impl Tenants {
             }
         }
 
+        self.store_and_open(name, home)
+    }
+
+    /// Stores a new tenant and opens its broker. No other change of tenants may run meanwhile.
+    fn store_and_open(&self, name: &str, home: ShardId) -> Result<(), TenantError> {
         // The row `NEXT` is no tenant. It holds the next unused number.
         let next = self.engine.get(table::TENANTS, NEXT);
         let number = next.and_then(|next| next[..].try_into().ok()).map_or(1, u32::from_be_bytes);
@@ -380,6 +416,9 @@ impl Tenants {
     /// Panics if an earlier tenant change panicked.
     pub fn remove(&self, name: &str) -> Result<(), TenantError> {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
+        if self.protocol_tenants.values().any(|tenant| tenant == name) {
+            return Err(TenantError::OfProtocol(name.to_owned()));
+        }
         if let Some(user) = self.first.policy().user_of_tenant(name) {
             return Err(TenantError::HasUsers(name.to_owned(), user.name.clone()));
         }
@@ -481,7 +520,8 @@ impl Tenants {
         let log_id_end = next_log(&engine)?;
         // Drop the reserved logs separately, because `engine.clear` covers only the ids below
         // `log_id_end`.
-        for log in RESERVED_LOGS.into_iter().filter(|log| engine.bounds(*log).is_some()) {
+        let reserved = RESERVED_LOGS.into_iter().chain([HANDOVER]);
+        for log in reserved.filter(|log| engine.bounds(*log).is_some()) {
             write_blocking(&engine, vec![Op::DropLog(log)])?;
         }
 
@@ -555,26 +595,20 @@ impl Tenants {
     /// Records that the stored state tells which messages were delivered. Call it after
     /// [`Self::stop_deliveries`]. It can block.
     pub fn record_clean_shutdown(&self) {
-        TenantBroker::record_clean_shutdown(&*self.engine, &self.brokers(), false);
-    }
-
-    /// Like [`Self::record_clean_shutdown`], for clients that stay connected and can still acknowledge
-    /// their messages (ADR 118).
-    pub fn record_handover(&self) {
-        self.store_usage();
-        TenantBroker::record_clean_shutdown(&*self.engine, &self.brokers(), true);
+        TenantBroker::record_clean_shutdown(&*self.engine, &self.brokers());
     }
 
     /// Blocks until the writes that were submitted so far have completed or failed.
-    pub fn await_writes(&self) {
+    fn await_writes(&self) {
         // The submitter of each write handles its failure.
         let _ = write_blocking(&*self.engine, Vec::new());
     }
 
     /// Returns the number of non-persistent messages in the queues of all tenants, including
-    /// unacknowledged ones. They are lost when the tenants close.
+    /// unacknowledged ones, that are lost when the tenants close. A handover has carried the others.
     pub fn transient_messages(&self) -> usize {
-        self.brokers().iter().map(|broker| broker.transient_messages()).sum()
+        let all: usize = self.brokers().iter().map(|broker| broker.transient_messages()).sum();
+        self.handover.lost_messages(all)
     }
 }
 
@@ -665,6 +699,9 @@ fn epoch_key(peer: ShardId) -> Vec<u8> {
 }
 
 fn check_name(name: &str) -> Result<(), TenantError> {
+    if security::is_protocol_tenant(name) {
+        return Err(TenantError::OfProtocol(name.to_owned()));
+    }
     let possible = (1..=255).contains(&name.len())
         && !name.chars().any(char::is_control)
         && name != security::DEFAULT_TENANT;

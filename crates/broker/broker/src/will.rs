@@ -5,7 +5,7 @@
 //! key = [id: u64 BE]
 //! row = [the fields of a `DelayedMessage`]
 //!       [publish delay after the due time: number, ms][session id: number][session name]
-//!       [will delay: optional number, ms; present until the due time is known]
+//!       [will delay: optional number, ms; present until the due time is known][flags: awaits return]
 //! ```
 //!
 //! Each will has an id of its own, so the will of a session's next connection does not replace one
@@ -58,6 +58,9 @@ pub(crate) struct SessionWill {
     /// The id of the row, or `None` if the will is only in memory.
     pub(crate) row: Option<SessionId>,
     pub(crate) state: WillState,
+    /// Maintenance has ended the connection, so any attach before the timer cancels the will.
+    /// This DEVIATES from [MQTT-3.1.2-8] (ADR 118).
+    pub(crate) awaits_return: bool,
 }
 
 /// Whether the due time of a will is known.
@@ -114,7 +117,8 @@ impl SessionWill {
         let key = session_cursor_name(self.row?);
         let principal = authorizer.encode_principal(&self.will.principal);
         let row = self.will.write_fields(&principal)?.number(self.will.publish.extras.delay_ms);
-        let value = row.number(session.0).bytes(name).optional_number(self.delay_ms()).finish();
+        let row = row.number(session.0).bytes(name).optional_number(self.delay_ms());
+        let value = row.flags(&[self.awaits_return]).finish();
         Some(Op::Put { table: table::WILLS, key, value })
     }
 }
@@ -139,7 +143,12 @@ impl WillRow {
             Some(delay_ms) => WillState::Connected { delay_ms },
             None => WillState::Scheduled { due_ms: will.at_ms },
         };
-        Some(Self { will: SessionWill { will, row: Some(id), state }, session, name })
+        let [awaits_return] = row.flags().ok()?;
+        Some(Self {
+            will: SessionWill { will, row: Some(id), state, awaits_return },
+            session,
+            name,
+        })
     }
 }
 

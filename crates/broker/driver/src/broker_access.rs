@@ -148,7 +148,7 @@ impl BrokerApi for SlotDispatcher {
         let address = new.address.ip();
         let is_accepted = match new.identity {
             Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity),
-            None => tenants.on_connect(conn, address, new.port, new.requires_login),
+            None => tenants.on_connect(conn, address, new.port, new.protocol, new.requires_login),
         };
         if is_accepted && new.is_over_limit {
             tenants.mark_over_limit(conn);

@@ -393,6 +393,8 @@ fn reply_bytes(reply: &Reply) -> usize {
         outcomes.iter().flat_map(|outcome| &outcome.batches).map(|batch| batch.len()).sum()
     } else if let Reply::TailBatch(batch) = reply {
         batch.memory()
+    } else if let Reply::Browsed(page) = reply {
+        page.messages.iter().map(|(message, _)| message.memory()).sum()
     } else if let Reply::Service(record) = reply {
         record.size()
     } else if let Reply::Coordinator(body) = reply {

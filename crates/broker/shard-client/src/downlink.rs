@@ -77,6 +77,8 @@ pub(crate) struct Downlink {
     /// The last step of a handover that the other end was told, and the last one that it has completed.
     started_step: Option<HandoverStep>,
     pub(crate) completed_step: Option<HandoverStep>,
+    /// The other end has begun to hold its requests before the leader copied its state.
+    pub(crate) holds_in_time: bool,
 }
 
 /// The frames of the second stream that are not in the output yet.
@@ -113,6 +115,7 @@ impl Downlink {
             deliveries_sent: 0,
             started_step: None,
             completed_step: None,
+            holds_in_time: false,
         }
     }
 
@@ -152,7 +155,7 @@ impl Downlink {
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
         if output.is_at_most_once() {
-            // Nobody repeats this message, so count it in case the shard connection is lost.
+            // No node repeats this message, so count it in case the shard connection is lost.
             self.transport.count_live();
         }
 
@@ -293,6 +296,8 @@ impl Downlink {
 
     /// Starts a step of a handover at the other end, once all earlier output precedes it.
     pub(crate) fn start_step(&mut self, step: HandoverStep) {
+        // The stored state can lack the requests of a late node, so that one must see a failover.
+        let step = if self.holds_in_time { step } else { HandoverStep::HoldRequests };
         let can_follow = step == HandoverStep::HoldRequests || self.bulk.frames.is_empty();
         if self.transport.is_open && can_follow && self.started_step != Some(step) {
             self.started_step = Some(step);

@@ -58,6 +58,8 @@ pub(crate) enum ToLeader {
     Pace(ConnId),
     /// The shard connection's answer to [`FromLeader::Describe`].
     Described(u64, Vec<(Target, ConnectionDetails)>),
+    /// The worker at this end of the shard connection holds all further requests.
+    Holding,
     /// The worker at this end of the shard connection has completed a step.
     Handover(HandoverStep),
 }

@@ -130,7 +130,7 @@ impl QuorumGate {
         released.into_iter().map(|held| (held.conn, held.output))
     }
 
-    /// Returns the number of waiting deliveries that nobody repeats.
+    /// Returns the number of waiting deliveries that no node repeats.
     pub(crate) fn live_messages(&self) -> usize {
         let all = self.current.iter().chain(&self.next);
         all.filter(|held| held.output.is_at_most_once()).count()

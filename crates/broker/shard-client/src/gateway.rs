@@ -164,7 +164,7 @@ impl Gateway {
     pub fn on_confirmed(&mut self, round: u64, is_leader: bool, worker: &mut dyn WorkerSink) {
         if is_leader {
             self.leader.release(round, &mut self.resumption.intercept(worker));
-            self.finish_handover_after(round);
+            self.finish_handover_after(round, worker);
         } else if self.leader.gate().is_in_flight(round) {
             self.set_epoch(None);
         }

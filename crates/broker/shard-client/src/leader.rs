@@ -141,7 +141,13 @@ impl Leader {
         let address = client.address.ip();
         let register = |tenants: &mut TenantDispatcher| match &client.identity {
             Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity.clone()),
-            None => tenants.on_connect(conn, address, client.port, client.requires_login),
+            None => tenants.on_connect(
+                conn,
+                address,
+                client.port,
+                client.protocol,
+                client.requires_login,
+            ),
         };
         // For a client of another node, also tell the brokers which node that is.
         let downlink =
@@ -189,11 +195,29 @@ impl Leader {
         }
     }
 
-    /// Closes the connections that would miss queued messages if they continued with the next leader.
-    pub(crate) fn close_consumers_of_transient_state(&mut self) {
-        if let Some(tenants) = self.dispatcher.get() {
-            self.connections.closed.extend(tenants.consumers_of_transient_state());
+    /// Returns `true` if the next leader can miss the effect of a request that is executed now.
+    #[inline]
+    pub(crate) fn has_handover_snapshot(&self) -> bool {
+        self.tenants().is_some_and(|dispatcher| dispatcher.tenants().has_handover_snapshot())
+    }
+
+    /// Gives the connections the keys of their carried state, and closes those that cannot continue.
+    /// Returns `false` if the state could not be stored.
+    pub(crate) fn send_handover_notices(&mut self, worker: &mut dyn WorkerSink) -> bool {
+        let index = self.connections.worker_index;
+        let notices =
+            self.tenants().and_then(|dispatcher| dispatcher.tenants().handover_notices(index));
+        let Some(notices) = notices else { return false };
+
+        for (conn, notice) in notices {
+            // The next leader would wait for ever for an acknowledgement that the state lacks.
+            let remote = self.connections.slots.remote(conn);
+            let is_outdated = remote
+                .is_some_and(|remote| remote.has_late_request || remote.has_waiting_changes());
+            let notice = if is_outdated { Notice::BrokerClosed } else { notice };
+            self.connections.send_admitted(conn, Output::Notice(notice), worker);
         }
+        true
     }
 
     /// Tells the node of a remote publisher to slow it down.

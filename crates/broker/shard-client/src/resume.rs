@@ -17,7 +17,7 @@ mod tags;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, SessionRequest};
+use broker_api::{ConnId, Notice, Now, Reply, Request, RequestId, SessionRequest};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
@@ -60,7 +60,7 @@ pub struct FailoverStats {
     pub resumed: u64,
     /// The number of connections that were closed instead.
     pub closed: u64,
-    /// The number of messages that nobody repeats, and that were dropped with a leader or a shard
+    /// The number of messages that no node repeats, and that were dropped with a leader or a shard
     /// connection. It includes those whose arrival the other node had not confirmed yet.
     pub dropped_messages: u64,
 }
@@ -110,6 +110,8 @@ pub(crate) struct Resumption {
     handover: Option<HandoverStep>,
     /// The connections for whose replies that handover may still have to wait.
     unanswered: Vec<ConnId>,
+    /// The new id of each connection that has closed during that handover.
+    renamed: HashMap<ConnId, ConnId>,
     /// The last generation that has ended with a complete handover.
     handed_over: Option<u64>,
     /// The connections that no brokers know, by the end of their wait.
@@ -134,7 +136,7 @@ pub(crate) struct Resumption {
     unix_ms: i64,
 }
 
-/// What has become of a session's request.
+/// The outcome of a session's request.
 enum Disposition {
     /// It must be sent now.
     Send(NumberedRequest),
@@ -157,6 +159,7 @@ impl Resumption {
             generation: 0,
             handover: None,
             unanswered: Vec::new(),
+            renamed: HashMap::new(),
             handed_over: None,
             waiting: BTreeSet::new(),
             urgent: BTreeSet::new(),
@@ -259,6 +262,7 @@ impl Resumption {
             self.handed_over = Some(self.generation);
         }
         self.unanswered = Vec::new();
+        self.renamed = HashMap::new();
         self.generation += 1;
         self.ready.clear();
         self.delayed.clear();
@@ -292,7 +296,6 @@ impl Resumption {
 
         // Inspect the requests first, because the interruption removes or rewrites them.
         let is_closed = connection.is_closed;
-        let requeues_lost_message = !is_closed && connection.holds_transient_requeue();
         let last_messages_in_flight = connection.last_messages_in_flight();
 
         let interrupted = self.update(conn, |connection| -> Result<Instant, Failure> {
@@ -318,27 +321,6 @@ impl Resumption {
             self.urgent.insert(conn);
         }
         self.update_suspension(conn, worker);
-        if requeues_lost_message {
-            // A held request requeues a message that was lost with the leader. Close the
-            // connection, because its client would wait for that message forever.
-            self.close_after_requeue(conn, worker);
-        }
-    }
-
-    /// Closes a connection whose client would wait in vain for a message that it has requeued. Its
-    /// other requests still reach the leader.
-    fn close_after_requeue(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
-        worker.notice(conn, Notice::BrokerClosed);
-        if let Some(connection) = self.connections.get(&conn)
-            && let Some(suppressed) = self.log.admit(self.unix_ms)
-        {
-            tracing::warn!(
-                peer = %connection.client.address,
-                suppressed,
-                "closing a connection: it has requeued a non-persistent message that was lost with \
-                 the previous leader; publish persistent messages or use quorum queues to keep them"
-            );
-        }
     }
 
     /// Counts and logs messages of a connection that their sender will not repeat.
@@ -420,29 +402,19 @@ impl Resumption {
         worker: &mut dyn WorkerSink,
     ) -> Option<NumberedRequest> {
         let is_handover = self.handover.is_some();
-        let (disposition, requeues_lost_message) = self.update(conn, |connection| {
-            let requeues_lost_message =
-                connection.requeues_lost_message(&request) && connection.phase != Phase::Failed;
+        let disposition = self.update(conn, |connection| {
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
-                // Leave out deliveries that were lost with an earlier leader, because the current
-                // leader does not know them.
-                settle.tags.retain(|tag| *tag != DeliveryTag::LOST);
                 connection.tags.on_settle(settle);
             }
             connection.has_reported |= is_report(&request);
 
-            let disposition = if connection.phase == Phase::Active && !is_handover {
+            if connection.phase == Phase::Active && !is_handover {
                 Disposition::Send(connection.send(id, request))
             } else {
                 Self::on_request_during_failover(connection, conn, (id, request), worker)
-            };
-            (disposition, requeues_lost_message)
+            }
         })?;
 
-        if requeues_lost_message {
-            // The client would wait forever for the redelivery of a message that no longer exists.
-            self.close_after_requeue(conn, worker);
-        }
         match disposition {
             Disposition::Send(request) => return Some(request),
             Disposition::HeldUrgently => {
@@ -525,8 +497,12 @@ impl Resumption {
     ) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
 
-        if connection.phase == Phase::Active {
-            return self.close_active(now, connection, worker);
+        // A connection that is being restored during a further handover is treated in the same way.
+        let is_handed_over = self.handover.is_some()
+            && connection.generation == Some(self.generation)
+            && connection.phase != Phase::Failed;
+        if connection.phase == Phase::Active || is_handed_over {
+            return self.close_active(now, conn, connection, worker);
         }
 
         // A connection without a deadline does not wait for a leader, so it disconnects at once.
@@ -542,9 +518,19 @@ impl Resumption {
             Phase::Waiting
             | Phase::LoggingIn { .. }
             | Phase::SelectingTenant { .. }
-            | Phase::Attaching { is_sent: false } => {
+            | Phase::Reclaiming { is_sent: false } => {
                 self.wait_under_new_id(connection, deadline, worker);
                 Departure::After(Vec::new())
+            }
+            // The disconnect requeues the deliveries that were reclaimed, so settle them first.
+            Phase::Reclaiming { is_sent: true } | Phase::Attaching { is_sent: false } => {
+                let settlements = if connection.tags.has_carried {
+                    connection.take_settlements()
+                } else {
+                    Vec::new()
+                };
+                self.wait_under_new_id(connection, deadline, worker);
+                Departure::After(settlements)
             }
             // The current brokers have been sent the session, so they can take its requests.
             Phase::Attaching { is_sent: true }
@@ -574,27 +560,31 @@ impl Resumption {
     fn close_active(
         &mut self,
         now: Now,
+        conn: ConnId,
         mut connection: Box<ResumableConnection>,
         worker: &mut dyn WorkerSink,
     ) -> Departure {
         let is_planned = true;
         let holds_requests = connection.queued_bytes > 0;
+        // The next leader must learn that the owner of carried queue state has gone.
+        let may_be_carried = self.handover.is_some() && connection.needs_handover();
         // `close` discards the held requests that end with the session.
-        let needs_next_leader = holds_requests && connection.close();
+        let needs_next_leader = (holds_requests && connection.close()) || may_be_carried;
         let can_wait = needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
         if !can_wait {
             return Departure::After(connection.take_held().collect());
         }
 
         // The interruption has added the requests in flight to the held ones, so filter them again.
-        let still_needs_next_leader = connection.close();
+        let still_needs_next_leader = connection.close() || may_be_carried;
         if !still_needs_next_leader {
             return Departure::After(Vec::new());
         }
 
         let deadline = now.instant + WAIT_MAX;
         connection.deadline = Some(deadline);
-        self.wait_under_new_id(connection, deadline, worker);
+        let new_conn = self.wait_under_new_id(connection, deadline, worker);
+        self.renamed.insert(conn, new_conn);
         Departure::WithBrokers
     }
 
@@ -605,7 +595,7 @@ impl Resumption {
         mut connection: Box<ResumableConnection>,
         deadline: Instant,
         worker: &mut dyn WorkerSink,
-    ) {
+    ) -> ConnId {
         connection.phase = Phase::Waiting;
         connection.generation = None;
         connection.forget_sent();
@@ -614,6 +604,7 @@ impl Resumption {
         self.insert(new_conn, connection);
         self.waiting.insert((deadline, new_conn));
         self.urgent.insert(new_conn);
+        new_conn
     }
 
     /// Starts the waits again, because there is a leader.

@@ -1,5 +1,6 @@
 //! Two gateways with a real broker between them, joined by byte queues.
 
+mod carried;
 mod failover;
 
 use std::collections::VecDeque;

@@ -1,6 +1,6 @@
 //! The byte queues, keep-alives and timeouts of one shard connection, at either end.
 //!
-//! Nobody repeats a live message, so its sender counts it as dropped if the shard connection ends
+//! No node repeats a live message, so its sender counts it as dropped if the shard connection ends
 //! before the other node has confirmed its arrival (ADR 118).
 
 use std::sync::Arc;

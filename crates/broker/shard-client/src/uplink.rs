@@ -106,7 +106,7 @@ impl Uplink {
             return false;
         };
 
-        // A live message is one whose sender waits for no acknowledgement. Nobody repeats it, so
+        // A live message is one whose sender waits for no acknowledgement. No node repeats it, so
         // the transport counts it to report its loss if the shard connection ends.
         let is_live = is_unacknowledged(&request);
         let frame = ToLeader::Request(id, request);
@@ -209,7 +209,11 @@ impl Uplink {
             FromLeader::Deliveries(receivers) => {
                 receivers.into_iter().for_each(|receiver| self.deliver(receiver, worker));
             }
-            FromLeader::Handover(step) => self.handover = Some(step),
+            FromLeader::Handover(step) => {
+                if self.handover.replace(step).is_none() {
+                    self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Holding);
+                }
+            }
             FromLeader::Forget(count) => self.messages.forget(count)?,
             FromLeader::Describe(query, targets) => {
                 let describe = |target: Target| {

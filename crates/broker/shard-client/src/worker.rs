@@ -122,7 +122,7 @@ impl Output {
         (delivery.is_live() && !delivery.retained).then_some(&*delivery.message)
     }
 
-    /// Returns `true` for a delivery that nobody repeats: a live message, or one that has left its
+    /// Returns `true` for a delivery that no node repeats: a live message, or one that has left its
     /// queue without an acknowledgement.
     #[inline]
     pub(crate) fn is_at_most_once(&self) -> bool {

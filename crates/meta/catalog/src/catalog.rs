@@ -674,6 +674,22 @@ impl Catalog {
         self.queues.get(name)
     }
 
+    /// Returns the keys and the values of the rows that these queues, and the exchanges and bindings
+    /// without a row, would have if they were durable.
+    pub fn transient_rows(&self, queues: &[Queue]) -> Vec<(Bytes, Bytes)> {
+        let mut rows = Vec::new();
+        for queue in queues {
+            rows.push((key(kind::QUEUE, &queue.declaration.name), row::encode(queue)));
+        }
+        for exchange in self.exchanges.values().filter(|it| !it.durable && !it.builtin) {
+            rows.push((key(kind::EXCHANGE, &exchange.name), row::encode(exchange)));
+        }
+        for binding in self.bindings.values().filter(|binding| !binding.durable) {
+            rows.push((binding_key(binding), row::encode(binding)));
+        }
+        rows
+    }
+
     /// Adds a queue. Only a durable queue gets a row.
     pub fn add_queue(&mut self, queue: Queue, changes: &mut Vec<RowChange>) {
         if queue.declaration.durable {

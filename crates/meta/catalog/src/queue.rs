@@ -90,6 +90,9 @@ mod tests {
                 is_stream: true,
                 max_age_ms: Some(10),
                 is_subscription: true,
+                default_priority: 4,
+                fallback_queue: Some(Bytes::from("DLQ")),
+                selector: Some("a = 1".to_owned()),
             };
             let declaration = QueueDeclaration {
                 name: Bytes::from("q"),

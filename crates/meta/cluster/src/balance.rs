@@ -12,10 +12,8 @@ use crate::health::Isolation;
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 use crate::table::{FIRST_SHARD, Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
-use crate::zones::is_same_zone;
+use crate::zones::{SAFE_VOTERS, choose_voters, default_voters, is_same_zone};
 
-/// The usual number of replicas of a data shard.
-const REPLICAS: usize = 3;
 /// The largest number of data shards on one node. Each has its own threads, caches and WAL.
 pub(crate) const NODE_REPLICAS_MAX: usize = 12;
 /// The largest number of data shards in a cluster.
@@ -49,7 +47,8 @@ struct MoveCost {
 /// Changes a copy of the table.
 pub(crate) struct Planner<'a> {
     pub(crate) table: ShardTable,
-    pub(crate) replication_factor: usize,
+    /// The setting `cluster.replication_factor`.
+    pub(crate) replication_factor: Option<usize>,
     view: &'a ClusterView,
     /// The nodes that can be given a replica or a leadership.
     eligible: Vec<&'a str>,
@@ -74,7 +73,7 @@ impl<'a> Planner<'a> {
                 && !table.leaving.contains(&node.name)
         };
         let eligible = view.nodes.iter().filter(is_eligible).map(|node| &*node.name).collect();
-        Self { table, replication_factor: REPLICAS, view, eligible }
+        Self { table, replication_factor: None, view, eligible }
     }
 
     pub(crate) fn eligible(&self) -> &[&'a str] {
@@ -102,10 +101,13 @@ impl<'a> Planner<'a> {
         self.eligible.iter().copied().filter(is_free)
     }
 
+    fn zone(&self, node: &str) -> &'a str {
+        self.view.node(node).map_or("", |node| &*node.zone)
+    }
+
     /// Returns the number of `others` that are in the zone of a node.
     fn zone_peers(&self, node: &str, others: &[String]) -> usize {
-        let zone = |name: &str| self.view.node(name).map_or("", |node| &*node.zone);
-        others.iter().filter(|other| is_same_zone(zone(other), zone(node))).count()
+        others.iter().filter(|other| is_same_zone(self.zone(other), self.zone(node))).count()
     }
 
     fn load(&self, plan: &ShardPlan) -> ShardLoad {
@@ -164,6 +166,26 @@ impl<'a> Planner<'a> {
         self.disk(node).is_some_and(|disk| disk.free_bytes < disk.reserve_bytes)
     }
 
+    /// Returns the number of replicas that each data shard should have.
+    fn wanted_replicas(&self) -> usize {
+        if let Some(configured) = self.replication_factor {
+            return configured;
+        }
+        // Several shards add capacity only if each node stores a part of them.
+        if self.table.plans().count() > 1 {
+            return SAFE_VOTERS;
+        }
+
+        // Count the members that are offline or wiped too, so that a failure removes no replica.
+        let is_counted = |node: &&NodeView| {
+            let is_member = self.view.members.iter().any(|member| member.node == node.name);
+            is_member && node.roles.engine && !self.is_leaving(&node.name)
+        };
+        let nodes = self.view.nodes.iter().filter(is_counted);
+        let zones: Vec<&str> = nodes.map(|node| &*node.zone).collect();
+        choose_voters(&zones, default_voters(zones.len())).len().max(SAFE_VOTERS)
+    }
+
     /// Makes the changes that must not wait: founding, and restoring the number of replicas.
     pub(crate) fn repair(&mut self) {
         for index in 0..self.table.shards.len() {
@@ -173,6 +195,7 @@ impl<'a> Planner<'a> {
                 let shard = self.view.shard(plan.id).unwrap_or(&unknown);
                 self.advance(&mut plan, shard);
                 self.replace_nodes(&mut plan, shard);
+                self.remove_surplus_nodes(&mut plan, shard);
                 self.replace_lost_nodes(&mut plan, shard);
                 self.table.shards[index] = plan;
             }
@@ -247,7 +270,7 @@ impl<'a> Planner<'a> {
 
         let mut nodes = plan.nodes.clone();
         nodes.retain(|node| self.stays_in_plan(node, plan, shard));
-        while nodes.len() < self.replication_factor
+        while nodes.len() < self.wanted_replicas()
             && let Some(node) = self.next_planned_node(&nodes, shard)
         {
             nodes.push(node);
@@ -257,6 +280,29 @@ impl<'a> Planner<'a> {
         if !nodes.is_empty() {
             plan.nodes = nodes;
         }
+    }
+
+    /// Reduces a plan to the wanted number of replicas. As far as the zones allow, it keeps
+    /// the leader and the voters that are in sync.
+    fn remove_surplus_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
+        let wanted = self.wanted_replicas();
+        // Only a leader knows which replicas are in sync.
+        if plan.nodes.len() <= wanted || plan.phase != Phase::Active || shard.leader.is_none() {
+            return;
+        }
+
+        // The preferred nodes come first, because `false` sorts before `true`.
+        let mut nodes = plan.nodes.clone();
+        nodes.sort_by_key(|node| {
+            let mut replicas = shard.members.iter().filter(|member| member.node == *node);
+            let is_current = replicas.any(|member| member.is_voter && member.is_in_sync);
+            let is_eligible = self.eligible.contains(&node.as_str());
+            (!is_current, !is_eligible, shard.leader.as_ref() != Some(node))
+        });
+
+        let zones: Vec<&str> = nodes.iter().map(|node| self.zone(node)).collect();
+        let kept = choose_voters(&zones, wanted);
+        plan.nodes = kept.into_iter().map(|index| nodes[index].clone()).collect();
     }
 
     fn is_leaving(&self, node: &str) -> bool {
@@ -322,7 +368,8 @@ impl<'a> Planner<'a> {
             (self.leader_count(node), is_avoided, self.replica_count(node))
         });
 
-        let replicas = self.eligible.len().clamp(1, self.replication_factor);
+        // If this remains the only shard, `repair` can give it further replicas.
+        let replicas = self.eligible.len().clamp(1, self.replication_factor.unwrap_or(SAFE_VOTERS));
         let mut nodes = Vec::from_iter(founder.map(str::to_owned));
         while nodes.len() < replicas {
             let Some(node) = self.best_spare(&nodes, &nodes, |_| true) else {
@@ -338,15 +385,6 @@ impl<'a> Planner<'a> {
         let plan = ShardPlan { id, phase: Phase::Forming, founder: None, nodes, version: 0 };
         self.table.shards.push(plan);
         Ok(id)
-    }
-
-    /// Returns the least number of shards. If `configured` is 0, up to three nodes get one shard, which
-    /// needs no relay, and a larger cluster gets one for each node.
-    fn wanted_shards(&self, configured: u16) -> usize {
-        match configured {
-            0 if self.eligible.len() > REPLICAS => self.eligible.len(),
-            count => count.max(1).into(),
-        }
     }
 
     /// Starts the removal of a shard. The home shard of each tenant then moves its partitions away
@@ -365,8 +403,8 @@ impl<'a> Planner<'a> {
             Some(_) if self.table.retiring.is_some_and(|other| other != id) => {
                 "another shard is being removed; wait for that"
             }
-            Some(_) if count <= self.wanted_shards(configured) => {
-                "the cluster would add another; remove nodes, or set cluster.data_shards lower"
+            Some(_) if count <= usize::from(configured) => {
+                "the cluster would add another; set cluster.data_shards lower"
             }
             Some(shard) if count <= 2 && shard.load.partitions > 0 => {
                 "its partitions cannot move to their home, which is the only other shard"
@@ -402,9 +440,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Adds the shards that are missing.
+    /// Adds shards up to `cluster.data_shards`. Every cluster needs the first one.
     pub(crate) fn grow(&mut self, configured: u16) {
-        while self.table.plans().count() < self.wanted_shards(configured) {
+        while self.table.plans().count() < usize::from(configured.max(1)) {
             if self.add_shard().is_err() {
                 break;
             }
@@ -517,11 +555,13 @@ impl<'a> Planner<'a> {
             let Some(shard) = self.view.shard(plan.id) else { continue };
             let Some(leader) = &shard.leader else { continue };
 
-            // Skip the members with worse connections than the leader, because they would hand the
-            // leadership back.
+            // Skip the members that are slow or have worse connections than the leader, because they
+            // would hand the leadership back.
             let isolation = Isolation::of(self.view, leader);
             let can_lead = |member: &&ShardMember| {
-                member.is_in_sync && Isolation::of(self.view, &member.node) <= isolation
+                member.is_in_sync
+                    && !self.view.is_slow(&member.node)
+                    && Isolation::of(self.view, &member.node) <= isolation
             };
 
             for member in shard.members.iter().filter(can_lead) {
@@ -569,6 +609,9 @@ mod tests {
         let mut table = ShardTable::default();
         let nodes = names(nodes).into_iter().map(node).collect();
         let mut view = ClusterView { nodes, ..ClusterView::default() };
+        for node in &view.nodes {
+            view.members.push(ShardMember { node: node.name.clone(), ..ShardMember::default() });
+        }
         for (id, nodes) in (1..).zip(shards.iter().map(|letters| names(letters))) {
             let member =
                 |node| ShardMember { node, is_voter: true, is_in_sync: true, ..<_>::default() };
@@ -592,6 +635,14 @@ mod tests {
     }
 
     #[test]
+    fn slow_node_gets_no_leadership() {
+        let (table, mut view) = cluster("abc", &["abc", "abc", "bac"]);
+        assert_eq!(Planner::new(table.clone(), &view).transfers(), [(1, "c"), (2, "c")]);
+        view.nodes[2].slowness = Some("its disk did not respond".to_owned());
+        assert!(Planner::new(table, &view).transfers().is_empty());
+    }
+
+    #[test]
     fn first_shards_have_different_founders() {
         let (table, view) = cluster("abc", &[]);
         let mut planner = Planner::new(table, &view);
@@ -601,21 +652,54 @@ mod tests {
     }
 
     #[test]
-    fn more_than_three_nodes_have_a_shard_each_unless_a_number_is_configured() {
-        for (nodes, configured, count) in
-            [("a", 0, 1), ("abc", 0, 1), ("abcd", 0, 4), ("abcd", 3, 3)]
-        {
-            let (table, view) = cluster(nodes, &[]);
-            let mut planner = Planner::new(table, &view);
-            planner.grow(configured);
-            assert_eq!(plans(&planner).len(), count, "{nodes}");
+    fn single_shard_gets_five_replicas_on_five_nodes_and_no_second_shard() {
+        let cases = [
+            ("abcd", "", None, "abc"),
+            ("abcde", "", None, "abcde"),
+            ("abcdefg", "", None, "abcde"),
+            ("abcde", "", Some(3), "abc"),
+            ("abcde", "xyzxy", None, "abcde"),
+            // With five replicas, the loss of zone x would stop the shard.
+            ("abcde", "xyzxx", None, "abc"),
+        ];
+        for (nodes, zones, replication_factor, expected) in cases {
+            let (table, mut view) = cluster(nodes, &["abc"]);
+            set_zones(&mut view, zones);
+            let mut planner = Planner { replication_factor, ..Planner::new(table, &view) };
+            planner.repair();
+            planner.grow(1);
+            assert_eq!(plans(&planner), [expected], "{nodes} {zones}");
         }
+    }
+
+    #[test]
+    fn five_replicas_become_three_after_a_removal_but_not_after_a_failure() {
+        let (table, mut view) = cluster("abcde", &["abcde"]);
+        view.nodes[1].is_online = false;
+        view.nodes[1].replica = ReplicaRole::None;
+        view.shards[0].members[1].is_in_sync = false;
+        let mut planner = Planner::new(table, &view);
+        planner.repair();
+        assert_eq!(plans(&planner), ["abcde"]);
+
+        planner.table.leaving.push("c".to_owned());
+        planner.repair();
+        assert_eq!(plans(&planner), ["ade"]);
+    }
+
+    #[test]
+    fn several_shards_have_three_replicas_in_different_zones() {
+        let (table, mut view) = cluster("abcde", &["abcde", "bde"]);
+        set_zones(&mut view, "xxyyz");
+        let mut planner = Planner::new(table, &view);
+        planner.repair();
+        assert_eq!(plans(&planner), ["ace", "bde"]);
     }
 
     #[test]
     fn old_and_new_shards_get_five_replicas_if_that_is_configured() {
         let (table, view) = cluster("abcdef", &["abc"]);
-        let mut planner = Planner { replication_factor: 5, ..Planner::new(table, &view) };
+        let mut planner = Planner { replication_factor: Some(5), ..Planner::new(table, &view) };
         planner.repair();
         planner.grow(2);
         assert_eq!(plans(&planner).iter().map(String::len).collect::<Vec<_>>(), [5, 5]);
@@ -687,7 +771,7 @@ mod tests {
             set_zones(&mut view, "xyzxz");
             view.nodes[2].is_online = false;
             view.nodes[2].is_lost = true;
-            let mut planner = Planner::new(table, &view);
+            let mut planner = Planner { replication_factor: Some(3), ..Planner::new(table, &view) };
             planner.repair();
             planner.repair();
             assert_eq!(plans(&planner), [after]);

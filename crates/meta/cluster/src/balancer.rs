@@ -204,16 +204,24 @@ pub(crate) async fn transfer(
 }
 
 /// Waits until the view satisfies a condition. Returns `false` after [`SETTLE_TIMEOUT`].
-async fn wait_for_view(state: &NodeState, is_met: impl Fn(&ClusterView) -> bool) -> bool {
+pub(crate) async fn wait_for_view(
+    state: &NodeState,
+    is_met: impl Fn(&ClusterView) -> bool,
+) -> bool {
     let mut view = state.view.subscribe();
     let waiting = tokio::time::timeout(SETTLE_TIMEOUT, view.wait_for(|view| is_met(view)));
     waiting.await.is_ok()
 }
 
 /// Adds a data shard or keeps the retiring one, and waits until it is active.
-pub(crate) async fn add_shard(state: &NodeState) -> OperationResult {
+pub(crate) async fn add_shard(state: &NodeState, is_confirmed: bool) -> OperationResult {
     let id = update(state, |planner, _| match planner.table.retiring.take() {
         Some(retiring) => Ok(retiring),
+        None if planner.table.plans().count() == 1 && !is_confirmed => Err(
+            "a second data shard needs a confirmation, because the cluster cannot return to one; \
+             use `robust-ctl cluster add-shard`, or repeat the request with confirm=true"
+                .to_owned(),
+        ),
         None => planner.add_shard(),
     })
     .await?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use consensus::{BoxFuture, Channel, Connection, Member, NodeId, Transport};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
 use crate::clocks::SystemClocks;
@@ -16,6 +17,7 @@ use crate::metrics::Counters;
 use crate::socket::Socket;
 use crate::stream::{PeerStream, within};
 use crate::tls::{self, SERVER_NAME};
+use crate::view::ClusterView;
 
 /// The longest time for the handshake with a node of another cluster.
 const OTHER_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +34,8 @@ pub(crate) struct Dialer {
     pub(crate) timeout: Duration,
     pub(crate) counters: Arc<Counters>,
     pub(crate) clocks: Arc<SystemClocks>,
+    /// This node's view, which has the current addresses of the others.
+    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
 }
 
 impl Dialer {
@@ -46,7 +50,16 @@ impl Dialer {
             timeout,
             counters: Arc::default(),
             clocks: Arc::default(),
+            view: watch::Sender::default().subscribe(),
         })
+    }
+
+    /// Returns the address that a node reports, if it is online and has this replica.
+    fn reported_address(&self, name: &str, replica_id: NodeId) -> Option<String> {
+        let view = self.view.borrow().clone();
+        let node = view.node(name).filter(|node| node.is_online)?;
+        let reported_id = if self.shard == 0 { node.id } else { node.replica_of(self.shard)?.id };
+        (reported_id == Some(replica_id)).then(|| node.address.clone())
     }
 
     /// Connects to a node with TLS and exchanges the greetings, all within the timeout.
@@ -89,7 +102,10 @@ impl Transport for Dialer {
         _: Channel,
     ) -> BoxFuture<'static, io::Result<Connection>> {
         let dialer = self.clone();
-        let address = member.address.clone();
+        // Only a leader can update the address of a member. If most nodes have new addresses, its
+        // election depends on the reported ones.
+        let reported = self.reported_address(&member.name, id);
+        let address = reported.unwrap_or_else(|| member.address.clone());
         Box::pin(async move {
             let stream = dialer.dial(&address, Service::Raft(dialer.shard, id)).await?;
             Ok(stream.into_raft_connection(&dialer.counters))

@@ -8,7 +8,8 @@ const RESERVE_MAX: u64 = 2 << 30;
 /// The space on the disk of a node's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub struct DiskSpace {
-    pub(crate) free_bytes: u64,
+    /// The free space, rounded down.
+    pub free_bytes: u64,
     /// With less free space than this, the disk is nearly full.
     pub(crate) reserve_bytes: u64,
 }

@@ -19,7 +19,7 @@
 //! clocks        compares the system clock with those of the other nodes
 //! registry      the last report of each node
 //! health        readiness, safe stops and the connectivity of leaders (ADR 117)
-//! zones         spreads the votes of shard 0 over zones
+//! zones         chooses the number of voters, and spreads them over zones
 //! table         the durable list of data shards
 //! stream        frames on a TLS connection; socket is below it
 //! message       the handshake and the control messages
@@ -79,4 +79,4 @@ pub use shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 pub use stream::PeerStream;
 pub use table::{TABLE as SHARD_TABLE, has_data_shards, list_with_first_shard, used_data_shards};
 pub use tls::SECRET_CHARS_MIN;
-pub use view::{ClusterState, ClusterView, NodeView, ReplicaRole, Roles, ServingState};
+pub use view::{ClusterState, ClusterView, NodeLoad, NodeView, ReplicaRole, Roles, ServingState};

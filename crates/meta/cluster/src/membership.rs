@@ -1,6 +1,6 @@
 //! The changes of the members that the leader makes by itself.
 //!
-//! An empty replica joins as a learner and votes once it has caught up. If its node was a voter under
+//! An empty replica joins as a learner and can vote once it has caught up. If its node was a voter under
 //! another id, it has lost its data, and takes over that vote. The votes of shard 0 are spread over
 //! the zones. A lost node gives up its vote there, but stays a learner until an operator removes it.
 
@@ -14,10 +14,8 @@ use crate::message::Report;
 use crate::removal::is_removed;
 use crate::state::{NodeState, lock, member_of};
 use crate::view::{ClusterView, NodeView};
-use crate::zones::{SAFE_VOTERS, choose_voters};
+use crate::zones::{SAFE_VOTERS, choose_voters, default_voters};
 
-/// Further nodes with the `meta` role stay learners, because a larger quorum is only slower.
-const VOTERS_MAX: usize = 7;
 /// The largest number of replicas. The leader sends every entry to each of them.
 pub(crate) const REPLICAS_MAX: usize = 16;
 
@@ -61,7 +59,7 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     if let Some(former) = former {
         voters.remove(&former.id);
     }
-    let may_vote = member.is_in_sync && node.fault.is_none() && voters.len() < VOTERS_MAX;
+    let may_vote = member.is_in_sync && node.fault.is_none();
     if !may_vote {
         return None;
     }
@@ -70,8 +68,13 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     if is_new_voter || former.is_some() { Some(Step::SetVoters(voters)) } else { None }
 }
 
-/// Returns the replicas that should vote in shard 0.
-fn wanted_voters(status: &ShardStatus, view: &ClusterView, leader: NodeId) -> BTreeSet<NodeId> {
+/// Returns the replicas that should vote in shard 0. The others stay learners.
+pub(crate) fn wanted_voters(
+    status: &ShardStatus,
+    view: &ClusterView,
+    leader: NodeId,
+    replication_factor: Option<usize>,
+) -> BTreeSet<NodeId> {
     let is_lost = |replica: &MemberStatus| {
         let name = &replica.member.name;
         view.node(name).is_some_and(|node| node.is_lost)
@@ -89,7 +92,8 @@ fn wanted_voters(status: &ShardStatus, view: &ClusterView, leader: NodeId) -> BT
     candidates.truncate(working_count.max(SAFE_VOTERS));
 
     let zones: Vec<&str> = candidates.iter().map(|candidate| &*candidate.member.zone).collect();
-    choose_voters(&zones, VOTERS_MAX).into_iter().map(|index| candidates[index].id).collect()
+    let limit = replication_factor.unwrap_or_else(|| default_voters(candidates.len()));
+    choose_voters(&zones, limit).into_iter().map(|index| candidates[index].id).collect()
 }
 
 /// Returns `true` if a voter of shard 0 can keep its vote, or if a learner can get one.
@@ -129,7 +133,7 @@ fn meta_steps(state: &NodeState, status: &ShardStatus, own_id: NodeId) -> Vec<(S
     let mut steps: Vec<_> =
         lock(&state.registry).online(Instant::now()).filter_map(step_for_report).collect();
 
-    let voters = wanted_voters(status, &state.current_view(), own_id);
+    let voters = wanted_voters(status, &state.current_view(), own_id, state.replication_factor);
     if voters != status.voters() {
         let names = voters.iter().filter_map(|id| Some(&*status.member(*id)?.member.name));
         let action = format!("changed the voters to {}", Vec::from_iter(names).join(", "));
@@ -161,13 +165,19 @@ pub(crate) fn successors<'a>(
     };
     let mut voters: Vec<_> = status.members.iter().filter(can_lead).collect();
     voters.retain(|member| !is_draining(member.id));
-    voters.sort_by_key(|member| std::cmp::Reverse((member.member.is_engine, member.matched)));
+    voters.sort_by_key(|voter| {
+        (
+            !voter.member.is_engine,
+            view.is_slow(&voter.member.name),
+            std::cmp::Reverse(voter.matched),
+        )
+    });
     voters
 }
 
 /// Changes the members of shard 0, one step per round, while this node leads it. It hands the
-/// leadership over instead if this node is draining, or if most voters have been unable to connect
-/// to it for two leases.
+/// leadership over instead if this node is draining or slow, or if most voters have been unable to
+/// connect to it for two leases.
 pub(crate) async fn run(state: Arc<NodeState>) {
     let lease = state.timing.lease();
     let mut reachable_at = Instant::now();
@@ -198,6 +208,15 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             // After a failure, a later round tries again.
             let _ = shard.transfer_leadership(best.id).await;
             reachable_at = Instant::now();
+        } else if let Some(slowness) = &status.slowness
+            && let Some(faster) = faster_successor(&state, &status, &view, shard.id())
+        {
+            tracing::warn!(
+                to = faster.member.name,
+                "transferring the leadership, because this node is slow: {slowness}"
+            );
+            // After a failure, a later round tries again.
+            let _ = shard.transfer_leadership(faster.id).await;
         } else {
             change_members(&state, shard, &status).await;
         }
@@ -214,6 +233,18 @@ fn best_successor<'a>(
 ) -> Option<&'a MemberStatus> {
     let best = successors(status, view, own).first().copied();
     best.filter(|best| best.member.is_engine || !state.own.roles.engine)
+}
+
+/// Like [`best_successor`], among the voters that are faster than this slow leader.
+fn faster_successor<'a>(
+    state: &NodeState,
+    status: &'a ShardStatus,
+    view: &ClusterView,
+    own: NodeId,
+) -> Option<&'a MemberStatus> {
+    let mut able = successors(status, view, own);
+    able.retain(|voter| voter.member.is_engine || !state.own.roles.engine);
+    status.faster_voters.iter().find_map(|id| able.iter().copied().find(|voter| voter.id == *id))
 }
 
 /// Makes the first necessary change of the members that the shard does not refuse.
@@ -275,9 +306,25 @@ mod tests {
                 ..report(name, id, false).node
             };
             let view = ClusterView { nodes: members.iter().map(node).collect(), ..<_>::default() };
-            Vec::from_iter(wanted_voters(&status(&members[..count]), &view, 1))
+            Vec::from_iter(wanted_voters(&status(&members[..count]), &view, 1, None))
         };
         assert_eq!([wanted(3), wanted(4)], [[1, 2, 3], [1, 2, 4]]);
+    }
+
+    #[test]
+    fn number_of_voters_follows_the_nodes_unless_it_is_configured() {
+        let numbered = (1..).zip(["a", "b", "c", "d", "e", "f"]);
+        let members: Vec<_> = numbered.map(|(id, name)| (name, id, id <= 3, true)).collect();
+        let mut view = ClusterView::default();
+        for &(name, id, ..) in &members {
+            view.nodes.push(NodeView { is_online: true, ..report(name, id, false).node });
+        }
+
+        let cases = [(4, None, 3), (5, None, 5), (6, None, 5), (6, Some(3), 3), (4, Some(5), 4)];
+        for (nodes, configured, expected) in cases {
+            let voters = wanted_voters(&status(&members[..nodes]), &view, 1, configured);
+            assert_eq!(voters, BTreeSet::from_iter(1..=expected), "{nodes} {configured:?}");
+        }
     }
 
     #[test]

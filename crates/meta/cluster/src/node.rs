@@ -24,7 +24,7 @@ use crate::shard_view::ShardLoad;
 use crate::state::{NodeState, lock};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
-use crate::view::{ClusterView, NodeView, Roles, ServingState};
+use crate::view::{ClusterView, NodeLoad, NodeView, Roles, ServingState};
 use crate::{balancer, discovery, listener, membership, operations, reachability, replicas, tls};
 
 /// The longest time for each of the two steps of a shutdown.
@@ -56,10 +56,10 @@ pub struct NodeOptions {
     pub replica: Option<Arc<dyn Replica>>,
     /// The directories of that node's data shards.
     pub shard_storage: Option<Arc<dyn ShardStorage>>,
-    /// The number of data shards that this node creates while it leads shard 0, or 0 for the default.
+    /// The number of data shards that this node creates while it leads shard 0.
     pub data_shards: u16,
-    /// The number of replicas that it gives each of them.
-    pub replication_factor: usize,
+    /// The number of voters that it gives each shard. `None` derives it from the number of nodes.
+    pub replication_factor: Option<usize>,
     /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node,
     /// and a replica that is stuck.
     pub replace_after: Option<Duration>,
@@ -203,6 +203,11 @@ impl Node {
         }
     }
 
+    /// Sets the load of this node for its next reports.
+    pub fn set_node_load(&self, load: NodeLoad) {
+        *lock(&self.state.load) = Some(load);
+    }
+
     /// Asks the leader for its view, which this node otherwise gets up to an election timeout later.
     /// It waits at most half a second, and not at all if this node leads or knows no leader.
     pub async fn refresh_view(&self) {
@@ -335,7 +340,9 @@ async fn start_tasks(
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
 
+    let view = watch::Sender::default();
     let dialer = Dialer {
+        view: view.subscribe(),
         name: name.clone(),
         shard: 0,
         cluster_id: Arc::new(OnceLock::new()),
@@ -368,7 +375,7 @@ async fn start_tasks(
         leadership: shard.as_ref().map_or(no_leadership, Shard::leadership),
         shard,
         replica,
-        view: watch::Sender::default(),
+        view,
         is_draining: watch::Sender::new(false),
         registry: Mutex::new(Registry::new(offline_after, Instant::now())),
         seeds: Mutex::new(peers.into_iter().collect()),
@@ -385,6 +392,7 @@ async fn start_tasks(
         shard_leaderships: Mutex::default(),
         unreachable: Mutex::default(),
         serving: Mutex::default(),
+        load: Mutex::default(),
         loss_timer: Mutex::new(LossTimer::new(options.replace_after)),
     });
 

@@ -44,7 +44,10 @@ pub enum Operation {
         node: Option<String>,
     },
     /// Adds a data shard, or ends an incomplete [`Operation::RemoveShard`].
-    AddShard,
+    AddShard {
+        /// The operator accepts that the cluster cannot return to one data shard.
+        is_confirmed: bool,
+    },
     /// Makes another voter the leader of a data shard.
     TransferShard {
         /// The id of the shard.

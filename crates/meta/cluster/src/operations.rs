@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use consensus::{MemberStatus, Shard, ShardStatus};
+use consensus::{MemberStatus, Shard, ShardError, ShardStatus};
 
 use crate::balancer::{self, SETTLE_TIMEOUT};
 use crate::health::{QuorumRisk, check_stoppable};
-use crate::membership::successors;
+use crate::membership::{successors, wanted_voters};
 use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
 use crate::operation::{Operation, OperationError};
 use crate::removal;
 use crate::state::{NodeState, lock, member_of};
 use crate::stream::within;
-use crate::view::{ClusterView, ReplicaRole};
+use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::SAFE_VOTERS;
 
 /// The time for which an operation waits for a leader, unless elections take longer.
@@ -32,6 +32,15 @@ fn failed(error: impl ToString) -> OperationError {
     OperationError::Failed(error.to_string())
 }
 
+/// Converts the error of a change of the members. A shard refuses one while too few voters have
+/// answered its latest heartbeat, which a busy machine can cause at any time.
+fn pending_if_refused(error: ShardError) -> OperationError {
+    match error {
+        ShardError::Refused(reason) => OperationError::Pending(reason),
+        ShardError::NotLeader | ShardError::Failed(_) => error.into(),
+    }
+}
+
 /// Executes an operation on this node, or on the leader if it concerns the cluster.
 pub(crate) async fn execute(state: &NodeState, operation: Operation) -> OperationResult {
     if let Operation::Initialize = operation {
@@ -41,6 +50,18 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
         return join(state, address).await;
     }
 
+    let is_removal = matches!(operation, Operation::Remove { .. } | Operation::Replace { .. });
+    match pass_to_leader(state, operation).await {
+        // A removal moves leaders, so an election can interrupt it. Each step can be repeated.
+        Err(error @ (OperationError::NoLeader | OperationError::Failed(_))) if is_removal => {
+            Err(OperationError::Pending(format!("the removal has not ended: {error}")))
+        }
+        result => result,
+    }
+}
+
+/// Passes an operation to the leader, which can be this node. It waits for the end of an election.
+async fn pass_to_leader(state: &NodeState, operation: Operation) -> OperationResult {
     let mut deadline = None;
     loop {
         // A node has an epoch only while it leads shard 0.
@@ -172,14 +193,14 @@ async fn await_leader(state: &NodeState) -> OperationResult {
 /// Executes an operation that concerns the cluster.
 pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) -> OperationResult {
     match operation {
-        Operation::AddShard => balancer::add_shard(state).await,
+        Operation::AddShard { is_confirmed } => balancer::add_shard(state, *is_confirmed).await,
         Operation::RemoveShard { shard } => balancer::remove_shard(state, *shard).await,
         Operation::Replace { old, new } if old == new => {
             refused("a node with an empty data directory replaces its replica by itself")
         }
         Operation::Remove { node } => remove_node(state, node, operation).await,
         Operation::Replace { old, new } => {
-            check_known(state, new)?;
+            await_successor(state, new).await?;
             remove_node(state, old, operation).await
         }
         Operation::Resume { node } => {
@@ -203,6 +224,32 @@ fn check_known(state: &NodeState, name: &str) -> OperationResult {
     if is_known { Ok(()) } else { Err(OperationError::NotFound(name.to_owned())) }
 }
 
+/// Waits until a node can take over replicas. The node that it replaces would otherwise give up its
+/// own without a successor.
+async fn await_successor(state: &NodeState, name: &str) -> OperationResult {
+    check_known(state, name)?;
+    if let Some(node) = state.current_view().node(name) {
+        if node.id.is_none() {
+            return refused(format!(
+                "node \"{name}\" cannot replace another, because it has only the broker role"
+            ));
+        }
+        if let Some(fault) = &node.fault {
+            return refused(format!("node \"{name}\" cannot replace another: {fault}"));
+        }
+    }
+
+    let is_ready = |node: &NodeView| node.is_online && node.is_in_sync;
+    if balancer::wait_for_view(state, |view| view.node(name).is_some_and(is_ready)).await {
+        return Ok(());
+    }
+    Err(not_in_sync(name))
+}
+
+fn not_in_sync(name: &str) -> OperationError {
+    OperationError::Pending(format!("node \"{name}\" is offline or has not caught up yet"))
+}
+
 /// Repeats an operation while it waits for other nodes, which can change the members in between.
 async fn change_meta_when_ready(state: &NodeState, operation: &Operation) -> OperationResult {
     let began = Instant::now();
@@ -215,8 +262,21 @@ async fn change_meta_when_ready(state: &NodeState, operation: &Operation) -> Ope
     }
 }
 
+/// Returns `true` if the removal of a node was interrupted after its last replica had gone.
+fn is_almost_removed(state: &NodeState, name: &str) -> bool {
+    let is_leaving = state.table.borrow().leaving.iter().any(|node| node == name);
+    let view = state.current_view();
+    let is_member = view.members.iter().any(|member| member.node == name);
+    let can_join = view.node(name).is_some_and(|node| node.is_online && node.fault.is_none());
+    is_leaving && !is_member && !can_join
+}
+
 /// Moves the data shards away from a node, and then executes the operation that removes it.
 async fn remove_node(state: &NodeState, node: &str, operation: &Operation) -> OperationResult {
+    if is_almost_removed(state, node) {
+        return balancer::end_evacuation(state, node).await;
+    }
+
     check_known(state, node)?;
     balancer::evacuate(state, node).await?;
     let result = change_meta_when_ready(state, operation).await;
@@ -233,9 +293,9 @@ async fn change_meta(state: &NodeState, operation: &Operation) -> OperationResul
     let shard = state.leading_shard().ok_or(OperationError::NoLeader)?;
     let leader = Leader { state, shard, status: shard.status() };
     match operation {
-        Operation::AddShard | Operation::RemoveShard { .. } | Operation::TransferShard { .. } => {
-            refused("the operation does not concern shard 0")
-        }
+        Operation::AddShard { .. }
+        | Operation::RemoveShard { .. }
+        | Operation::TransferShard { .. } => refused("the operation does not concern shard 0"),
         Operation::Initialize | Operation::Join { .. } => refused("the cluster exists already"),
         Operation::Drain { node, force } => leader.drain(node, *force).await,
         Operation::Resume { node } => leader.set_draining(node, false).await,
@@ -325,8 +385,35 @@ impl Leader<'_> {
         if name != self.state.own.name {
             return Ok(());
         }
-        self.transfer(None).await?;
-        Err(OperationError::NoLeader)
+
+        let view = self.state.current_view();
+        let has_other_meta_node = view
+            .nodes
+            .iter()
+            .any(|node| node.name != name && node.roles.meta && node.replica != ReplicaRole::None);
+        match self.transfer(None).await {
+            Ok(()) => Err(OperationError::NoLeader),
+            // That node can lead once it has caught up.
+            Err(OperationError::Refused(reason)) if has_other_meta_node => {
+                Err(OperationError::Pending(reason))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Chooses the voters anew without a node. Only removing its vote could leave two voters
+    /// although a learner can take over.
+    async fn reassign_vote(&self, name: &str) -> OperationResult {
+        let mut status = self.shard.status();
+        let old_voters = status.voters();
+        status.members.retain(|member| member.member.name != name);
+
+        let view = self.state.current_view();
+        let voters = wanted_voters(&status, &view, self.shard.id(), self.state.replication_factor);
+        if voters == old_voters {
+            return Ok(());
+        }
+        self.shard.set_voters(voters).await.map_err(pending_if_refused)
     }
 
     /// Removes the replicas of shard 0 that a node has, and prevents them from joining again.
@@ -347,11 +434,12 @@ impl Leader<'_> {
             return refused(format!("node \"{name}\" has no replica; it leaves when you stop it"));
         }
 
+        self.reassign_vote(name).await?;
         for replica in self.replicas(name) {
             let recorded = removal::record(self.state, replica.id).await;
             recorded
                 .map_err(|error| failed(format!("node \"{name}\" was not removed: {error}")))?;
-            self.shard.remove(replica.id).await?;
+            self.shard.remove(replica.id).await.map_err(pending_if_refused)?;
         }
 
         lock(&self.state.registry).forget(name, Instant::now());
@@ -364,7 +452,8 @@ impl Leader<'_> {
         self.check_known(old)?;
         self.check_known(new)?;
         let Some(successor) = self.replicas(new).find(|replica| replica.is_in_sync) else {
-            return refused(format!("node \"{new}\" is not in sync; wait until it has caught up"));
+            // A leader that has just taken over from `old` has not heard from every member yet.
+            return Err(not_in_sync(new));
         };
 
         let mut voters = self.status.voters();
@@ -382,7 +471,7 @@ impl Leader<'_> {
         self.hand_over_if_own_node(old).await?;
         if had_vote && !voters.contains(&successor.id) {
             voters.insert(successor.id);
-            self.shard.set_voters(voters).await?;
+            self.shard.set_voters(voters).await.map_err(pending_if_refused)?;
         }
         self.remove(old).await
     }

@@ -240,7 +240,8 @@ impl ReplicaTask {
             let leader_epoch = state.shard_epoch(self.id);
             if leader_epoch.is_some() {
                 let has_handed_over =
-                    self.hand_over_if_needed(shard, &view, &mut best_connected_at).await;
+                    self.hand_over_if_needed(shard, &view, &mut best_connected_at).await
+                        || self.hand_over_if_slow(shard, &view).await;
                 if has_handed_over {
                     continue;
                 }
@@ -373,6 +374,29 @@ impl ReplicaTask {
         let result = transfer(state, id, None).await;
         *best_connected_at = Instant::now();
         result.is_ok()
+    }
+
+    /// Hands the leadership to a faster voter if this node is slow. Returns `true` if it has done so.
+    async fn hand_over_if_slow(&self, shard: &Shard, view: &ClusterView) -> bool {
+        let status = shard.status();
+        let Some(slowness) = &status.slowness else { return false };
+
+        // A voter with more broken links would hand the leadership back.
+        let own_isolation = Isolation::of(view, &self.state.own.name);
+        let can_lead = |voter: &&MemberStatus| {
+            let name = &*voter.member.name;
+            Isolation::of(view, name) <= own_isolation
+                && successor(shard, view, self.id, Some(name)).is_some()
+        };
+        let faster = status.faster_voters.iter().filter_map(|id| status.member(*id)).find(can_lead);
+        let Some(faster) = faster else { return false };
+
+        tracing::warn!(
+            shard = self.id,
+            to = faster.member.name,
+            "transferring the leadership, because this node is slow: {slowness}"
+        );
+        shard.transfer_leadership(faster.id).await.is_ok()
     }
 
     /// Returns the successor of this leader, if it is better connected than this node.
@@ -589,7 +613,7 @@ fn drop_replaced_voters(
 
 /// Chooses the next leader of the data shard `id` among the other voters that can lead. If `node`
 /// is given, only that node qualifies. It prefers the best connected voter, then a planned one,
-/// then the one that leads the fewest shards.
+/// then one that is not slow, then the one that leads the fewest shards.
 fn successor(
     shard: &Shard,
     view: &ClusterView,
@@ -613,7 +637,7 @@ fn successor(
         let name = &replica.member.name;
         let is_planned = view.shard(id).is_some_and(|shard| shard.planned.contains(name));
         let led = view.shards.iter().filter(|shard| shard.leader.as_ref() == Some(name));
-        (Isolation::of(view, name), !is_planned, led.count())
+        (Isolation::of(view, name), !is_planned, view.is_slow(name), led.count())
     };
 
     members.iter().filter(can_lead).min_by_key(cost).cloned()

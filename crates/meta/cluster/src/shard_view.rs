@@ -59,6 +59,8 @@ pub struct ReplicaReport {
     pub(crate) settled_version: Option<u64>,
     pub(crate) members: Vec<ShardMember>,
     pub(crate) load: ShardLoad,
+    /// See [`consensus::ShardStatus::slowness`].
+    pub(crate) slowness: Option<String>,
 }
 
 /// The state of one data shard.

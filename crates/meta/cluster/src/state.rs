@@ -17,7 +17,7 @@ use crate::registry::{LossTimer, Registry, lag_of, shard_view};
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
-use crate::view::{ClusterState, ClusterView, NodeView, ServingState};
+use crate::view::{ClusterState, ClusterView, NodeLoad, NodeView, ServingState};
 
 /// The fault of a replica whose writes fail.
 const DISK_FULL: &str = "the disk is full or not writable";
@@ -62,6 +62,7 @@ impl LocalReplica {
             epoch,
             settled_version: settled_in_epoch.map(|(_, version)| version),
             load: self.load,
+            slowness: status.slowness,
             ..report
         }
     }
@@ -108,7 +109,7 @@ pub(crate) struct NodeState {
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The number of data shards that this node creates while it leads shard 0.
     pub(crate) data_shards: u16,
-    pub(crate) replication_factor: usize,
+    pub(crate) replication_factor: Option<usize>,
     /// The newest committed list of data shards that this node has seen.
     pub(crate) table: watch::Sender<Arc<ShardTable>>,
     /// Held while the leader changes that list.
@@ -119,6 +120,7 @@ pub(crate) struct NodeState {
     /// See [`NodeView::unreachable`].
     pub(crate) unreachable: Mutex<Vec<String>>,
     pub(crate) serving: Mutex<ServingState>,
+    pub(crate) load: Mutex<Option<NodeLoad>>,
     pub(crate) loss_timer: Mutex<LossTimer>,
 }
 
@@ -218,6 +220,7 @@ impl NodeState {
             self.replica.as_ref().map(|replica| replica.health()) == Some(ReplicaHealth::Full);
         let failure = status.as_ref().and_then(|status| status.failure.clone());
         let repair = status.as_ref().and_then(|status| status.repair.clone());
+        let meta_slowness = status.as_ref().and_then(|status| status.slowness.clone());
         let knows_cluster = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let has_empty_log = status.is_some_and(|status| status.last.is_none());
         let wants_to_join = knows_cluster && has_empty_log;
@@ -228,11 +231,18 @@ impl NodeState {
             .or(repair);
 
         let is_draining = *self.is_draining.borrow();
-        let replicas = lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
+        let replicas: Vec<_> =
+            lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
         let has_leader = self.current_view().leader.is_some();
         let unreachable = lock(&self.unreachable).clone();
         let serving = *lock(&self.serving);
-        let own = NodeView { clock_skew_secs: self.dialer.clocks.skew_secs(), ..self.own.clone() };
+        let own = NodeView {
+            clock_skew_secs: self.dialer.clocks.skew_secs(),
+            // The replicas share the disk and the links, so one slow replica makes the node slow.
+            slowness: replicas.iter().find_map(|own| own.slowness.clone()).or(meta_slowness),
+            load: *lock(&self.load),
+            ..self.own.clone()
+        };
         let node =
             NodeView { has_leader, unreachable, serving, is_draining, fault, replicas, ..own };
         Report { node, wants_to_join }

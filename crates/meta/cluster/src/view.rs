@@ -27,6 +27,21 @@ pub struct ServingState {
     pub disk: Option<DiskSpace>,
 }
 
+/// The work of a node in the last few seconds, as its server reports it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub struct NodeLoad {
+    /// The CPU use of the process, in percent of one core.
+    pub cpu_percent: u64,
+    /// The resident memory of the process.
+    pub memory_resident_bytes: u64,
+    /// The number of its clients.
+    pub connections: u64,
+    /// The messages from those clients.
+    pub published_per_second: u64,
+    /// The messages to those clients.
+    pub delivered_per_second: u64,
+}
+
 /// The relation of a node to its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub enum ClusterState {
@@ -83,11 +98,12 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Returns `true` if the views differ in more than the ages of the reports.
+    /// Returns `true` if the views differ in more than the ages of the reports and the nodes' load.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
         let mut other = other.clone();
         for (theirs, own) in other.nodes.iter_mut().zip(&self.nodes) {
             theirs.silent_ms = own.silent_ms;
+            theirs.load = own.load;
         }
         *self != other
     }
@@ -105,6 +121,11 @@ impl ClusterView {
     /// Returns the node with a name.
     pub fn node(&self, name: &str) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// Returns `true` if a node should lead only when no other can.
+    pub(crate) fn is_slow(&self, name: &str) -> bool {
+        self.node(name).is_some_and(|node| node.slowness.is_some())
     }
 
     /// Returns the name of the leader of shard 0 or of a data shard.
@@ -164,6 +185,10 @@ pub struct NodeView {
     pub fault: Option<String>,
     /// Its replicas of data shards, ordered by shard.
     pub replicas: Vec<ReplicaReport>,
+    /// Describes a disk or links that are much slower than those of the other voters of a shard.
+    pub slowness: Option<String>,
+    /// Its load, once that has been measured.
+    pub load: Option<NodeLoad>,
 }
 
 impl NodeView {

@@ -1,7 +1,15 @@
-//! Spreads the votes of shard 0 over zones (ADR 117).
+//! Chooses the number of a shard's voters, and spreads them over zones (ADR 117).
 
 /// The smallest number of voters that survives the loss of one.
 pub(crate) const SAFE_VOTERS: usize = 3;
+/// The smallest number of voters that survives the loss of two.
+const LARGE_CLUSTER_VOTERS: usize = 5;
+
+/// Returns the number of voters for this many nodes, unless `cluster.replication_factor` is set.
+/// A fourth voter would enlarge the quorum without surviving another failure.
+pub(crate) fn default_voters(node_count: usize) -> usize {
+    if node_count >= LARGE_CLUSTER_VOTERS { LARGE_CLUSTER_VOTERS } else { SAFE_VOTERS }
+}
 
 /// Returns `true` if two nodes fail together. A node without a zone shares none.
 pub(crate) fn is_same_zone(one: &str, other: &str) -> bool {

@@ -61,8 +61,8 @@ fn start_on(
         endpoints: Vec::new(),
         replica: replica.clone().map(|replica| replica as _),
         shard_storage: None,
-        data_shards: 0,
-        replication_factor: 3,
+        data_shards: 1,
+        replication_factor: None,
         zone: String::new(),
         replace_after: None,
     };
@@ -209,7 +209,8 @@ async fn node_that_is_removed_just_after_it_has_joined_does_not_return() {
     assert_eq!(a.node.execute(transfer("b")).await, Ok(()));
     // The next leader adds other nodes, but not the removed one.
     let _e = start("e", ALL, &[&b]);
-    b.wait_for_voters(&["a", "b", "c", "e"]).await;
+    let members = ["a", "b", "c", "e"];
+    b.wait("members", |view| view.members.iter().map(|member| &*member.node).eq(members)).await;
 }
 
 #[tokio::test]

@@ -103,7 +103,7 @@ impl TestNode {
             replica: replica.clone(),
             shard_storage: replica.is_some().then(|| self.disks.clone() as _),
             data_shards: 1,
-            replication_factor: 3,
+            replication_factor: None,
             zone: String::new(),
             replace_after: self.replace_after,
         };
@@ -281,7 +281,7 @@ async fn dead_replica_of_shard_0_loses_its_vote() {
     leader.stop();
     leader.replace_after = Some(Duration::from_secs(1));
     leader.start();
-    let others = ["b", "c", "d"].map(|name| TestNode::new(name, META, Some(&leader)));
+    let others = ["b", "c"].map(|name| TestNode::new(name, META, Some(&leader)));
     assert_eq!(leader.node().execute(Operation::Initialize).await, Ok(()));
     let wait_for_voters = async |names: &[&str]| {
         let mut view = leader.node().view();
@@ -291,7 +291,8 @@ async fn dead_replica_of_shard_0_loses_its_vote() {
         });
         assert!(tokio::time::timeout(Duration::from_secs(40), waiting).await.is_ok(), "{names:?}");
     };
-    wait_for_voters(&["a", "b", "c", "d"]).await;
+    wait_for_voters(&["a", "b", "c"]).await;
+    let _spare = TestNode::new("d", META, Some(&leader));
     make_read_only(&others[1], 0);
     let engine = leader.node().leadership().borrow().as_ref().expect("the node leads").engine();
     put_row(&*engine);
@@ -327,5 +328,50 @@ async fn plans_change_although_the_leader_knows_a_later_version() {
     engines.push(TestNode::new("d", ENGINE, Some(&meta)));
     meta.wait_for_voters(&["a", "b", "c"]).await;
     engines[2].stop();
+    meta.wait_for_voters(&["a", "b", "d"]).await;
+}
+
+#[tokio::test]
+async fn nodes_elect_leaders_when_all_have_new_addresses() {
+    let roles = Roles { engine: true, ..META };
+    let first = TestNode::new("a", roles, None);
+    let mut nodes = Vec::from(["b", "c"].map(|name| TestNode::new(name, roles, Some(&first))));
+    assert_eq!(first.node().execute(Operation::Initialize).await, Ok(()));
+    let before = first.wait_for_voters(&["a", "b", "c"]).await;
+    nodes.push(first);
+    put_row(&*engine_of(&nodes, &before));
+
+    for node in &mut nodes {
+        node.stop();
+        node.listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    }
+    let peer = nodes[0].address();
+    for node in &mut nodes {
+        node.peers = vec![peer.clone()];
+        node.start();
+    }
+
+    // A data shard is settled only after shard 0 has a leader too.
+    let after = nodes[0].wait_for_voters(&["a", "b", "c"]).await;
+    assert!(engine_of(&nodes, &after).get("rows", b"key").is_some());
+}
+
+#[tokio::test]
+async fn replacement_keeps_the_old_replica_until_the_new_node_is_in_sync() {
+    let (meta, _engines) = cluster().await;
+    let mut new = TestNode::new("d", ENGINE, Some(&meta));
+    let is_in_sync = || meta.node().view().borrow().node("d").is_some_and(|node| node.is_in_sync);
+    meta.wait("d has joined", |_| is_in_sync()).await;
+    new.stop();
+    meta.wait("d is silent", |_| !is_in_sync()).await;
+
+    let replace = Operation::Replace { old: "c".to_owned(), new: "d".to_owned() };
+    let (replaced, ()) = tokio::join!(meta.node().execute(replace), async {
+        // The balancer runs several times meanwhile.
+        tokio::time::sleep(Timing::default().lease() * 2).await;
+        meta.wait_for_voters(&["a", "b", "c"]).await;
+        new.start();
+    });
+    assert_eq!(replaced, Ok(()));
     meta.wait_for_voters(&["a", "b", "d"]).await;
 }

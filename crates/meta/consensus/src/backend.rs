@@ -74,6 +74,9 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         // of the Raft node does not say why.
         let failure = self.local.failure.get().cloned().or(failure);
 
+        let slowness = lock(&self.local.slowness).slowness();
+        let faster_voters = lock(&self.local.slowness).faster_voters();
+
         let members = metrics.membership_config.nodes();
         // A joint configuration has two sets of voters: the former and the new ones.
         let is_changing_voters = metrics.membership_config.get_joint_config().len() > 1
@@ -90,6 +93,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
             repair: rollback::describe(&self.local)
                 .or_else(|| repair::describe(&self.local))
                 .or_else(|| server::describe_import(&self.local)),
+            slowness: slowness.map(|slowness| slowness.to_string()),
+            faster_voters,
             snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
             snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
             possibly_dropped_entries: self.local.possibly_dropped_entries.load(Ordering::Relaxed),

@@ -9,6 +9,7 @@ use openraft::type_config::TypeConfigExt;
 use crate::backend::{Backend, FormerVoters, RaftBackend};
 use crate::local::{Local, lock};
 use crate::raft_types::Runtime;
+use crate::slowness::Slowness;
 use crate::status::{MemberStatus, ShardStatus};
 
 /// The state between two rounds.
@@ -75,7 +76,11 @@ async fn run_leader_round<C: Runtime>(
     let Some(leader) = status.member(local.id) else { return };
     let successor = best_successor(status, leader);
 
-    let handover_reason = if is_disk_stalled {
+    // A successor whose own syncs come close to a stall would pass the leadership on.
+    let successor_sync = successor.and_then(|voter| lock(&local.slowness).sync_time_of(voter.id));
+    let has_faster_disk = successor_sync.is_none_or(|time| time < local.timing.lease());
+
+    let handover_reason = if is_disk_stalled && has_faster_disk {
         Some("the disk of this node does not respond")
     } else if leader.is_full && quorum_has_space {
         Some("the disk of this node is full")
@@ -86,6 +91,9 @@ async fn run_leader_round<C: Runtime>(
     };
     if let (Some(successor), Some(reason)) = (successor, handover_reason) {
         tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
+        if is_disk_stalled {
+            lock(&local.slowness).set_slow(Slowness::StalledDisk);
+        }
         hand_over(backend, successor, is_disk_stalled).await;
     } else {
         complete_voter_change(backend).await;

@@ -33,7 +33,7 @@ use crate::transport::{NodeId, Transport};
 const QUORUM_POLL: Duration = Duration::from_millis(5);
 
 /// The longest time for which the user of an epoch can delay a transfer of the leadership.
-const HANDOVER_DELAY_MAX: Duration = Duration::from_secs(5);
+const HANDOVER_DELAY_MAX: Duration = Duration::from_secs(8);
 
 /// One epoch of a leader.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl Leadership {
     }
 
     /// Returns a value that becomes `true` when the leadership is about to be transferred. The epoch
-    /// then lasts until the receiver is dropped, but for at most five seconds.
+    /// then lasts until the receiver is dropped, but for at most eight seconds.
     pub fn watch_handover(&self) -> watch::Receiver<bool> {
         self.handover.subscribe()
     }

@@ -7,6 +7,7 @@
 //! simulation     shards on a deterministic runtime
 //! shard          the public handle
 //! housekeeping   purges, disk conditions and interrupted membership changes
+//! latency        measures the disks and links of the voters; slowness compares them
 //! backend        status and membership changes, for any runtime
 //! leadership     epochs, proposals and quorum confirmations
 //! network        outgoing calls; server answers them
@@ -29,6 +30,7 @@ mod downtime;
 mod error;
 mod history;
 mod housekeeping;
+mod latency;
 mod leadership;
 mod local;
 mod log_store;
@@ -41,6 +43,7 @@ mod server;
 mod shard;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+mod slowness;
 mod state_machine;
 mod status;
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use storage::replica::{EntryId, Replica, ReplicaCallback};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -11,6 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::history::PeerHistory;
 use crate::message::{WireVote, decode};
 use crate::raft_types::{LeaderId, LogId};
+use crate::slowness::SlownessDetector;
 use crate::timing::Timing;
 use crate::transport::NodeId;
 
@@ -20,6 +22,28 @@ pub(crate) struct Metadata {
     pub(crate) id: NodeId,
     pub(crate) cluster_id: Option<[u8; 16]>,
     pub(crate) vote: Option<WireVote>,
+}
+
+/// The durations of the syncs of a replica, in rounds of [`crate::slowness::ROUND`].
+#[derive(Debug, Default)]
+pub(crate) struct SyncTimes {
+    sum: Duration,
+    count: u32,
+    earlier_average: Option<Duration>,
+}
+
+impl SyncTimes {
+    pub(crate) fn record(&mut self, duration: Duration) {
+        self.sum += duration;
+        self.count += 1;
+    }
+
+    /// Starts the next round, and returns the average of the latest round that has a sync.
+    pub(crate) fn end_round(&mut self) -> Option<Duration> {
+        let average = self.sum.checked_div(self.count).or(self.earlier_average);
+        *self = Self { earlier_average: average, ..Self::default() };
+        average
+    }
 }
 
 /// The replica of this node, with the state that the tasks of its shard share.
@@ -58,6 +82,8 @@ pub(crate) struct Local {
     pub(crate) in_sync_index: AtomicU64,
     pub(crate) appends_started: AtomicU64,
     pub(crate) appends_synced: Arc<AtomicU64>,
+    pub(crate) sync_times: Arc<Mutex<SyncTimes>>,
+    pub(crate) slowness: Mutex<SlownessDetector>,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_received: AtomicU64,
     /// Present during an epoch, which hands the leadership to the first node that it gets here.
@@ -107,6 +133,8 @@ impl Local {
             in_sync_index: AtomicU64::new(0),
             appends_started: AtomicU64::new(0),
             appends_synced: Arc::default(),
+            sync_times: Arc::default(),
+            slowness: Mutex::default(),
             snapshots_sent: AtomicU64::new(0),
             snapshots_received: AtomicU64::new(0),
             successors: Mutex::default(),

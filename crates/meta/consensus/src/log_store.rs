@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
-use openraft::{LogState, RaftLogReader};
+use openraft::{Instant, LogState, RaftLogReader};
 use storage::replica::ReplicaHealth;
 
 use crate::local::{Local, call, lock};
@@ -129,11 +129,14 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
     {
         self.local.appends_started.fetch_add(1, Ordering::Relaxed);
         let synced = self.local.appends_synced.clone();
+        let sync_times = self.local.sync_times.clone();
+        let started = C::now();
         self.local.replica.append(
             entries.into_iter().map(to_stored).collect(),
             Box::new(move |result| {
                 synced.fetch_add(1, Ordering::Relaxed);
                 callback.io_completed(result.map_err(io::Error::other));
+                lock(&sync_times).record(started.elapsed());
             }),
         );
         Ok(())

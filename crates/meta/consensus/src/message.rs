@@ -14,6 +14,7 @@ use crate::raft_types::{
     LeaderId, LogId, Membership, Payload, Proposal, RaftEntry, SnapshotMeta, StoredMembership,
     Vote, entry_id, log_id,
 };
+use crate::slowness::LatencyReport;
 use crate::transport::{FRAME_BYTES_MAX, FrameReceiver, Member, NodeId};
 
 /// A log id, as term, leader and index.
@@ -116,6 +117,8 @@ pub(crate) enum Request {
     },
     /// Asks for the time since the receiver's last group.
     Elapsed,
+    /// Asks how fast the receiver's disk and links are. The answer waits for no disk.
+    Latency,
 }
 
 impl Request {
@@ -186,6 +189,7 @@ pub(crate) enum Response {
         last_group_ms: i64,
         elapsed_ms: i64,
     },
+    Latency(Option<LatencyReport>),
 }
 
 impl Response {

@@ -201,6 +201,7 @@ impl Peer {
                 | Response::Records { .. }
                 | Response::Witness { .. }
                 | Response::Elapsed { .. }
+                | Response::Latency(_)
                 | Response::Ready
                 | Response::Installed(_)) => Err(unreachable(other.unexpected())),
             }

@@ -117,8 +117,8 @@ fn answer<'a, C: Runtime>(
                     raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
                 Ok(Response::Transferred { is_accepted: result.is_ok() })
             }
-            // The next four requests are not part of Raft. They serve to detect forgotten entries,
-            // repair damaged records, check discarded entries, and measure downtime.
+            // The next five requests are not part of Raft. They serve to detect forgotten entries,
+            // repair damaged records, check discarded entries, and measure downtime and latency.
             Request::History { asker } => Ok(rollback::answer(local, asker)),
             Request::Records(request) => Ok(repair::answer(local, request).await),
             Request::Witness { history, start, last } => {
@@ -126,6 +126,7 @@ fn answer<'a, C: Runtime>(
                 Ok(Response::Witness { is_witness: witness::is_witness(local, &history, tail) })
             }
             Request::Elapsed => Ok(downtime::answer(local)),
+            Request::Latency => Ok(Response::Latency(lock(&local.slowness).report())),
             Request::Snapshot { .. } => {
                 Err(io::Error::other("a snapshot needs its own connection"))
             }

@@ -22,7 +22,7 @@ use crate::state_machine::{Raft, StateMachine};
 use crate::status::ShardStatus;
 use crate::timing::Timing;
 use crate::transport::{Connection, Member, NodeId, Transport};
-use crate::{housekeeping, repair, rollback};
+use crate::{housekeeping, latency, repair, rollback};
 
 /// The parts from which a [`Shard`] is started.
 pub struct ShardOptions {
@@ -120,6 +120,7 @@ impl Shard {
         });
         let (current, leadership) = watch::channel(None);
         drop(C::spawn(repair_from_peers(backend.clone())));
+        drop(C::spawn(latency::run(backend.clone())));
         drop(C::spawn(supervise(backend.clone(), current)));
         Ok(Self { backend, local, leadership })
     }
@@ -208,7 +209,8 @@ impl Shard {
     pub async fn join(&self, cluster_id: u128) -> Result<(), ShardError> {
         let state = self.local.replica.state();
         if state.has_data || state.last.is_some() {
-            let reason = "the data directory is not empty, and joining would erase it";
+            let reason = "the data directory is not empty, and joining would erase it; stop the \
+                          node, move the content of the directory away, and start it again";
             return Err(ShardError::Refused(reason.to_owned()));
         }
         let id = Some(cluster_id.to_be_bytes());

@@ -27,6 +27,12 @@ pub struct ShardStatus {
     pub failure: Option<String>,
     /// A fault that the running replica is repairing by itself.
     pub repair: Option<String>,
+    /// Describes a disk or links that are much slower than those of the other voters, until this
+    /// replica has recovered.
+    pub slowness: Option<String>,
+    /// The voters to which this leader should hand over because it is slow, best first. The owner
+    /// of the shard makes the transfer, because it knows further reasons against a node.
+    pub faster_voters: Vec<NodeId>,
     /// The number of snapshots that this replica has sent.
     pub snapshots_sent: u64,
     /// The number of snapshots that this replica has received.

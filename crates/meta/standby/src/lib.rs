@@ -1,20 +1,24 @@
 //! The standby copy of a cluster, and its promotion (ADR 149).
 //!
-//! The first node of the standby cluster is the *coordinator*. It runs one round per second:
+//! Each node of the standby cluster copies all shards by itself, in one round per second:
 //!
 //! ```text
-//!  Mark    the primary names a point: one entry of each shard, such that the shards are consistent
-//!  Stage   the standby nodes pull the entries up to that point into files
-//!          the coordinator stores the point
-//!  Apply   the standby nodes apply the files to their replicas
+//!  mark    the primary names a point: one entry of each shard, such that the shards are consistent
+//!  stage   the node pulls the entries up to that point into files, and then stores the point
+//!  apply   the node applies the files to its replicas
 //! ```
 //!
-//! No replica is ever ahead of the stored point, so the standby can be promoted in any step.
+//! No replica is ever ahead of the stored point, so a node can be promoted in any step.
 //!
 //! ```text
-//! standby_node  a standby node, and the coordinator's rounds and promotion
+//! commands      the status and the promotion of the whole standby cluster
+//! standby_node  the rounds of a standby node, and its part in a promotion
 //! primary       a node of the primary cluster
-//! shard_copy    the replica of one shard at the standby
+//! reports       the primary's knowledge of the standby nodes
+//! copies        the replicas of all shards on a standby node
+//! shard_copy    one of these replicas
+//! snapshot      the transfer of a whole shard
+//! options       the parts that the caller provides to a standby node
 //! frame_file    the files for staged entries and for the state
 //! peer          calls to other nodes
 //! message       the requests and answers
@@ -22,15 +26,22 @@
 //!
 //! The caller provides the network, the clock and the files, so the simulation runs the same code.
 
+mod commands;
+mod copies;
 mod frame_file;
 mod message;
+mod options;
 mod peer;
 mod primary;
+mod reports;
 mod shard_copy;
+mod snapshot;
 mod standby_node;
 
+pub use commands::{State, Status, promote, status};
 pub use consensus::{BoxFuture, Connection, Shard};
-pub use message::{ClusterInfo, MovedLogs, Promotion, Status};
-pub use peer::{Network, promote, status};
+pub use message::{ClusterInfo, MovedLogs, NodeStatus, Promotion};
+pub use options::{StandbyNode, StandbyOptions};
+pub use peer::Network;
 pub use primary::{Primary, PrimaryNode};
-pub use standby_node::{Standby, StandbyNode, StandbyOptions};
+pub use standby_node::Standby;

@@ -37,6 +37,8 @@ pub struct ClusterInfo {
     pub shards: Vec<u16>,
     /// The sum of the Raft terms of the data shards, which is part of the leader epoch (ADR 89).
     pub terms: u64,
+    /// The namespace of shard 0 in the object tier, by which a standby recognizes the store.
+    pub tier_namespace: Option<[u8; 16]>,
 }
 
 /// The last entry of each of some shards.
@@ -49,44 +51,145 @@ pub(crate) struct Point {
     pub(crate) positions: Positions,
 }
 
+impl Point {
+    pub(crate) fn position(&self, shard: u16) -> Option<Position> {
+        self.positions.iter().find(|(id, _)| *id == shard).map(|(_, position)| *position)
+    }
+
+    /// Returns a key that orders the points of one cluster. Shard 0 comes first, and points with the
+    /// same entry there have the same shards.
+    pub(crate) fn indexes(&self) -> Vec<u64> {
+        self.positions.iter().map(|(_, position)| position.index).collect()
+    }
+}
+
+/// The answer to [`Request::Mark`].
+#[derive(Debug, Wire)]
+pub(crate) struct Marked {
+    pub(crate) point: Point,
+    /// The time from the arrival of the request until the marking began.
+    pub(crate) waited_ms: i64,
+}
+
+/// A point with its time on the clock of a standby node.
+#[derive(Clone, Debug, Wire)]
+pub(crate) struct StoredPoint {
+    pub(crate) point: Point,
+    pub(crate) complete_until_ms: i64,
+}
+
+/// The progress of a standby node.
+#[derive(Clone, Debug, Wire)]
+pub(crate) struct Report {
+    pub(crate) name: String,
+    /// The size of the standby cluster.
+    pub(crate) node_count: u8,
+    pub(crate) stored: Positions,
+    /// The age of its copy, if that is usable.
+    pub(crate) lag_ms: Option<i64>,
+}
+
+/// Identifies a snapshot on the node that sends it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Wire)]
+pub(crate) struct SnapshotId {
+    /// The name of the standby node.
+    pub(crate) receiver: String,
+    pub(crate) shard: u16,
+    /// The index of its last entry.
+    pub(crate) index: u64,
+}
+
 /// The tenant and the new log id of each partition whose move is complete (ADR 148).
 pub type MovedLogs = Vec<(u32, u64)>;
 
 /// The decision to promote a standby cluster.
 #[derive(Clone, Debug, Wire)]
 pub struct Promotion {
-    /// The cluster that it replaces.
-    pub cluster: ClusterInfo,
-    /// `true` if the last writes of that cluster can be missing.
+    /// The point with which the new cluster starts.
+    pub(crate) point: Point,
+    /// `true` if the last writes of the old cluster can be missing.
     pub is_forced: bool,
     /// The completed moves at the point of the promotion.
     pub moved: MovedLogs,
 }
 
-/// The state of a standby cluster. The times are Unix milliseconds on the clock of its coordinator.
-#[derive(Clone, Debug, Default, Wire)]
-pub struct Status {
-    /// The time of this status.
-    pub now_ms: i64,
-    /// The cluster has every write that was acknowledged before this time. It is `None` until the
-    /// first copy is complete.
-    pub complete_until_ms: Option<i64>,
-    /// The reason why the last round has failed.
+impl Promotion {
+    /// Returns the cluster that it replaces.
+    pub fn cluster(&self) -> &ClusterInfo {
+        &self.point.cluster
+    }
+
+    /// Returns the form in which a promoted node stores it.
+    pub fn to_bytes(&self) -> Bytes {
+        wire::encode(self)
+    }
+
+    /// Decodes the result of [`Self::to_bytes`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bytes are anything else.
+    pub fn from_bytes(bytes: &Bytes) -> io::Result<Self> {
+        decode(bytes)
+    }
+}
+
+/// The state of one standby node. The times are Unix milliseconds on its clock.
+#[derive(Clone, Debug, Wire)]
+pub struct NodeStatus {
+    /// The name of the node.
+    pub name: String,
+    pub(crate) now_ms: i64,
+    pub(crate) stored: Option<StoredPoint>,
+    /// `true` if the last round has stored its point, and the settings have been checked.
+    pub(crate) is_current: bool,
+    /// The reason why the last round or the check of the settings has failed.
     pub fault: Option<String>,
-    /// Present once a promotion has begun.
+    /// `true` if the node asks for votes, is about to, or has used them.
+    pub(crate) is_promoting: bool,
+    /// Present once the node has decided to found the new cluster.
     pub promotion: Option<Promotion>,
 }
 
+impl NodeStatus {
+    /// Returns the time before which the node has every acknowledged write, once it has a first copy.
+    pub fn complete_until_ms(&self) -> Option<i64> {
+        self.stored.as_ref().map(|stored| stored.complete_until_ms)
+    }
+
+    /// Returns the age of its copy.
+    pub fn lag_ms(&self) -> Option<i64> {
+        self.complete_until_ms().map(|time_ms| self.now_ms - time_ms)
+    }
+}
+
+/// The role of a node. A former standby node names the promotion that has made it a cluster node.
+#[derive(Clone, Debug, Wire)]
+pub(crate) enum Role {
+    Standby(NodeStatus),
+    Primary(Option<Promotion>),
+    /// The other site has taken over.
+    Stopped(Option<Promotion>),
+}
+
+impl Role {
+    pub(crate) fn promotion(&self) -> Option<&Promotion> {
+        match self {
+            Self::Standby(status) => status.promotion.as_ref(),
+            Self::Primary(promotion) | Self::Stopped(promotion) => promotion.as_ref(),
+        }
+    }
+}
+
 /// A node's description of itself.
-#[derive(Clone, Debug, Default, Wire)]
+#[derive(Clone, Debug, Wire)]
 pub(crate) struct Description {
     pub(crate) name: String,
     /// `true` if it leads the shard of the request.
     pub(crate) is_leader: bool,
     /// `true` if it has applied the entry of the request.
     pub(crate) has_entry: bool,
-    /// The id of the cluster that its own has replaced.
-    pub(crate) replaced: Option<String>,
+    pub(crate) role: Role,
 }
 
 /// Each request is answered with a `Result<T, String>`. Empty frames before that answer show that
@@ -95,8 +198,8 @@ pub(crate) struct Description {
 pub(crate) enum Request {
     /// Is answered with a [`Description`].
     Describe { shard: u16, index: u64 },
-    /// Reports the progress of the standby to the leader of shard 0. Is answered with a [`Point`].
-    Mark { stored: Positions, lag_ms: Option<i64> },
+    /// Asks the leader of shard 0 for a new point. Is answered with [`Marked`].
+    Mark(Report),
     /// Makes the leader of a shard keep the entries from an index on.
     Retain { shard: u16, index: u64 },
     /// Holds back the proposals of a leader until [`Self::Resume`].
@@ -104,23 +207,19 @@ pub(crate) enum Request {
     /// Is answered with the [`Position`] of the last entry before the pause.
     Resume,
     /// Is answered with `None` and the entries after `after` up to the index `to`. If these are gone,
-    /// the answer is the position of a snapshot, its chunks and an empty frame.
-    Pull { shard: u16, after: Option<Position>, to: u64 },
+    /// the answer is the position of a snapshot.
+    Pull { receiver: String, shard: u16, after: Option<Position>, to: u64 },
+    /// Is answered with the chunk of a snapshot that has this number, or with `None` after the last.
+    ReadChunk(SnapshotId, usize),
+    /// Ends the transfer of a snapshot.
+    ReleaseSnapshot(SnapshotId),
     /// Makes a node of this cluster stop serving. Is answered with its name once it has.
     Stop { cluster: String },
-    /// Is answered with `false` if a snapshot is beyond `next`, so that a later point is needed.
-    Stage { stored: Positions, next: Positions },
-    /// Applies the staged entries, and deletes the replicas of all other shards.
-    Apply(Positions),
-    /// Applies the staged entries, and fails unless the node could serve these shards.
-    Check(Positions),
-    /// Is answered with the [`MovedLogs`] of the homes on these shards, after a check.
-    ListMoves(Positions),
-    /// Makes a standby node a node of the new cluster.
-    Detach(Promotion, Positions),
-    /// Is answered with a [`Status`].
-    Status,
-    /// Is answered with the last [`Status`].
+    /// Fails unless a standby node could found the new cluster.
+    Check { is_forced: bool },
+    /// Asks whether a node may found the new cluster. Is answered with the name of the voter.
+    Vote { candidate: String },
+    /// Makes a standby node found the new cluster. Is answered with its last [`NodeStatus`].
     Promote { is_forced: bool },
 }
 
@@ -165,4 +264,8 @@ pub(crate) fn decode<T: Wire>(frame: &Bytes) -> io::Result<T> {
 
 pub(crate) fn refuse<T>(reason: impl Into<String>) -> io::Result<T> {
     Err(io::Error::other(reason.into()))
+}
+
+pub(crate) fn majority(node_count: usize) -> usize {
+    node_count / 2 + 1
 }

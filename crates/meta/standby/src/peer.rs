@@ -9,7 +9,7 @@ use consensus::{BoxFuture, Connection};
 use futures_util::future::join_all;
 use wire::Wire;
 
-use crate::message::{Description, Request, Status, decode};
+use crate::message::{Description, Request, decode};
 
 /// The time after which a silent node counts as lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -74,11 +74,24 @@ impl Peer {
     }
 
     pub(crate) async fn call<T: Wire>(&mut self, request: Request) -> io::Result<T> {
-        self.send(vec![wire::encode(&request)]).await?;
+        self.exchange(vec![wire::encode(&request)]).await?.map_err(io::Error::other)
+    }
+
+    /// Sends encoded requests, and returns [`Self::next_answer`].
+    pub(crate) async fn exchange<T: Wire>(
+        &mut self,
+        requests: Vec<Bytes>,
+    ) -> io::Result<Result<T, String>> {
+        self.send(requests).await?;
+        self.next_answer().await
+    }
+
+    /// Receives the answer to the oldest open request. The inner error is the node's refusal.
+    pub(crate) async fn next_answer<T: Wire>(&mut self) -> io::Result<Result<T, String>> {
         loop {
             let frame = self.receive().await?;
             if !frame.is_empty() {
-                return decode::<Result<T, String>>(&frame)?.map_err(io::Error::other);
+                return decode(&frame);
             }
         }
     }
@@ -117,10 +130,7 @@ pub(crate) async fn describe_all(
 ) -> io::Result<Vec<(Description, Peer)>> {
     let mut calls = Vec::new();
     for address in addresses {
-        calls.push(async move {
-            let mut peer = Peer::connect(network, address).await?;
-            Ok((peer.call(Request::Describe { shard, index }).await?, peer))
-        });
+        calls.push(describe(network, address, shard, index));
     }
 
     let mut results: Vec<io::Result<_>> = join_all(calls).await;
@@ -130,25 +140,24 @@ pub(crate) async fn describe_all(
     results.into_iter().collect()
 }
 
-/// Returns the status of the standby cluster whose coordinator is at an address.
-///
-/// # Errors
-///
-/// Fails if that node does not answer or is no standby node.
-pub async fn status(network: &Arc<dyn Network>, address: &str) -> io::Result<Status> {
-    Peer::connect(network, address).await?.call(Request::Status).await
+/// Returns the description of each node, or the reason why it has not answered.
+pub(crate) async fn describe_each(
+    network: &Arc<dyn Network>,
+    addresses: &[String],
+) -> Vec<io::Result<Description>> {
+    let mut calls = Vec::new();
+    for address in addresses {
+        calls.push(describe(network, address, 0, 0));
+    }
+    join_all(calls).await.into_iter().map(|answer| answer.map(|(node, _)| node)).collect()
 }
 
-/// Promotes the standby cluster whose coordinator is at an address, and returns its last status.
-/// Unless the promotion is forced, it first stops the primary and copies the last writes.
-///
-/// # Errors
-///
-/// Returns a message for the operator. The call can be repeated.
-pub async fn promote(
+async fn describe(
     network: &Arc<dyn Network>,
     address: &str,
-    is_forced: bool,
-) -> io::Result<Status> {
-    Peer::connect(network, address).await?.call(Request::Promote { is_forced }).await
+    shard: u16,
+    index: u64,
+) -> io::Result<(Description, Peer)> {
+    let mut peer = Peer::connect(network, address).await?;
+    Ok((peer.call(Request::Describe { shard, index }).await?, peer))
 }

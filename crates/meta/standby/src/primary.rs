@@ -1,22 +1,27 @@
 //! The part of a node of the primary cluster: it marks points, and sends entries and snapshots.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use bytes::Bytes;
-use consensus::{Connection, Leadership, Shard, call};
+use consensus::{BoxFuture, Connection, Leadership, Shard, call};
 use futures_util::future::try_join_all;
 use storage::replica::{Replica, SnapshotSource};
 use tokio::sync::{Mutex, oneshot};
 use wire::Wire;
 
 use crate::message::{
-    ClusterInfo, Description, Point, Position, Positions, Request, encode_entry, refuse,
+    ClusterInfo, Description, Marked, Point, Position, Promotion, Report, Request, Role,
+    encode_entry, refuse,
 };
 use crate::peer::{Network, Peer, describe_all, within};
+use crate::reports::Reports;
+use crate::snapshot::Exports;
+
+/// The shortest time between two points, however many standby nodes ask for one.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest time for which the marking of a point holds back the writes of a shard.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -49,8 +54,11 @@ pub trait PrimaryNode: Send + Sync + fmt::Debug {
     /// Returns the address of the leader of a shard.
     fn leader_address(&self, shard: u16) -> Option<String>;
 
-    /// Returns the id of the cluster that the promotion of this node has replaced.
-    fn replaced(&self) -> Option<String>;
+    /// Returns the promotion that has made this node a cluster node, if it was a standby node.
+    fn promotion(&self) -> Option<Promotion>;
+
+    /// Returns `true` after [`Self::stop`].
+    fn is_stopped(&self) -> bool;
 
     /// Makes the node stop serving, also after restarts. Returns `true` once it has no kernel.
     ///
@@ -60,22 +68,70 @@ pub trait PrimaryNode: Send + Sync + fmt::Debug {
     fn stop(&self) -> io::Result<bool>;
 }
 
+/// One attempt to mark a point.
+struct Mark {
+    /// The number of earlier attempts.
+    number: u64,
+    began_ms: i64,
+    result: Result<Point, String>,
+    /// Completes when the next attempt may begin.
+    interval: BoxFuture<'static, ()>,
+}
+
+#[derive(Default)]
+struct Marking {
+    /// The connections of the last successful attempt, by shard.
+    leaders: BTreeMap<u16, Peer>,
+    last: Option<Mark>,
+}
+
 /// Answers the standby cluster on one node.
-#[derive(Debug)]
 pub struct Primary {
     node: Arc<dyn PrimaryNode>,
     network: Arc<dyn Network>,
-    /// The connections of the last successful marking, by shard. The lock excludes a second one.
-    leaders: Mutex<BTreeMap<u16, Peer>>,
-    /// The time of the standby's point on the clock of this node.
+    marking: Mutex<Marking>,
+    /// The number of attempts to mark a point that have begun.
+    marks: AtomicU64,
+    reports: std::sync::Mutex<Reports>,
+    /// The time of the point that a majority of the standby nodes has, on the clock of this node.
     complete_until_ms: AtomicI64,
+    exports: Exports,
+}
+
+impl fmt::Debug for Primary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Primary").field("node", &self.node).finish_non_exhaustive()
+    }
 }
 
 impl Primary {
     /// Starts no task.
     pub fn new(node: Arc<dyn PrimaryNode>, network: Arc<dyn Network>) -> Self {
-        let complete_until_ms = network.unix_ms().into();
-        Self { node, network, leaders: Mutex::default(), complete_until_ms }
+        Self {
+            complete_until_ms: network.unix_ms().into(),
+            node,
+            network,
+            marking: Mutex::default(),
+            marks: AtomicU64::default(),
+            reports: std::sync::Mutex::default(),
+            exports: Exports::default(),
+        }
+    }
+
+    fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases the snapshots that no standby node will read. It must be called regularly.
+    pub async fn expire_snapshots(&self) {
+        self.exports.expire(self.network.unix_ms(), |shard| self.node.shard(shard).is_some()).await;
+    }
+
+    /// Returns the number of standby nodes without a usable copy of at most this age. It is 0 unless
+    /// this node leads shard 0 and one of them has reported.
+    pub fn count_behind(&self, lag_max: Duration) -> usize {
+        let lag_ms = i64::try_from(lag_max.as_millis()).unwrap_or(i64::MAX);
+        self.reports().count_behind(self.network.unix_ms() - lag_ms)
     }
 
     /// Returns the lag of the standby, if this node leads shard 0. It must be called regularly, because
@@ -84,6 +140,7 @@ impl Primary {
         let now_ms = self.network.unix_ms();
         if self.leading(0).is_err() {
             self.complete_until_ms.store(now_ms, Ordering::Relaxed);
+            *self.reports() = Reports::default();
             return None;
         }
         let lag_ms = now_ms.saturating_sub(self.complete_until_ms.load(Ordering::Relaxed));
@@ -94,7 +151,8 @@ impl Primary {
     pub async fn stop_if_replaced(&self, other_site: &[String]) {
         let Some(id) = self.node.cluster_id() else { return };
         let nodes = describe_all(&self.network, other_site, 0, 0).await.unwrap_or_default();
-        if nodes.iter().any(|(node, _)| node.replaced.as_ref() == Some(&id))
+        let mut promotions = nodes.iter().filter_map(|(node, _)| node.role.promotion());
+        if promotions.any(|promotion| promotion.cluster().id == id)
             && let Err(error) = self.node.stop()
         {
             tracing::error!(%error, "failed to store that the other site has replaced this one");
@@ -115,18 +173,16 @@ impl Primary {
                 let has_entry = self.await_applied(shard, index).await.is_ok();
                 let is_leader = self.leading(shard).is_ok();
                 let name = self.node.name();
-                let replaced = self.node.replaced();
-                peer.answer(Ok(Description { name, is_leader, has_entry, replaced })).await
+                let role = match self.node.is_stopped() {
+                    true => Role::Stopped(self.node.promotion()),
+                    false => Role::Primary(self.node.promotion()),
+                };
+                peer.answer(Ok(Description { name, is_leader, has_entry, role })).await
             }
-            Request::Mark { stored, lag_ms } => {
-                // The standby reports the age of its copy with each request for a new point.
-                if let Some(lag_ms) = lag_ms {
-                    let time_ms = self.network.unix_ms().saturating_sub(lag_ms);
-                    self.complete_until_ms.store(time_ms, Ordering::Relaxed);
-                }
-
-                let point = within(&*self.network, MARK_TIMEOUT, self.mark(stored)).await;
-                peer.answer(point).await
+            Request::Mark(report) => {
+                self.record(report);
+                let marked = self.next_point().await;
+                peer.answer(marked).await
             }
             Request::Retain { shard, index } => {
                 let retained = self.leading(shard).map(|(shard, _)| shard.retain_from(index));
@@ -136,36 +192,40 @@ impl Primary {
                 let position = self.pause(shard, peer).await;
                 peer.answer(position).await
             }
-            Request::Pull { shard, after, to } => match self.begin_pull(shard, after, to).await {
+            Request::Pull { receiver, shard, after, to } => match self
+                .begin_pull(shard, after, to)
+                .await
+            {
                 Ok(Pull::Entries(replica, from)) => send_entries(peer, &*replica, from, to).await,
-                Ok(Pull::Snapshot(source)) => send_snapshot(peer, source).await,
+                Ok(Pull::Snapshot(source)) => {
+                    let added =
+                        self.exports.add(receiver, shard, source, self.network.unix_ms()).await;
+                    peer.answer(added.map(Some)).await
+                }
                 Err(error) => peer.answer::<()>(Err(error)).await,
             },
+            // The first chunk of a large file takes long, because the whole file is verified first.
+            Request::ReadChunk(id, number) => {
+                peer.answer_after(self.exports.chunk(&id, number, self.network.unix_ms())).await
+            }
+            Request::ReleaseSnapshot(id) => {
+                self.exports.remove(&id).await;
+                peer.answer(Ok(())).await
+            }
             Request::Stop { cluster } if self.node.cluster_id().as_ref() == Some(&cluster) => {
                 // The answer has the name only once the node has stopped.
                 let name =
                     self.node.stop().map(|has_stopped| has_stopped.then(|| self.node.name()));
                 peer.answer(name).await
             }
-            // Confirm a promotion that this node has already completed as a standby, because the
-            // coordinator repeats the request after an interruption.
-            Request::Detach(promotion, _)
-                if self.node.replaced().as_ref() == Some(&promotion.cluster.id) =>
-            {
-                peer.answer(Ok(())).await
-            }
             // Refuse the requests for standby nodes, a `Stop` for another cluster, and a `Resume`
             // without a pause (`pause` receives a valid one itself).
             Request::Resume
             | Request::Stop { .. }
-            | Request::Stage { .. }
-            | Request::Apply(_)
-            | Request::Check(_)
-            | Request::ListMoves(_)
-            | Request::Detach(..)
-            | Request::Status
+            | Request::Check { .. }
+            | Request::Vote { .. }
             | Request::Promote { .. } => {
-                let state = match self.node.replaced() {
+                let state = match self.node.promotion() {
                     Some(_) => "has been promoted already",
                     None => "is not a standby node",
                 };
@@ -195,14 +255,52 @@ impl Primary {
         Ok(replica)
     }
 
+    fn record(&self, report: Report) {
+        let mut reports = self.reports();
+        reports.record(report, self.network.unix_ms());
+        if let Some(time_ms) = reports.complete_until_ms() {
+            self.complete_until_ms.store(time_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a point whose marking begins after this call. The nodes that wait for one share it.
+    async fn next_point(&self) -> io::Result<Marked> {
+        let asked_ms = self.network.unix_ms();
+        let next_number = self.marks.load(Ordering::SeqCst);
+        let mut marking = self.marking.lock().await;
+
+        let mark = match marking.last.take() {
+            Some(last) if last.number >= next_number => last,
+            outdated => {
+                if let Some(outdated) = outdated {
+                    outdated.interval.await;
+                }
+                let interval = self.network.sleep(MARK_INTERVAL);
+                let number = self.marks.fetch_add(1, Ordering::SeqCst);
+                let began_ms = self.network.unix_ms();
+                let result =
+                    within(&*self.network, MARK_TIMEOUT, self.mark(&mut marking.leaders)).await;
+                Mark {
+                    number,
+                    began_ms,
+                    result: result.map_err(|error| error.to_string()),
+                    interval,
+                }
+            }
+        };
+
+        let mark = marking.last.insert(mark);
+        let point = mark.result.clone().map_err(io::Error::other)?;
+        Ok(Marked { point, waited_ms: (mark.began_ms - asked_ms).max(0) })
+    }
+
     /// Marks a point: a log position for each shard, all taken at the same moment, up to which the
     /// standby can copy a consistent state. It pauses the proposals of all shards together, and
-    /// collects their last entries. `stored` is the point that the standby already has.
-    async fn mark(&self, stored: Positions) -> io::Result<Point> {
-        let mut cached_leaders = self.leaders.lock().await;
+    /// collects their last entries.
+    async fn mark(&self, cached_leaders: &mut BTreeMap<u16, Peer>) -> io::Result<Point> {
         // Take the connections out of the cache, and put them back only on success. A failure thus
         // closes them, which ends the pauses.
-        let mut reusable = std::mem::take(&mut *cached_leaders);
+        let mut reusable = std::mem::take(cached_leaders);
         let mut leaders = BTreeMap::new();
         let shards = self.node.cluster().ok_or_else(|| no_leader(0))?.shards;
         for &shard in &shards {
@@ -216,11 +314,7 @@ impl Primary {
 
         // Make each leader keep the entries that the standby still needs. Do this first, so that a
         // silent leader is found before the others pause for it.
-        let stored = BTreeMap::from_iter(stored);
-        let retain = |shard| {
-            let index = stored.get(&shard).map_or(0, |position| position.index);
-            Request::Retain { shard, index }
-        };
+        let retain = |shard| Request::Retain { shard, index: self.reports().needed_index(shard) };
         call_all::<()>(&mut leaders, retain).await?;
 
         // Each leader answers `Resume` with its last entry before the pause.
@@ -315,13 +409,4 @@ async fn send_entries(
         peer.send(frames).await?;
     }
     Ok(())
-}
-
-async fn send_snapshot(peer: &mut Peer, mut source: Box<dyn SnapshotSource>) -> io::Result<()> {
-    let position = source.applied().map(Position::from);
-    peer.answer(Ok(position)).await?;
-    while let Some(chunk) = call(|done| source.next_chunk(done)).await? {
-        peer.send(vec![chunk]).await?;
-    }
-    peer.send(vec![Bytes::new()]).await
 }

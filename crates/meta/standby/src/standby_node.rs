@@ -1,27 +1,30 @@
-//! A node of the standby cluster, and the rounds and the promotion that the first node coordinates.
+//! A node of the standby cluster: its rounds of copying, and its part in a promotion.
 //!
 //! A *point* is one entry of each shard, such that the shards are consistent. In each *round*, the
-//! primary marks a point, the standby nodes *stage* the entries up to it in files, the coordinator
-//! stores the point, and the nodes apply the files. A node's *share* is the shards that it holds.
+//! primary marks a point, and the node *stages* the entries up to it in files, stores the point and
+//! applies the files.
+//!
+//! In a promotion, one node collects the votes of a majority, and *founds* the new cluster with its
+//! copy. Every other node *joins* that cluster without data as soon as it sees it.
 
-use std::collections::btree_map::{BTreeMap, Entry};
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use consensus::{BoxFuture, Connection};
-use futures_util::future::join_all;
-use storage::replica::Replica;
-use storage_journal::vfs::Vfs;
+use consensus::Connection;
+use futures_util::future::{join, join_all};
 use tokio::sync::{Mutex, watch};
 use wire::Wire;
 
+use crate::copies::Copies;
 use crate::frame_file::FrameFile;
 use crate::message::{
-    Description, MovedLogs, Point, Positions, Promotion, Request, Status, decode, refuse,
+    ClusterInfo, Description, Marked, NodeStatus, Point, Promotion, Report, Request, Role,
+    StoredPoint, decode, majority, refuse,
 };
-use crate::peer::{Network, Peer, describe_all};
-use crate::shard_copy::ShardCopy;
+use crate::options::StandbyOptions;
+use crate::peer::{Peer, describe_all, describe_each};
 
 /// The time between the starts of two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,92 +32,62 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rounds for which a planned promotion waits until the primary has stopped.
 const STOP_ROUNDS: u32 = 90;
 
-/// The number of rounds between two checks that the cluster could serve its shards.
-const CHECK_ROUNDS: u64 = 60;
+/// The time between two checks of the settings, once the node follows without a fault.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const STATE_FILE: &str = "state";
 const NEW_STATE_FILE: &str = "state.new";
 
-/// The storage of a standby node.
-pub trait StandbyNode: Send + Sync + fmt::Debug {
-    /// Opens the replica of a shard, and creates it if it does not exist.
-    fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>>;
-
-    /// Deletes the replicas of all other data shards. They are closed.
-    fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
-
-    /// Fails if the settings of the node do not suffice to serve these open replicas.
-    fn check(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
-
-    /// Returns the moves that the homes in these open replicas have completed.
-    fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>>;
-
-    /// Prepares the closed replicas for a new cluster, and makes the node start as a part of it. The
-    /// call is repeated after an interruption.
-    fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
-}
-
-/// The parts of a [`Standby`].
-#[derive(Debug)]
-pub struct StandbyOptions {
-    /// The name of this node.
-    pub name: String,
-    /// The addresses of the nodes of this cluster, among which the shards are divided. There is at
-    /// least one, and the first is the coordinator.
-    pub standby_nodes: Vec<String>,
-    /// The addresses of the nodes of the primary cluster.
-    pub primary: Vec<String>,
-    /// The directory for the state and the staged entries.
-    pub files: Arc<dyn Vfs>,
-    /// The replicas.
-    pub node: Arc<dyn StandbyNode>,
-    /// The connections and the clock.
-    pub network: Arc<dyn Network>,
-}
-
-/// The durable state of a node. Only the coordinator has a point.
 #[derive(Clone, Debug, Default, Wire)]
-struct State {
-    /// The newest point that all shards have staged, and the time at which it was requested.
-    point: Option<(Point, i64)>,
+struct DurableState {
+    /// The newest point that all shards have staged.
+    stored: Option<StoredPoint>,
+    /// The name of the node that this one has last allowed to found the new cluster.
+    vote: Option<String>,
+    /// The decision that this node founds the new cluster. Its replicas must not open again.
     promotion: Option<Promotion>,
-    /// `true` once the replicas have reached the point of the promotion. They must not open again.
-    is_detaching: bool,
 }
 
-/// The connections that the coordinator keeps between its rounds.
-#[derive(Default)]
-struct Connections {
+/// The results of the recent work of a node.
+#[derive(Clone, Debug, Default)]
+struct Progress {
+    /// The primary cluster according to the last point, which need not be stored.
+    cluster: Option<ClusterInfo>,
+    /// `true` if the last round has stored its point.
+    is_current: bool,
+    /// `true` once the settings have been checked against a current copy.
+    is_checked: bool,
+    /// `true` while the node works on a request for its promotion.
+    is_candidate: bool,
+    round_fault: Option<String>,
+    settings_fault: Option<String>,
+}
+
+/// The parts that a round or a promotion uses exclusively.
+struct Follower {
+    /// The connection to the leader of the primary's shard 0.
     leader: Option<Peer>,
-    standby_nodes: Vec<Peer>,
-    /// `true` once a promotion has detached all nodes, which removes their state files.
-    are_detached: bool,
+    copies: Copies,
+    /// `true` once the data directory is that of a node of the new cluster.
+    is_promoted: bool,
 }
-
-type Copies = BTreeMap<u16, ShardCopy>;
 
 /// One node of a standby cluster.
 pub struct Standby {
-    options: StandbyOptions,
-    state: watch::Sender<State>,
-    fault: watch::Sender<Option<String>>,
-    copies: Mutex<Copies>,
-    /// Locked during a round and during a promotion.
-    connections: Mutex<Connections>,
+    options: Arc<StandbyOptions>,
+    state: watch::Sender<DurableState>,
+    /// Locked while the state is written. Readers of the state do not wait for the disk.
+    storing: std::sync::Mutex<()>,
+    /// Locked while the node decides on a vote.
+    voting: Mutex<()>,
+    progress: watch::Sender<Progress>,
+    follower: Mutex<Follower>,
 }
 
 impl fmt::Debug for Standby {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Standby").field("name", &self.options.name).finish_non_exhaustive()
     }
-}
-
-fn in_shard(shard: u16) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::other(format!("shard {shard}: {error}"))
-}
-
-fn shards_of(positions: &Positions) -> Vec<u16> {
-    positions.iter().map(|(shard, _)| *shard).collect()
 }
 
 impl Standby {
@@ -126,22 +99,40 @@ impl Standby {
     pub fn open(options: StandbyOptions) -> io::Result<Self> {
         let state = match options.files.exists(STATE_FILE)? {
             true => decode(&FrameFile::open(&*options.files, STATE_FILE)?.read()?)?,
-            false => State::default(),
+            false => DurableState::default(),
         };
+        let cluster = state.stored.as_ref().map(|stored| stored.point.cluster.clone());
+
+        let options = Arc::new(options);
+        let copies = Copies::new(options.clone());
         Ok(Self {
             options,
             state: watch::Sender::new(state),
-            fault: watch::Sender::default(),
-            copies: Mutex::default(),
-            connections: Mutex::default(),
+            storing: std::sync::Mutex::default(),
+            voting: Mutex::default(),
+            progress: watch::Sender::new(Progress { cluster, ..Progress::default() }),
+            follower: Mutex::new(Follower { leader: None, copies, is_promoted: false }),
         })
     }
 
-    fn state(&self) -> State {
+    /// Closes the replicas.
+    pub async fn close(&self) {
+        self.follower.lock().await.copies.close();
+    }
+
+    fn state(&self) -> DurableState {
         self.state.borrow().clone()
     }
 
-    fn store(&self, state: State) -> io::Result<()> {
+    fn progress(&self) -> Progress {
+        self.progress.borrow().clone()
+    }
+
+    fn store(&self, change: impl FnOnce(&mut DurableState)) -> io::Result<()> {
+        let _storing = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
+        change(&mut state);
+
         let files = &*self.options.files;
         let mut file = FrameFile::create(files, NEW_STATE_FILE)?;
         file.write(&wire::encode(&state))?;
@@ -151,12 +142,17 @@ impl Standby {
         files.fsync_dir("")
     }
 
-    fn status(&self) -> Status {
-        let State { point, promotion, .. } = self.state();
-        Status {
+    fn status(&self) -> NodeStatus {
+        // A candidate stores its decision before it ends, so in this order one of the two shows.
+        let progress = self.progress();
+        let DurableState { stored, promotion, .. } = self.state();
+        NodeStatus {
+            name: self.options.name.clone(),
             now_ms: self.options.network.unix_ms(),
-            complete_until_ms: point.map(|(_, time_ms)| time_ms),
-            fault: self.fault.borrow().clone(),
+            stored,
+            is_current: progress.is_current && progress.is_checked,
+            fault: progress.settings_fault.or(progress.round_fault),
+            is_promoting: progress.is_candidate || promotion.is_some(),
             promotion,
         }
     }
@@ -173,283 +169,267 @@ impl Standby {
         match peer.next_request().await? {
             Request::Describe { .. } => {
                 let name = self.options.name.clone();
-                let replaced = self.state().promotion.map(|promotion| promotion.cluster.id);
-                peer.answer(Ok(Description { name, replaced, ..Description::default() })).await
+                let role = Role::Standby(self.status());
+                peer.answer(Ok(Description { name, is_leader: false, has_entry: false, role }))
+                    .await
             }
-            Request::Stage { stored, next } => peer.answer_after(self.stage(stored, next)).await,
-            Request::Apply(positions) => peer.answer_after(self.apply(&positions)).await,
-            Request::Check(positions) => peer.answer_after(self.check(&positions)).await,
-            Request::ListMoves(positions) => {
-                peer.answer_after(self.options.node.moves(shards_of(&positions))).await
-            }
-            Request::Detach(promotion, positions) => {
-                peer.answer_after(self.detach(promotion, positions)).await
-            }
-            Request::Status => peer.answer(Ok(self.status())).await,
+            Request::Check { is_forced } => peer.answer_after(self.check(is_forced)).await,
+            Request::Vote { candidate } => peer.answer_after(self.vote(candidate)).await,
             Request::Promote { is_forced } => peer.answer_after(self.promote(is_forced)).await,
-            Request::Mark { .. }
+            Request::Mark(_)
             | Request::Retain { .. }
             | Request::Pause { .. }
             | Request::Resume
             | Request::Pull { .. }
+            | Request::ReadChunk(..)
+            | Request::ReleaseSnapshot(_)
             | Request::Stop { .. } => peer.answer::<()>(refuse("both sites are standbys")).await,
         }
     }
 
-    async fn open_copies(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
-        if self.state().is_detaching {
-            return refuse("the node is being promoted");
-        }
-        // Its replica of shard 0 would stay in the data directory, and keep it out of the new cluster.
-        if self.state().point.is_some() && !shards_of(positions).contains(&0) {
-            let name = &self.options.name;
-            return refuse(format!("node \"{name}\" must remain the first in cluster.peers"));
-        }
-
-        for &(shard, _) in positions {
-            if let Entry::Vacant(entry) = copies.entry(shard) {
-                let replica = self.options.node.open(shard).await.map_err(in_shard(shard))?;
-                entry.insert(ShardCopy::new(shard, replica, self.options.files.clone()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Pulls each shard's entries up to its position in `next`, without applying them. `stored`
-    /// has the positions of the previous point. Returns `false` if a shard cannot stop at `next`,
-    /// because it has received a later snapshot instead.
-    async fn stage(&self, stored: Positions, next: Positions) -> io::Result<bool> {
-        let StandbyOptions { network, primary, .. } = &self.options;
-        let mut copies = self.copies.lock().await;
-        self.open_copies(&mut copies, &next).await?;
-
-        let stored = BTreeMap::from_iter(stored);
-        let next = BTreeMap::from_iter(next);
-        let mut pulls = Vec::new();
-        for (&shard, copy) in copies.iter_mut() {
-            // Skip a shard that the next point does not have. `apply` deletes its copy later.
-            let Some(&next) = next.get(&shard) else { continue };
-            let stored = stored.get(&shard);
-            pulls.push(async move {
-                // Apply the stored point first, because the previous round can have been
-                // interrupted, and staging replaces its file.
-                if let Some(stored) = stored
-                    && let Err(error) = copy.apply(*stored).await
-                {
-                    tracing::warn!(shard, %error, "a shard lacks the stored point; copying it");
-                }
-                copy.stage(network, primary, next).await.map_err(in_shard(shard))
-            });
-        }
-
-        let mut all_reached_next = true;
-        for has_reached_next in join_all(pulls).await {
-            all_reached_next &= has_reached_next?;
-        }
-        Ok(all_reached_next)
-    }
-
-    async fn apply_staged(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
-        self.open_copies(copies, positions).await?;
-        let mut applies = Vec::new();
-        for (&shard, copy) in copies.iter_mut() {
-            if let Some(&(_, target)) = positions.iter().find(|(own, _)| *own == shard) {
-                applies.push(async move { copy.apply(target).await.map_err(in_shard(shard)) });
-            }
-        }
-        join_all(applies).await.into_iter().collect()
-    }
-
-    /// Deletes nothing: after a change of the cluster's nodes, this one can have the only copy of
-    /// other shards.
-    async fn check(&self, positions: &Positions) -> io::Result<()> {
-        let mut copies = self.copies.lock().await;
-        self.apply_staged(&mut copies, positions).await?;
-        self.options.node.check(shards_of(positions)).await
-    }
-
-    async fn apply(&self, positions: &Positions) -> io::Result<()> {
-        let mut copies = self.copies.lock().await;
-        self.apply_staged(&mut copies, positions).await?;
-        let shards = shards_of(positions);
-        for (_, removed) in copies.extract_if(.., |shard, _| !shards.contains(shard)) {
-            removed.replica.close();
-        }
-        self.options.node.retain(shards).await
-    }
-
-    async fn detach(&self, promotion: Promotion, positions: Positions) -> io::Result<()> {
-        if !self.state().is_detaching {
-            self.apply(&positions).await?;
-            self.store(State { is_detaching: true, ..self.state() })?;
-        }
-        self.close().await;
-        self.options.node.detach(promotion, shards_of(&positions)).await
-    }
-
-    /// Closes the replicas.
-    pub async fn close(&self) {
-        let copies = std::mem::take(&mut *self.copies.lock().await);
-        copies.into_values().for_each(|copy| copy.replica.close());
-    }
-
-    /// Returns `true` if this is the first node of the cluster. It waits until that node answers.
-    async fn is_coordinator(&self) -> bool {
-        let StandbyOptions { network, standby_nodes, name, .. } = &self.options;
-        loop {
-            match describe_all(network, &standby_nodes[..1], 0, 0).await {
-                Ok(first) => return first.iter().any(|(node, _)| node.name == *name),
-                Err(error) => self.set_fault(Some(error)),
-            }
-            network.sleep(ROUND_INTERVAL).await;
-        }
-    }
-
-    /// Runs the rounds if this node is the coordinator, until a promotion begins.
-    pub async fn follow(&self) {
-        if !self.is_coordinator().await {
-            return;
-        }
-
-        for round_number in 0..u64::MAX {
-            let next_round = self.options.network.sleep(ROUND_INTERVAL);
-            let mut connections = self.connections.lock().await;
-            if self.state().promotion.is_some() {
-                return;
-            }
-
-            // Check regularly that the nodes could serve their shards. After a fault, check in each
-            // round, because a round without the check would clear a fault that still exists.
-            let must_check =
-                round_number.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
-            let fault = match self.round(&mut connections).await {
-                Ok(point) if must_check => {
-                    self.check_standby_nodes(&mut connections, &point).await.err()
-                }
-                Ok(_) => None,
-                Err(error) => Some(error),
-            };
-            self.set_fault(fault);
-
-            // A promotion can take the lock between two rounds.
-            drop(connections);
-            next_round.await;
-        }
-    }
-
-    fn set_fault(&self, error: Option<io::Error>) {
-        let fault = error.map(|error| error.to_string());
-        if self.fault.send_replace(fault.clone()) != fault {
-            match fault {
-                Some(fault) => tracing::warn!("failed to follow the primary site: {fault}"),
-                None => tracing::info!("following the primary site"),
-            }
-        }
-    }
-
-    /// Returns the positions of the shards that one node of this cluster holds.
-    fn positions_on_node(&self, positions: &Positions, node: usize) -> Positions {
-        let count = self.options.standby_nodes.len();
-        positions.iter().copied().filter(|(shard, _)| usize::from(*shard) % count == node).collect()
-    }
-
-    /// Calls all nodes of this cluster at the same time. `request` gets the number of each.
-    async fn call_standby_nodes<T: Wire>(
-        &self,
-        connections: &mut Connections,
-        request: impl Fn(usize) -> Request,
-    ) -> io::Result<Vec<T>> {
-        let mut nodes = std::mem::take(&mut connections.standby_nodes);
-        for address in &self.options.standby_nodes[nodes.len()..] {
-            nodes.push(Peer::connect(&self.options.network, address).await?);
-        }
-        let calls: Vec<_> =
-            (0..).zip(&mut nodes).map(|(at, node)| node.call(request(at))).collect();
-        let answers = join_all(calls).await.into_iter().collect::<io::Result<_>>()?;
-        connections.standby_nodes = nodes;
-        Ok(answers)
-    }
-
-    /// Fails unless every node has its shards at a point, and could serve them.
-    async fn check_standby_nodes(
-        &self,
-        connections: &mut Connections,
-        point: &Point,
-    ) -> io::Result<()> {
-        let check = |node| Request::Check(self.positions_on_node(&point.positions, node));
-        self.call_standby_nodes::<()>(connections, check).await.map(drop)
+    /// Returns the nodes of this cluster that answer.
+    async fn describe_peers(&self) -> Vec<Description> {
+        let peers = describe_each(&self.options.network, &self.options.standby_nodes).await;
+        peers.into_iter().flatten().collect()
     }
 
     async fn describe_primary(&self) -> io::Result<Vec<(Description, Peer)>> {
         describe_all(&self.options.network, &self.options.primary, 0, 0).await
     }
 
-    /// Runs one round of copying. The primary marks a point, which is a consistent position of all
-    /// shards. The standby nodes fetch the entries up to it and apply them. Returns the point.
-    async fn round(&self, connections: &mut Connections) -> io::Result<Point> {
-        if connections.leader.is_none() {
+    /// Follows the primary, until this node joins a new cluster or the caller ends the task.
+    pub async fn follow(&self) {
+        let copying = async {
+            self.await_own_address().await;
+            join(self.run_rounds(), self.run_checks()).await
+        };
+        let promotion = tokio::select! {
+            biased;
+            promotion = self.await_new_cluster() => promotion,
+            _ = Box::pin(copying) => return,
+        };
+
+        while let Err(error) = self.join_cluster(&promotion).await {
+            self.record_round(refuse(format!("failed to join the promoted cluster: {error}")));
+            self.options.network.sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Waits until this node answers at the address of a peer. The primary would otherwise count it
+    /// toward the majority, although no promotion finds its copy.
+    async fn await_own_address(&self) {
+        while !self.describe_peers().await.iter().any(|peer| peer.name == self.options.name) {
+            self.record_round(refuse("this node is not in cluster.peers; add it on every node"));
+            self.options.network.sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Runs the rounds until this node has decided to found the new cluster.
+    async fn run_rounds(&self) {
+        loop {
+            let next_round = self.options.network.sleep(ROUND_INTERVAL);
+            let mut follower = self.follower.lock().await;
+            if self.state().promotion.is_some() {
+                return;
+            }
+            self.record_round(self.round(&mut follower).await);
+
+            // A promotion can take the lock between two rounds.
+            drop(follower);
+            next_round.await;
+        }
+    }
+
+    fn record_round(&self, result: io::Result<Option<Point>>) {
+        let is_current = matches!(result, Ok(Some(_)));
+        let fault = result.err().map(|error| error.to_string());
+        if fault != self.progress().round_fault {
+            match &fault {
+                Some(fault) => tracing::warn!("failed to follow the primary site: {fault}"),
+                None => tracing::info!("following the primary site"),
+            }
+        }
+        self.progress.send_modify(|progress| {
+            progress.is_current = is_current;
+            progress.round_fault = fault;
+        });
+    }
+
+    /// Checks the settings regularly, from the first contact with the primary on. This is no part
+    /// of the rounds, because a slow object store must not delay them.
+    async fn run_checks(&self) {
+        loop {
+            let Progress { cluster, is_current, settings_fault, .. } = self.progress();
+            let mut interval = ROUND_INTERVAL;
+            if let Some(cluster) = cluster {
+                let result = self.options.node.check(cluster).await;
+                let fault = result.err().map(|error| error.to_string());
+                match &fault {
+                    Some(reason) if settings_fault.is_none() => {
+                        tracing::error!("this node could not replace the primary site: {reason}");
+                    }
+                    None if is_current => interval = CHECK_INTERVAL,
+                    Some(_) | None => {}
+                }
+                self.progress.send_modify(|progress| {
+                    progress.is_checked |= is_current;
+                    progress.settings_fault = fault;
+                });
+            }
+            self.options.network.sleep(interval).await;
+        }
+    }
+
+    /// Runs one round, and returns the point that it has stored. Returns `None` if a shard is still
+    /// receiving a snapshot or applying the previous point. A later round then uses the entries.
+    async fn round(&self, follower: &mut Follower) -> io::Result<Option<Point>> {
+        let Follower { leader, copies, .. } = follower;
+        if let Some(stored) = self.state().stored {
+            copies.recover(&stored.point).await?;
+        }
+
+        let next = self.request_point(leader).await?;
+        let point = next.point.clone();
+        if !copies.stage(&point).await? {
+            return Ok(None);
+        }
+
+        // The point is stored first, so that no replica is ever ahead of the stored point.
+        let stored =
+            copies.seal(&point).and_then(|()| self.store(|state| state.stored = Some(next)));
+        if let Err(error) = stored {
+            // Either point can be the stored one, so the next round recovers as after a crash.
+            copies.close();
+            return Err(error);
+        }
+        copies.start_apply(&point).await?;
+
+        // A large backlog is applied during the next rounds.
+        tokio::select! {
+            biased;
+            applied = copies.await_applied(&point) => applied?,
+            () = self.options.network.sleep(ROUND_INTERVAL) => {}
+        }
+        Ok(Some(point))
+    }
+
+    /// Reports the progress of this node to the primary, and returns a point that is marked after
+    /// this call has begun.
+    async fn request_point(&self, connection: &mut Option<Peer>) -> io::Result<StoredPoint> {
+        if connection.is_none() {
             let mut nodes = self.describe_primary().await?.into_iter();
-            connections.leader = nodes.find(|(node, _)| node.is_leader).map(|(_, peer)| peer);
+            *connection = nodes.find(|(node, _)| node.is_leader).map(|(_, peer)| peer);
         }
         // Take the connection out and put it back on success, so that a failure closes it.
-        let Some(mut leader) = connections.leader.take() else {
+        let Some(mut leader) = connection.take() else {
             return refuse("no node in cluster.other_site leads a cluster");
         };
 
-        let (stored_point, stored_point_ms) = self.state().point.unzip();
-        let stored_positions =
-            stored_point.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
-        let now_ms = self.options.network.unix_ms();
-        // Leave the lag unreported while the rounds fail. This cluster may then lack a shard, and
-        // a small lag would wrongly clear the primary's alarm.
-        let has_fault = self.fault.borrow().is_some();
-        let lag_ms =
-            if has_fault { None } else { stored_point_ms.map(|point_ms| now_ms - point_ms) };
-
-        let point: Point =
-            leader.call(Request::Mark { stored: stored_positions.clone(), lag_ms }).await?;
-        if stored_point.is_some_and(|stored_point| stored_point.cluster.id != point.cluster.id) {
+        let status = self.status();
+        let report = Report {
+            // A copy with a fault may be unusable, so its lag must not clear the primary's alarm.
+            lag_ms: if status.fault.is_some() { None } else { status.lag_ms() },
+            name: status.name,
+            node_count: u8::try_from(self.options.standby_nodes.len()).unwrap_or(u8::MAX),
+            stored: status.stored.map(|stored| stored.point.positions).unwrap_or_default(),
+        };
+        let Marked { point, waited_ms } = leader.call(Request::Mark(report)).await?;
+        if self.progress().cluster.is_some_and(|known| known.id != point.cluster.id) {
             return refuse(
                 "the other site is a new cluster; promote the standby, or start a new copy with \
                  `robust-server standby init`",
             );
         }
-        connections.leader = Some(leader);
 
-        // Each standby node has a share of the shards. It first stages their entries, which means
-        // that it fetches them without applying them.
-        let new_positions_of = |node| self.positions_on_node(&point.positions, node);
-        let stage = |node| Request::Stage {
-            stored: self.positions_on_node(&stored_positions, node),
-            next: new_positions_of(node),
-        };
-        let have_reached_point = self.call_standby_nodes::<bool>(connections, stage).await?;
-        if have_reached_point.contains(&false) {
-            return refuse(
-                "the new copy of a shard has not caught up yet; if the shard is copied repeatedly, \
-                 raise cluster.retained_log_bytes and storage.erase_within on the primary site",
-            );
-        }
-
-        // The point is stored first, so that no replica is ever ahead of the stored point.
-        self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
-        self.call_standby_nodes::<()>(connections, |node| Request::Apply(new_positions_of(node)))
-            .await?;
-        Ok(point)
+        *connection = Some(leader);
+        self.progress.send_modify(|progress| progress.cluster = Some(point.cluster.clone()));
+        let complete_until_ms = self.options.network.unix_ms().min(status.now_ms + waited_ms);
+        Ok(StoredPoint { point, complete_until_ms })
     }
 
-    /// Makes all nodes of the primary stop serving, and then copies their last writes.
-    async fn stop_primary(&self, connections: &mut Connections) -> io::Result<()> {
+    /// Fails unless this node could found the new cluster, or has already decided to.
+    async fn check(&self, is_forced: bool) -> io::Result<()> {
+        let mut follower = self.follower.lock().await;
+        if self.state().promotion.is_none() {
+            self.usable_point(&mut follower, is_forced).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the stored point once all shards have applied it, if the node could serve them.
+    async fn usable_point(&self, follower: &mut Follower, is_forced: bool) -> io::Result<Point> {
+        if follower.is_promoted {
+            return refuse("this site has been promoted already");
+        }
+        let Some(StoredPoint { point, .. }) = self.state().stored else {
+            return refuse("the first copy of the primary site is not complete");
+        };
+        follower.copies.recover(&point).await?;
+        follower.copies.await_applied(&point).await?;
+
+        match self.options.node.check(point.cluster.clone()).await {
+            // The disaster can affect the object store too. The new cluster then claims it later.
+            Err(error) if is_forced && error.kind() == io::ErrorKind::NotConnected => Ok(point),
+            checked => checked.map(|()| point),
+        }
+    }
+
+    /// Makes this node found the new cluster. After an interruption, a repeated call continues with
+    /// the stored decision.
+    async fn promote(&self, is_forced: bool) -> io::Result<NodeStatus> {
+        let mut follower = self.follower.lock().await;
+        let promotion = match self.state().promotion {
+            Some(promotion) => promotion,
+            None => {
+                self.progress.send_modify(|progress| progress.is_candidate = true);
+                let decision = self.decide(&mut follower, is_forced).await;
+                self.progress.send_modify(|progress| progress.is_candidate = false);
+                decision?
+            }
+        };
+
+        // An earlier request can have completed the promotion while this one waited for the lock.
+        // A request keeps running even if the operator's command is interrupted.
+        if !follower.is_promoted {
+            follower.copies.close();
+            self.options.node.retain(promotion.cluster().shards.clone()).await?;
+            self.options.node.found(promotion).await?;
+            follower.is_promoted = true;
+        }
+        Ok(self.status())
+    }
+
+    /// Stores the final decision that this node founds the new cluster.
+    async fn decide(&self, follower: &mut Follower, is_forced: bool) -> io::Result<Promotion> {
+        let mut point = self.usable_point(follower, is_forced).await?;
+        if !is_forced {
+            point = self.stop_primary(follower).await?;
+            follower.copies.await_applied(&point).await?;
+        }
+        let moved = self.options.node.moves(point.cluster.shards.clone()).await?;
+
+        // The votes come last, because a node that fails with them blocks the other nodes.
+        self.collect_votes().await?;
+        tracing::warn!(is_forced, "promoting this site with the copy of this node");
+        let promotion = Promotion { point, is_forced, moved };
+        self.store(|state| state.promotion = Some(promotion.clone()))?;
+        Ok(promotion)
+    }
+
+    /// Makes all nodes of the primary stop serving, and returns the point with their last writes.
+    async fn stop_primary(&self, follower: &mut Follower) -> io::Result<Point> {
         let refusal = |reason: String| {
             let advice =
                 "if the primary site is lost, make sure that it is stopped and use --force";
             io::Error::other(format!("{reason}; {advice}"))
         };
 
-        // The primary is stopped only if this cluster could take over, and all its nodes answer.
-        let point = self.round(connections).await.map_err(|error| refusal(error.to_string()))?;
-        self.check_standby_nodes(connections, &point).await?;
-        let cluster = point.cluster;
+        // The primary is stopped only if this node follows it, and all its nodes answer.
+        follower.leader = None;
+        let point = self.round(follower).await.map_err(|error| refusal(error.to_string()))?;
+        let Some(Point { cluster, .. }) = point else {
+            return refuse("a shard is being copied again; wait for the state `following`");
+        };
         let reachable: Vec<_> =
             self.describe_primary().await?.into_iter().map(|(node, _)| node.name).collect();
         if let Some(name) = cluster.nodes.iter().find(|name| !reachable.contains(name)) {
@@ -459,10 +439,10 @@ impl Standby {
         for _ in 0..STOP_ROUNDS {
             let stopped = self.request_stop(&cluster.id).await;
             // A round that begins after all nodes have stopped copies their last writes.
-            if let Ok(point) = self.round(connections).await
+            if let Ok(Some(point)) = self.round(follower).await
                 && point.cluster.nodes.iter().all(|name| stopped.contains(name))
             {
-                return Ok(());
+                return Ok(point);
             }
             self.options.network.sleep(ROUND_INTERVAL).await;
         }
@@ -479,45 +459,88 @@ impl Standby {
         join_all(stops).await.into_iter().flatten().collect()
     }
 
-    /// Stores the decision to promote this cluster, and detaches its nodes. After an interruption,
-    /// a repeated call continues with the stored decision.
-    async fn promote(&self, is_forced: bool) -> io::Result<Status> {
-        let mut connections = self.connections.lock().await;
-        // Succeed if an earlier request has completed the promotion while this one waited for the
-        // lock. A request keeps running even if the operator's command is interrupted.
-        if connections.are_detached {
-            return Ok(self.status());
+    /// Fails unless a majority votes for this node, so that no second one founds a cluster.
+    async fn collect_votes(&self) -> io::Result<()> {
+        let StandbyOptions { name, network, standby_nodes, .. } = &*self.options;
+        let mut calls = Vec::new();
+        for address in standby_nodes {
+            let vote = Request::Vote { candidate: name.clone() };
+            calls.push(
+                async move { Peer::connect(network, address).await?.call::<String>(vote).await },
+            );
         }
 
-        *connections = Connections::default();
-        if !is_forced && self.state().promotion.is_none() {
-            self.stop_primary(&mut connections).await?;
+        let mut voters = BTreeSet::new();
+        let mut refusals = BTreeSet::new();
+        for answer in join_all(calls).await {
+            match answer {
+                Ok(voter) => voters.insert(voter),
+                Err(error) => refusals.insert(error.to_string()),
+            };
         }
-        let State { point: Some((point, complete_until_ms)), promotion, .. } = self.state() else {
-            return refuse("the first copy of the primary site is not complete");
-        };
-
-        let positions_of = |node| self.positions_on_node(&point.positions, node);
-        let promotion = if let Some(promotion) = promotion {
-            promotion
-        } else {
-            // The decision is final, so every node must first show that it has its shards.
-            self.check_standby_nodes(&mut connections, &point).await?;
-            let list = |node| Request::ListMoves(positions_of(node));
-            let moved =
-                self.call_standby_nodes::<MovedLogs>(&mut connections, list).await?.concat();
-            tracing::warn!(is_forced, complete_until_ms, "promoting this site");
-            Promotion { cluster: point.cluster.clone(), is_forced, moved }
-        };
-        self.store(State { promotion: Some(promotion.clone()), ..self.state() })?;
-
-        // Detach in reverse order. The coordinator, node 0, must be the last one, because only it
-        // can repeat these steps.
-        for (node, address) in self.options.standby_nodes.iter().enumerate().rev() {
-            let mut peer = Peer::connect(&self.options.network, address).await?;
-            peer.call::<()>(Request::Detach(promotion.clone(), positions_of(node))).await?;
+        if voters.len() < majority(standby_nodes.len()) {
+            let reasons = Vec::from_iter(refusals).join("; ");
+            return refuse(format!("no majority of cluster.peers has agreed: {reasons}"));
         }
-        connections.are_detached = true;
-        Ok(self.status())
+        Ok(())
+    }
+
+    /// Allows a node to found the new cluster, and returns the name of this one.
+    async fn vote(&self, candidate: String) -> io::Result<String> {
+        // The lock keeps the earlier candidate from getting the vote again after it has been asked.
+        let _voting = self.voting.lock().await;
+        if let Some(earlier) = self.state().vote
+            && earlier != candidate
+            && !self.has_given_up(&earlier).await
+        {
+            return refuse(format!(
+                "node \"{earlier}\" has begun a promotion; repeat the command while that node runs, \
+                 or if it is lost for good, remove it from cluster.peers and restart the others"
+            ));
+        }
+
+        self.store(|state| state.vote = Some(candidate))?;
+        Ok(self.options.name.clone())
+    }
+
+    /// Returns `true` if a node is certain not to use the votes that it has received.
+    async fn has_given_up(&self, candidate: &str) -> bool {
+        let peers = self.describe_peers().await;
+        match peers.iter().find(|peer| peer.name == candidate) {
+            Some(peer) => matches!(&peer.role, Role::Standby(status) if !status.is_promoting),
+            // If all peers answer with other names, the operator has removed that node.
+            None => peers.len() == self.options.standby_nodes.len(),
+        }
+    }
+
+    /// Waits until a peer serves in place of the cluster that this node copies.
+    async fn await_new_cluster(&self) -> Promotion {
+        loop {
+            for peer in self.describe_peers().await {
+                let copied = self.progress().cluster;
+                if let Role::Primary(Some(promotion)) = peer.role
+                    && copied.is_none_or(|copied| copied.id == promotion.cluster().id)
+                {
+                    return promotion;
+                }
+            }
+            self.options.network.sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Gives up the copy of this node, which has another history than the new cluster.
+    async fn join_cluster(&self, promotion: &Promotion) -> io::Result<()> {
+        let mut follower = self.follower.lock().await;
+        if follower.is_promoted {
+            return Ok(());
+        }
+
+        // After a planned switch, later entries come only from the elections of the stopped cluster.
+        let stored = self.state().stored;
+        let is_ahead = stored.is_some_and(|own| own.point.indexes() > promotion.point.indexes());
+        follower.copies.close();
+        self.options.node.join(promotion.clone(), is_ahead && promotion.is_forced).await?;
+        follower.is_promoted = true;
+        Ok(())
     }
 }

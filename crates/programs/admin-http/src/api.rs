@@ -131,6 +131,8 @@ pub(super) use routes::connections::home::{
 #[cfg(feature = "standard")]
 pub(crate) use routes::daily_usage::daily_usage_of;
 use routes::resources;
+#[cfg(feature = "standard")]
+pub(crate) use routes::storage::damage_of;
 pub use sandbox::serve_sandbox_job;
 
 /// The prefix of all paths.
@@ -154,10 +156,20 @@ fn route_groups(status: &Arc<ServerStatus>) -> Vec<RouteGroup> {
 
     #[cfg(feature = "standard")]
     {
-        groups.extend([openapi::routes(), routes::nested_names(), schemas::routes()]);
+        groups.extend([openapi::routes(), routes::nested_names()]);
         groups.extend(monitoring::routes());
-        groups.extend(gateway::routes(status));
     }
+    groups
+}
+
+/// Returns the routes that serve the data of one protocol, each with that protocol.
+#[cfg(feature = "standard")]
+fn protocol_route_groups(status: &Arc<ServerStatus>) -> Vec<(&'static str, RouteGroup)> {
+    use node::registry::protocols::{MONITORED, OF_AGENTS, OF_SCHEMA_REGISTRY};
+
+    let mut groups =
+        vec![(OF_SCHEMA_REGISTRY, schemas::routes()), (MONITORED, monitoring::stream_routes())];
+    groups.extend(gateway::routes(status).map(|group| (OF_AGENTS, group)));
     groups
 }
 
@@ -168,6 +180,11 @@ pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     for (answered_by, group) in route_groups(status) {
         // Forwarding is the outer layer, so that only the shard that answers audits and sorts.
         router = router.merge(with_forwarding(group.layer(audit()), status, answered_by));
+    }
+    #[cfg(feature = "standard")]
+    for (protocol, (answered_by, group)) in protocol_route_groups(status) {
+        let group = with_forwarding(group.layer(audit()), status, answered_by);
+        router = router.merge(group.route_layer(axum::Extension(context::RouteProtocol(protocol))));
     }
 
     // RabbitMQ's API runs on shard 0, and each route that it calls finds its own shard.

@@ -146,6 +146,15 @@ async fn serve_stream(
             let services = services()?;
             send(&mut stream, &find_connections_by_id(services, &ids).await).await
         }
+        AdminRequest::Damage => {
+            let damage = crate::api::damage_of(&services()?.tenants);
+            send(&mut stream, &damage).await
+        }
+        AdminRequest::ClearDamage => {
+            let tenants = services()?.tenants.clone();
+            let cleared = tokio::task::spawn_blocking(move || tenants.clear_damage());
+            send(&mut stream, &cleared.await?).await
+        }
         AdminRequest::AcceptClock => {
             services()?.tenants.accept_clock();
             send(&mut stream, &true).await

@@ -27,6 +27,7 @@ use super::health::NotReady;
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
 use node::cluster::shards::Shards;
+use node::cluster::view::has_home_leader;
 
 /// The time for which a request waits for a leader. A failover takes less.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -267,8 +268,9 @@ impl ClusterFront {
         FAILOVER_GRACE.max(self.node.timing().lease() * 5 / 2)
     }
 
-    /// Checks that the node now reaches the kernel of shard 0, and that of each data shard that has a
-    /// leader. No other node could serve a shard without one.
+    /// Checks that the node now reaches the kernels of shard 0, of the default tenant's home, and of
+    /// each other shard that has a leader. The clients of the remaining shards must not be refused
+    /// because of one that has none.
     pub(super) fn check_leaders(&self) -> Result<(), String> {
         let view = self.node.view().borrow().clone();
         let has_settings = !self.services.config.node().topology.is_pending();
@@ -284,7 +286,7 @@ impl ClusterFront {
             if let Some(id) = self.shards.unreached(&view) {
                 return Err(format!("the leader of shard {id} is not reachable"));
             }
-            return Ok(());
+            return self.check_home_leader();
         }
 
         let reason = match view.state {
@@ -297,6 +299,13 @@ impl ClusterFront {
             ClusterState::Available => "the leader is not reachable",
         };
         Err(reason.to_owned())
+    }
+
+    pub(super) fn check_home_leader(&self) -> Result<(), String> {
+        if has_home_leader(&self.node.view().borrow()) {
+            return Ok(());
+        }
+        Err("shard 1 has no leader, and it is the home of the default tenant".to_owned())
     }
 
     fn check_not_draining(&self) -> Result<(), String> {

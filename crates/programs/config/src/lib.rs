@@ -66,7 +66,7 @@ pub use sections::imports::{ExportConfig, ImportConfig, import_rules};
 pub use sections::jetstream::JetStreamConfig;
 pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
 pub use sections::limits::{LimitsConfig, MemoryConfig};
-pub use sections::listener_tables::ListenerConfig;
+pub use sections::listener_tables::{AdvertisedListener, ListenerConfig};
 pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, ProtocolListener, Transport,
     TransportConfig,

@@ -1,5 +1,6 @@
 //! Range and consistency checks, and the conversion of values to the types that the server uses.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use broker_api::{ClientRules, StreamDeclaration};
@@ -49,6 +50,8 @@ pub struct ValidatedConfig {
     pub clients: ClientRules,
     /// Topics whose messages are counted.
     pub topics: Vec<Filter>,
+    /// The tenants of `security.separate_protocols`, by the index of the protocol's section.
+    pub protocol_tenants: BTreeMap<u8, String>,
     /// Declared streams.
     pub streams: Vec<StreamDeclaration>,
     /// The log filter.
@@ -113,6 +116,7 @@ impl LoadedConfig {
                 .map(|_| redirect.clone()),
             clients: self.clients()?,
             topics: self.topics()?,
+            protocol_tenants: self.protocol_tenants(sections)?,
             streams: config.streams.iter().map(declaration).collect::<Result<_, _>>()?,
             log: config.node.log_level.parse().map_err(|_| {
                 let found = &config.node.log_level;
@@ -124,6 +128,38 @@ impl LoadedConfig {
             otlp_endpoint: self.endpoint()?,
             remote: self.remote(sections),
         })
+    }
+
+    /// Validates `security.separate_protocols`, and returns the tenant of each affected section.
+    fn protocol_tenants(
+        &self,
+        sections: &[ProtocolSection],
+    ) -> Result<BTreeMap<u8, String>, ConfigError> {
+        const KEY: &str = "security.separate_protocols";
+
+        let chosen = &self.config.security.separate_protocols;
+        let all = || sections.iter().map(|section| protocols::protocol_of_section(section.name));
+        for name in chosen {
+            if !all().any(|protocol| protocol == name) {
+                let known = Vec::from_iter(all().collect::<BTreeSet<_>>()).join(", ");
+                return Err(self.invalid(KEY, &format!("expected any of {known}, found {name:?}")));
+            }
+            if name == protocols::PROTOCOL_OF_LEAF_LINKS && self.config.remote().is_some() {
+                let message = format!(
+                    "cannot contain {name}, because the link to the hub serves the default \
+                     tenant; list the other protocols instead"
+                );
+                return Err(self.invalid(KEY, &message));
+            }
+        }
+
+        let mut tenants = BTreeMap::new();
+        for (index, protocol) in (0..).zip(all()) {
+            if chosen.iter().any(|name| name == protocol) {
+                tenants.insert(index, security::protocol_tenant(protocol));
+            }
+        }
+        Ok(tenants)
     }
 
     /// Returns the limits of all protocol sessions.
@@ -438,13 +474,8 @@ impl LoadedConfig {
             return Ok(None);
         }
 
-        let parts = text.rsplit_once(':').and_then(|(host, port)| {
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            let port: u16 = port.parse().ok()?;
-            (!host.is_empty() && port != 0).then(|| (host.to_owned(), port))
-        });
         let bad = || self.invalid(key, &format!("expected host:port, found {text:?}"));
-        parts.map(Some).ok_or_else(bad)
+        crate::value::host_and_port(text).map(Some).ok_or_else(bad)
     }
 
     /// Returns the value of [`ValidatedConfig::remote`].

@@ -370,6 +370,14 @@ list_value!(
     "a list of IP addresses with ports such as [\"127.0.0.1:1234\", \"[::1]:1234\"]"
 );
 
+/// Parses `host:port`. The result has an IPv6 address without its brackets.
+pub(crate) fn host_and_port(text: &str) -> Option<(String, u16)> {
+    let (host, port) = text.rsplit_once(':')?;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let port: u16 = port.parse().ok()?;
+    (!host.is_empty() && port != 0).then(|| (host.to_owned(), port))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

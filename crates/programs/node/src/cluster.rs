@@ -4,6 +4,7 @@
 //!  backup    backs up all shards at one point in time
 //!  shard_connections
 //!            connects the I/O workers to the leaders
+//!  load      measures the load that the node reports
 //!  messages  the messages on an admin connection to the leader
 //!  shards    the shard connections and the open kernels of each shard
 //!  disaster_recovery
@@ -13,6 +14,7 @@
 
 pub mod backup;
 pub mod disaster_recovery;
+pub mod load;
 pub mod messages;
 pub mod shard_connections;
 pub mod shards;

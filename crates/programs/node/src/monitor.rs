@@ -343,6 +343,7 @@ fn poll(
         slowest_writer(progress, &shards, sources.write_delay, Instant::now());
     let stats = shards.into_values().reduce(add_stats).unwrap_or_default();
     let kernel = monitor.kernel.lock().expect("no panic under this lock").clone();
+    let all_kernels = monitor.open_kernels();
 
     let mut samples = Vec::new();
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
@@ -350,7 +351,7 @@ fn poll(
         store_disk_figures(monitor, (free, size), min_free);
         samples.push(disk_sample(free, size, min_free, stats.health));
         let max_backlog = thresholds.max_backlog.0;
-        samples.push(sample_pinned(kernel.as_ref(), &monitor.alarms, free, max_backlog));
+        samples.push(sample_pinned(&all_kernels, &monitor.alarms, free, max_backlog));
     }
     samples.push(memory_sample(&sources.budget));
 
@@ -358,9 +359,7 @@ fn poll(
     monitor.stalled.store(stalled_ms, Ordering::Relaxed);
     samples.push(fsync_sample(sync_latency, Duration::from_millis(thresholds.max_fsync_latency.0)));
     samples.push(poisoned_sample(&stats));
-    if let Some(kernel) = &kernel {
-        samples.push(damage.sample(kernel.engine.damage(), &kernel.tenants));
-    }
+    samples.push(damage.sample(&all_kernels));
     samples.push(clock_sample(kernel.as_ref().and_then(|kernel| kernel.engine.clock_fault())));
     #[cfg(feature = "standard")]
     if let Some(tier) = sources.state.object_storage.tier() {
@@ -386,21 +385,18 @@ fn poll(
 
 /// Samples the size of the records that are kept (pinned) because a queue or a session needs them.
 fn sample_pinned(
-    kernel: Option<&KernelSources>,
+    kernels: &[Arc<Tenants>],
     alarms: &Alarms,
     disk_free: u64,
     max_backlog: u64,
 ) -> AlarmSample {
-    let pinned = kernel.map_or(0, |kernel| kernel.tenants.pinned_bytes());
+    let pinned = kernels.iter().map(|tenants| tenants.pinned_bytes()).sum();
     let mut sample = backlog_sample(pinned, disk_free, max_backlog);
 
     // List the largest backlogs only in the sample that raises the alarm, because the alarm ignores
     // the messages of later samples.
-    if let Some(kernel) = kernel
-        && sample.load >= 1.0
-        && !alarms.is_raised(AlarmKind::Backlog)
-    {
-        sample.message += &largest_backlogs(&kernel.tenants);
+    if sample.load >= 1.0 && !alarms.is_raised(AlarmKind::Backlog) {
+        sample.message += &largest_backlogs(kernels);
     }
     sample
 }
@@ -457,8 +453,12 @@ fn backlog_sample(pinned: u64, free: u64, threshold: u64) -> AlarmSample {
 }
 
 /// Returns the part of the backlog alarm's message that names the largest consumers.
-fn largest_backlogs(tenants: &Tenants) -> String {
-    let named = tenants.largest_backlogs(BACKLOGS_NAMED).into_iter().map(|(tenant, backlog)| {
+fn largest_backlogs(kernels: &[Arc<Tenants>]) -> String {
+    let mut backlogs: Vec<_> =
+        kernels.iter().flat_map(|tenants| tenants.largest_backlogs(BACKLOGS_NAMED)).collect();
+    backlogs.sort_by_key(|(_, backlog)| std::cmp::Reverse(backlog.bytes));
+
+    let named = backlogs.into_iter().take(BACKLOGS_NAMED).map(|(tenant, backlog)| {
         let separator = if tenant.is_empty() { "" } else { " of tenant " };
         format!("; {}{separator}{tenant} has {} messages", backlog.consumer, backlog.messages)
     });
@@ -585,7 +585,10 @@ fn syncs(stats: &EngineStats) -> (u64, f64) {
 
 #[cfg(test)]
 mod tests {
-    use storage::HistogramSnapshot;
+    use broker_api::{AckLevel, Declare, Publish, QueueDeclaration, QueueRequest, Request};
+    use model::record::{Address, DeliveryGuarantee, Record};
+    use storage::{Damage, HistogramSnapshot};
+    use testkit::{TestServer, block_on};
 
     use super::*;
 
@@ -641,6 +644,52 @@ mod tests {
         assert!(load(99, 10_000) < 1.0 && load(100, 10_000) >= 1.0);
         assert!(load(9, 31) < 1.0 && load(10, 30) >= 1.0);
         assert!(load(0, 0) < 0.9, "a full disk is not a backlog");
+    }
+
+    #[test]
+    fn backlog_alarm_adds_up_the_kernels_of_all_shards() {
+        let servers = [("small", 4_000), ("large", 8_000)].map(|(name, bytes)| {
+            let server = TestServer::new(Vec::new());
+            let queue = QueueDeclaration { name: name.into(), durable: true, ..Default::default() };
+            let record = Record {
+                value: Some(vec![0; bytes].into()),
+                guarantee: DeliveryGuarantee::AtLeastOnce,
+                ..Record::default()
+            };
+            let publish = Publish::new(Address::Queue(name.into()), record);
+            for request in [
+                Request::Queue(QueueRequest::Declare(Declare::Queue(queue))),
+                Request::Publish(Publish { ack_level: AckLevel::Stored, ..publish }),
+            ] {
+                block_on(server.client("").request(request)).unwrap();
+            }
+            server
+        });
+        testkit::advance(Duration::from_secs(30));
+
+        let kernels = servers.each_ref().map(|server| server.tenants().clone());
+        let message = sample_pinned(&kernels, &Alarms::default(), 1 << 30, 10_000).message;
+        assert!(
+            message.ends_with("queue large has 1 messages; queue small has 1 messages"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn damage_alarm_covers_each_kernel_while_it_is_open() {
+        let servers = [(); 2].map(|()| TestServer::new(Vec::new()));
+        let kernels = servers.each_ref().map(|server| server.tenants().clone());
+        let mut sampler = DamageSampler::default();
+        assert!(sampler.sample(&kernels).load < 1.0);
+
+        let damage =
+            Damage { file: "7.data".into(), reason: "missing".into(), lost: None, detected_ms: 0 };
+        servers[1].engine().report_damage(damage);
+
+        let sample = sampler.sample(&kernels);
+        assert!(sample.load >= 1.0);
+        assert_eq!(sample.message, "storage is damaged: 7.data: missing");
+        assert!(sampler.sample(&kernels[..1]).load < 1.0);
     }
 
     #[test]

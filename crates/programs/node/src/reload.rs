@@ -415,7 +415,9 @@ impl ConfigManager {
             configured_cluster_name: before.configured_cluster_name.clone(),
             stream_api: before.stream_api,
             domain: before.domain.clone(),
+            protocol_tenants: before.protocol_tenants.clone(),
             listeners: before.listeners.clone(),
+            advertised_by_port: before.advertised_by_port.clone(),
             ..node(&loaded.config, &validated, before.cluster_id.clone())
         };
 
@@ -469,12 +471,17 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         topic_defaults: config.topics.topic_defaults(),
         advertised_address: validated.advertised_address.clone(),
         tls_advertised_address: validated.tls_advertised_address.clone(),
+        advertised_by_port: config
+            .customized_ports()
+            .filter_map(|port| Some((port, config.advertised_listener(port)?.address)))
+            .collect(),
         listeners: config
             .customized_ports()
             // The entry for port 0 has the rules of the ports without a `[[listener]]` table.
             .chain([0])
             .map(|port| (port, listener_rules(config, port)))
             .collect(),
+        protocol_tenants: validated.protocol_tenants.clone(),
         accepts_user_jwts: false,
         server_reference: validated.server_reference.clone(),
         auto_subscribe: config.clients.auto_subscribe.clone(),

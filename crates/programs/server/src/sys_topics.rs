@@ -54,15 +54,21 @@ impl LoadAverage {
 }
 
 /// Returns the identity that publishes the topics. No client can authenticate as it.
-fn server_identity() -> Identity {
+fn server_identity(tenant: &str) -> Identity {
     let grant = "allow publish subject $SYS/**".parse().expect("a valid grant");
-    Identity { grants: vec![grant].into(), ..Identity::anonymous() }
+    Identity { grants: vec![grant].into(), tenant: tenant.into(), ..Identity::anonymous() }
 }
 
 /// Publishes the topics at an interval until the process exits.
 pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     let Some(services) = status.services() else { return };
-    let Some(client) = services.local_clients.connect(PeerInfo::default(), server_identity())
+    let node = services.config.node();
+    let tenant = node.tenant_of_protocol(protocols::OF_SYS_TOPICS).unwrap_or_default();
+    // A data shard lacks a new tenant until shard 0 has sent it.
+    while services.tenants.broker(tenant).is_none() {
+        tokio::time::sleep(every).await;
+    }
+    let Some(client) = services.local_clients.connect(PeerInfo::default(), server_identity(tenant))
     else {
         return;
     };

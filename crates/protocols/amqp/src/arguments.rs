@@ -13,13 +13,15 @@ use bytes::Bytes;
 use model::record::Address;
 
 use crate::error::{AmqpError, Resource, quoted};
-use crate::exchange;
 pub(crate) use crate::exchange_arguments::{exchange, exchange_difference};
+use crate::{exchange, jms};
 
 /// The maximum TTL: ten years, as in RabbitMQ.
 pub const MILLISECONDS_MAX: i64 = 315_360_000_000;
 /// The queue argument with the address of the topic to which a JMS subscription belongs.
 pub const SUBSCRIPTION_TOPIC: &str = "subscription-topic";
+/// The queue argument with the selector of such a subscription.
+pub const SUBSCRIPTION_SELECTOR: &str = "subscription-selector";
 /// The delivery limit of a quorum queue without `x-delivery-limit`, as in RabbitMQ 4.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 /// Maximum encoded size of the arguments of a queue, an exchange or a binding.
@@ -300,11 +302,45 @@ pub(crate) fn queue(
         }
     }
 
-    let options = options(arguments, kind)?;
+    let mut options = options(arguments, kind)?;
+    if kind != QueueType::Stream {
+        options.selector = checked_selector(&object, arguments)?;
+        if jms::is_jms_queue(arguments) {
+            jms::apply_defaults(&mut options, name, arguments);
+        }
+    }
     Ok(QueueArguments {
         stored: sorted(arguments),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     })
+}
+
+/// Builds the declaration of an exclusive queue, which can have a reserved name.
+///
+/// # Errors
+///
+/// Returns 406 for invalid arguments.
+pub fn exclusive_queue(
+    name: Bytes,
+    arguments: TableRef<'_>,
+) -> Result<QueueDeclaration, AmqpError> {
+    check_size(&Resource::Queue(&name), arguments)?;
+    let durable = false;
+    let exclusive = true;
+    let QueueArguments { stored, options } = queue(arguments, &name, durable, exclusive)?;
+    Ok(QueueDeclaration { name, exclusive, arguments: stored, options, ..Default::default() })
+}
+
+fn checked_selector(
+    object: &Resource<'_>,
+    arguments: TableRef<'_>,
+) -> Result<Option<String>, AmqpError> {
+    let Some(value) = arguments.get(SUBSCRIPTION_SELECTOR) else { return Ok(None) };
+    let text = String::from_utf8_lossy(text_of(value).unwrap_or_default());
+    match selector::Selector::parse(&text) {
+        Ok(_) => Ok(Some(text.into_owned())),
+        Err(cause) => Err(object.invalid_argument(SUBSCRIPTION_SELECTOR, &cause.to_string())),
+    }
 }
 
 /// Refuses the known arguments that a type of queue does not have.
@@ -445,6 +481,7 @@ fn options(arguments: TableRef<'_>, kind: QueueType) -> Result<QueueOptions, Amq
         is_stream,
         max_age_ms: text("x-max-age").and_then(age_ms),
         is_subscription: arguments.get(SUBSCRIPTION_TOPIC).is_some(),
+        ..QueueOptions::default()
     })
 }
 

@@ -17,7 +17,6 @@ use crate::channel::{Channel, ChannelSlot};
 use crate::confirm::LastAck;
 use crate::error::AmqpError;
 use crate::exchange::ExchangeCache;
-use crate::handover::TransientTopology;
 use crate::handshake::{ClientInfo, TuneParams};
 use crate::names::NameGenerator;
 use crate::session::{Context, Termination};
@@ -47,7 +46,6 @@ pub(crate) struct OpenConnection {
     /// Whether the connection declared an exclusive queue, which must be deleted before close-ok is
     /// sent.
     pub(crate) exclusive: bool,
-    pub(crate) transient: TransientTopology,
     /// Whether the connection has declared a quorum queue. Its transient publishes then ask for a
     /// reply too, so that a later basic.get waits until they are stored.
     pub(crate) uses_quorum: bool,
@@ -310,7 +308,6 @@ impl OpenConnection {
             pending_method: None,
             exchanges: ExchangeCache::default(),
             exclusive: false,
-            transient: TransientTopology::default(),
             uses_quorum: false,
             assembling: 0,
             uncommitted: 0,
@@ -364,9 +361,9 @@ impl OpenConnection {
 
         self.channels.values().map(memory_of).sum::<usize>()
             + committing
+            + self.client.properties.len()
             + self.consumers.allocation_size()
             + self.consumers.values().map(|consumer| consumer.arguments.len()).sum::<usize>()
-            + self.transient.memory()
             + self.exchanges.memory()
             + readers.map(StreamReader::memory).sum::<usize>()
             + self.publishes.entries.capacity() * size_of::<Option<PendingPublish>>()

@@ -174,6 +174,7 @@ impl OpenConnection {
             priority: arguments.priority,
             prefetch_ids: window.into_iter().collect(),
             needs_credit: false,
+            selector: None,
         };
         let request =
             Request::Queue(QueueRequest::Consume(self.with_channel_window(cx, channel, request)));

@@ -47,7 +47,24 @@ pub(crate) enum ExchangeType {
     LocalRandom,
 }
 
+/// Returns the names of all types with which an exchange can be declared.
+pub fn exchange_types() -> Vec<String> {
+    let mut names = Vec::from(ExchangeType::ALL.map(|kind| kind.name().to_owned()));
+    names.push(String::from_utf8_lossy(DELAYED).into_owned());
+    names
+}
+
 impl ExchangeType {
+    const ALL: [Self; 7] = [
+        Self::Direct,
+        Self::Fanout,
+        Self::Topic,
+        Self::Headers,
+        Self::ConsistentHash,
+        Self::Random,
+        Self::LocalRandom,
+    ];
+
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
@@ -61,17 +78,7 @@ impl ExchangeType {
     }
 
     pub(crate) fn from_name(name: &[u8]) -> Option<Self> {
-        [
-            Self::Direct,
-            Self::Fanout,
-            Self::Topic,
-            Self::Headers,
-            Self::ConsistentHash,
-            Self::Random,
-            Self::LocalRandom,
-        ]
-        .into_iter()
-        .find(|kind| kind.name().as_bytes() == name)
+        Self::ALL.into_iter().find(|kind| kind.name().as_bytes() == name)
     }
 }
 

@@ -35,6 +35,8 @@ pub const IMPERSONATOR: &str = "tag.impersonator";
 
 /// The number of bytes that are kept of the client properties `platform` and `version`.
 const LIBRARY_BYTES_MAX: usize = 32;
+/// The size up to which all client properties are kept for monitoring.
+const PROPERTIES_BYTES_MAX: usize = 1024;
 
 /// The identity and capabilities of the client.
 #[derive(Debug, Default)]
@@ -53,7 +55,9 @@ pub(crate) struct ClientInfo {
     pub(crate) library: [Box<str>; 2],
     /// Whether the client expects connection.close when authentication fails.
     auth_failure_close: bool,
-    mechanism: String,
+    pub(crate) mechanism: String,
+    /// The encoded client properties. They are empty if they are too long.
+    pub(crate) properties: Bytes,
     /// Whether the client expects basic.cancel when the server cancels a consumer.
     pub(crate) cancel_notify: bool,
     /// Whether the client expects connection.blocked and connection.unblocked.
@@ -75,6 +79,13 @@ impl ClientInfo {
             Some(_) | None => Box::default(),
         });
 
+        let encoded = ok.client_properties.as_bytes();
+        let kept_properties = if encoded.len() <= PROPERTIES_BYTES_MAX {
+            Bytes::copy_from_slice(encoded)
+        } else {
+            Bytes::new()
+        };
+
         let capabilities = match properties.get("capabilities") {
             Some(Value::Table(capabilities)) => capabilities,
             Some(_) | None => TableRef::default(),
@@ -83,6 +94,7 @@ impl ClientInfo {
         Self {
             name,
             library,
+            properties: kept_properties,
             auth_failure_close: supports("authentication_failure_close"),
             mechanism: ok.mechanism.to_string(),
             cancel_notify: supports("consumer_cancel_notify"),
@@ -153,7 +165,7 @@ fn server_properties(peer: &Peer) -> Table {
     }
     TableWriter::new()
         .with("capabilities", Value::Table(capabilities.view()))
-        .with("cluster_name", Value::LongStr(peer.node.cluster_id.as_bytes()))
+        .with("cluster_name", Value::LongStr(peer.node.cluster_name().as_bytes()))
         .with("copyright", Value::LongStr(b"Copyright (c) the RobustMQ authors"))
         .with("information", Value::LongStr(b"Licensed under the Apache License 2.0"))
         .with("platform", Value::LongStr(b"Rust"))

@@ -4,7 +4,6 @@
 //! session     the connection lifecycle: protocol header, handshake, heartbeats, close
 //! handshake   connection.start to connection.open; sasl parses the credentials
 //! connection  an open connection: channels, consumers and in-flight publishes
-//! handover    the change of a cluster's leader
 //! dispatch    passes frames and methods to their handlers
 //! channel     channel state: incoming content, settings, consumers
 //! topology    exchange.* and queue.* methods; bind builds bindings
@@ -18,6 +17,7 @@
 //! exchange    exchange types, predeclared exchanges, binding keys; routing_key escapes bytes
 //! arguments   validates and compares x-arguments, and exchange_arguments those of exchanges
 //! policy      merges policies into the arguments
+//! jms         the defaults of the queues that JMS clients create
 //! json        arguments and bindings as JSON; stats reports channels and consumers
 //! field_map   converts between properties and record fields
 //! dead_letter x-death and delivery count headers
@@ -47,8 +47,8 @@ mod exchange;
 mod exchange_arguments;
 mod extra_keys;
 mod field_map;
-mod handover;
 mod handshake;
+mod jms;
 pub mod json;
 mod names;
 mod policy;

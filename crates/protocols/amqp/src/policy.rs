@@ -10,7 +10,7 @@ use broker_api::{
 };
 
 use crate::error::AmqpError;
-use crate::{arguments, exchange_arguments};
+use crate::{arguments, exchange_arguments, jms};
 
 /// The types of resources, as the values of `apply-to` that select only them.
 const CLASSIC: &str = "classic_queues";
@@ -47,6 +47,13 @@ impl Key {
 
     fn named(name: &str) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// Returns `true` if the key has an effect on a resource. A JMS queue has a delivery limit, so it
+    /// has the keys of a quorum queue even if it is classic.
+    fn applies_to(&self, kind: &str, arguments: TableRef<'_>) -> bool {
+        self.kinds.contains(&kind)
+            || (kind == CLASSIC && self.kinds.contains(&QUORUM) && jms::is_jms_queue(arguments))
     }
 
     /// Validates a value as the argument of a sample resource that supports this key.
@@ -197,7 +204,8 @@ pub fn check_policy_effect(
     else {
         return Err("no policy can apply to it".to_owned());
     };
-    let Some(&Key { argument, .. }) = Key::named(key).filter(|known| known.kinds.contains(&kind))
+    let Some(&Key { argument, .. }) =
+        Key::named(key).filter(|known| known.applies_to(kind, arguments.view()))
     else {
         return Err(format!("{key} has no effect on the type {kind}"));
     };
@@ -275,7 +283,7 @@ fn add_operator_settings(definition: &mut PolicyDefinition, operator: &PolicyDef
 /// Returns the arguments with the settings that apply to a type of resource.
 fn merge(arguments: TableRef<'_>, definition: &PolicyDefinition, kind: &str) -> TableWriter {
     let mut merged: Vec<_> = arguments.iter().filter(|(_, value)| *value != Value::Void).collect();
-    for key in KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
+    for key in KEYS.iter().filter(|key| key.applies_to(kind, arguments)) {
         let Some(value) = definition.get(key.name).map(to_value) else { continue };
         let position =
             |argument: &str| merged.iter().position(|(name, _)| *name == argument.as_bytes());

@@ -234,9 +234,6 @@ impl OpenConnection {
             return Err(reply_error(&object, reply));
         };
 
-        if !status.declaration.durable {
-            self.transient.add_exchange();
-        }
         self.exchanges
             .insert(name.as_bytes(), &status.declaration, cx.now.instant)
             .ok_or_else(|| object.not_found())
@@ -263,9 +260,6 @@ impl OpenConnection {
     ) -> MethodResult {
         match reply {
             Reply::Declared(_) => {
-                if !declaration.durable {
-                    self.transient.add_exchange();
-                }
                 self.exchanges.insert(&declaration.name, declaration, cx.now.instant);
                 self.send_exchange_declare_ok(cx, number, nowait)
             }
@@ -351,14 +345,6 @@ impl OpenConnection {
         reply: &Reply,
     ) -> MethodResult {
         let name = ShortStr::new(declaration.name.clone()).unwrap_or_default();
-        // A non-durable queue is lost when the leader changes, and a connection that has declared
-        // one must then close. `transient` remembers these queues.
-        let exists =
-            matches!(reply, Reply::Declared(_) | Reply::Error(RequestError::DifferentQueue(_)));
-        if exists && !declaration.durable {
-            self.transient.add_queue(&declaration.name);
-        }
-
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
                 // An exclusive queue must be deleted before the connection sends close-ok.
@@ -441,7 +427,6 @@ impl OpenConnection {
             reply => return Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
         };
 
-        self.transient.remove_queue(name.as_bytes());
         if !nowait {
             let message_count = u32::try_from(count).unwrap_or(u32::MAX);
             cx.send(number, queue::DeleteOk { message_count });

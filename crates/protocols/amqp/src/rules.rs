@@ -6,26 +6,28 @@ use amqp_codec::{Frame, Limits, Method, decode};
 use broker_api::{Calls, Node, Now, Outbox, Reply, Seed};
 use bytes::BytesMut;
 
-pub use crate::arguments::{MILLISECONDS_MAX, SUBSCRIPTION_TOPIC};
+pub use crate::arguments::{
+    MILLISECONDS_MAX, SUBSCRIPTION_SELECTOR, SUBSCRIPTION_TOPIC, exclusive_queue,
+};
 pub use crate::bind::binding;
 use crate::connection::OpenConnection;
 pub use crate::dead_letter::{deaths, is_history, reason as death_reason};
 use crate::dispatch::unimplemented_method;
 pub use crate::error::{AmqpError, Resource, too_large, unexpected_reply};
 pub use crate::exchange::{
-    ExchangeCache, ExchangeInfo, address, bind_target, default_address, origin, predeclared,
-    private_binding,
+    ExchangeCache, ExchangeInfo, address, bind_target, default_address, exchange_types, origin,
+    predeclared, private_binding,
 };
 pub use crate::field_map::{check as check_properties, split_block};
-pub use crate::handover::TransientTopology;
 use crate::handshake::{ClientInfo, TuneParams};
 pub use crate::handshake::{IMPERSONATOR, RABBITMQ_VERSION};
+pub use crate::jms::{JMS_ARGUMENT, JMS_DEAD_LETTER_QUEUE, JMS_DEFAULT_PRIORITY};
 pub use crate::names::NameGenerator;
 pub use crate::publish::{Destination, publish_request};
 pub use crate::reply::reply_error;
 pub use crate::sasl::{SaslError, SaslResponse, read as read_sasl};
 pub use crate::session::Context;
-pub use crate::settle::{must_send, requeue_all, settle};
+pub use crate::settle::{is_of_stream, requeue_all, settle};
 pub use crate::stream::{StreamReader, origin as stream_origin};
 
 /// Executes a method of the class `queue` or `exchange`, and returns its response. The method must

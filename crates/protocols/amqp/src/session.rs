@@ -387,23 +387,16 @@ impl AmqpSession {
     }
 
     fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
-        // `Interrupted` reports a change of the leader, which ends transient queues and exchanges.
-        // Only a connection without them can continue.
-        let can_continue = if let Stage::Open(connection) = &self.stage {
-            connection.transient.is_empty()
-        } else {
-            true
-        };
-
         match notice {
-            Notice::Interrupted if can_continue => {
+            // The leader has handed over. The next one reports it if it blocks publishers too.
+            Notice::Interrupted => {
                 self.blocked = false;
                 if let Stage::Open(open_connection) = &mut self.stage {
-                    open_connection.on_handover(cx);
+                    open_connection.set_blocked(cx, false);
                 }
                 Ok(())
             }
-            Notice::Draining | Notice::BrokerClosed | Notice::Interrupted => {
+            Notice::Draining | Notice::BrokerClosed => {
                 if let Stage::Open(open_connection) = &mut self.stage {
                     open_connection.release(cx);
                 }
@@ -591,7 +584,11 @@ impl Session for AmqpSession {
     }
 
     fn stats(&self) -> Option<broker_api::SessionStats> {
-        if let Stage::Open(connection) = &self.stage { Some(connection.stats()) } else { None }
+        if let Stage::Open(connection) = &self.stage {
+            Some(connection.stats(self.peer.local))
+        } else {
+            None
+        }
     }
 
     fn client(&self) -> Option<broker_api::ClientDescription> {

@@ -13,7 +13,7 @@ use crate::error::{AmqpError, not_implemented, unknown_delivery_tag};
 use crate::session::{Context, Termination};
 
 /// The source in the tags of stream deliveries, which the broker does not track.
-const STREAM_SOURCE: u64 = DeliveryTag::LOST.source;
+const STREAM_SOURCE: u64 = u64::MAX;
 /// The minimum time between two checks of the consumer timeouts, which visit every delivery.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -22,15 +22,9 @@ pub(crate) fn stream_tag(consumer: u32) -> DeliveryTag {
     DeliveryTag { source: STREAM_SOURCE, offset: consumer.into() }
 }
 
-/// Returns `true` for the tag of a stream delivery. [`DeliveryTag::LOST`] is like that of a stream
-/// without a consumer.
-pub(crate) fn is_of_stream(tag: &DeliveryTag) -> bool {
+/// Returns `true` for the tag of a stream delivery.
+pub fn is_of_stream(tag: &DeliveryTag) -> bool {
     tag.source == STREAM_SOURCE
-}
-
-/// Returns `true` if a request must contain this settlement.
-pub fn must_send(tag: &DeliveryTag, outcome: Settlement) -> bool {
-    !is_of_stream(tag) || (*tag == DeliveryTag::LOST && outcome == Settlement::Requeue)
 }
 
 /// Settles deliveries. Consecutive settlements of the same kind are merged into one request.
@@ -39,7 +33,7 @@ pub fn settle(
     tags: impl IntoIterator<Item = DeliveryTag>,
     outcome: Settlement,
 ) {
-    for tag in tags.into_iter().filter(|tag| must_send(tag, outcome)) {
+    for tag in tags.into_iter().filter(|tag| !is_of_stream(tag)) {
         if let Some((None, Request::Session(SessionRequest::Settle(last)))) =
             cx.out.requests.last_mut()
             && last.outcome == outcome

@@ -1,5 +1,6 @@
 //! Reports the channels and consumers of a connection, for monitoring.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
@@ -59,7 +60,7 @@ impl OpenConnection {
     /// Describes the connection with at most `REPORTED_MAX` channels, and as many consumers in
     /// total. AMQP announces no connection id and counts messages per channel, so those fields are
     /// 0.
-    pub(crate) fn stats(&self) -> SessionStats {
+    pub(crate) fn stats(&self, local_address: SocketAddr) -> SessionStats {
         let open = self.channels.iter().filter_map(|(number, slot)| match slot {
             ChannelSlot::Open(channel) => Some((*number, channel)),
             ChannelSlot::Closing => None,
@@ -72,12 +73,16 @@ impl OpenConnection {
         for (number, channel) in open.iter().take(REPORTED_MAX) {
             let consumers = self.consumer_stats(channel, consumer_budget);
             consumer_budget -= consumers.len();
+            let transaction = channel.transaction.as_deref();
             channels.push(ChannelStats {
                 number: *number,
                 confirms: channel.confirms.is_some(),
                 prefetch: channel.prefetch,
                 unacked: channel.unacked.count() as u64,
                 unconfirmed: channel.confirms.as_ref().map_or(0, Confirms::unanswered),
+                transactional: transaction.is_some(),
+                uncommitted_publishes: transaction.map_or(0, |open| open.publish_count() as u64),
+                uncommitted_acks: transaction.map_or(0, |open| open.settled.len() as u64),
                 meter: channel.meter.clone(),
                 consumers,
             });
@@ -101,6 +106,11 @@ impl OpenConnection {
                 count,
                 channels,
                 protocol_version: "0-9-1".to_owned(),
+                frame_max: self.params.frame_max.into(),
+                channel_max: self.params.channel_max,
+                mechanism: self.client.mechanism.clone(),
+                local_address: local_address.to_string(),
+                client_properties: self.client.properties.clone(),
             }),
         }
     }

@@ -18,7 +18,7 @@ use crate::dispatch::unimplemented_method;
 use crate::error::{AmqpError, Resource};
 use crate::publish::{exchange_resource, send_return};
 use crate::session::Context;
-use crate::settle::{must_send, settle};
+use crate::settle::{is_of_stream, settle};
 use crate::unacked::Entry;
 
 /// A message that waits for the commit.
@@ -81,6 +81,11 @@ impl Transaction {
         bytes
     }
 
+    /// Returns the number of uncommitted publishes.
+    pub(crate) fn publish_count(&self) -> usize {
+        self.publishes.len()
+    }
+
     /// Returns the memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.bytes + self.settled.capacity() * size_of::<(Entry, Settlement)>()
@@ -94,13 +99,13 @@ impl Transaction {
 
     /// Moves the messages into the request of a commit, and copies the settlements into it.
     fn take_request(&mut self, unix_ms: i64) -> AtomicPublish {
-        // Consecutive settlements with the same outcome share one entry. `must_send` leaves out the
+        // Consecutive settlements with the same outcome share one entry. The filter leaves out the
         // deliveries of stream queues, which the broker does not track.
         let runs = self.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
         let settlements = runs.map(|run| {
             let tags = run.iter().filter_map(|(entry, _)| entry.tag);
             let (_, outcome) = run[0];
-            Settle { tags: tags.filter(|tag| must_send(tag, outcome)).collect(), outcome }
+            Settle { tags: tags.filter(|tag| !is_of_stream(tag)).collect(), outcome }
         });
         let mut request =
             AtomicPublish { settlements: settlements.collect(), ..Default::default() };

@@ -35,11 +35,6 @@ impl UnackedDeliveries {
         self.entries.push_back(Entry { delivery_tag, tag: Some(tag), due });
     }
 
-    /// Returns the broker's tags of all deliveries.
-    pub(crate) fn tags_mut(&mut self) -> impl Iterator<Item = &mut DeliveryTag> {
-        self.entries.iter_mut().filter_map(|entry| entry.tag.as_mut())
-    }
-
     /// Returns the earliest end of a consumer timeout.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.entries.iter().filter_map(|entry| entry.tag.and(entry.due)).min()

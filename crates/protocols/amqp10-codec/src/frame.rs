@@ -22,8 +22,6 @@ pub const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
 pub const FRAME_MIN: usize = 512;
 /// The size of a frame header without an extension.
 pub(crate) const HEADER_BYTES: usize = 8;
-/// The largest attach in bytes. Its decoded form, which can be much larger, waits for the broker.
-const ATTACH_MAX: usize = 8 << 10;
 
 const OPEN: u8 = 0x10;
 const BEGIN: u8 = 0x11;
@@ -194,7 +192,6 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
     Ok(match code {
         OPEN => Frame::Open(Box::new(decode_with_library(&body)?)),
         BEGIN => Frame::Begin(Box::new(decode_with_library(&body)?)),
-        ATTACH if length > ATTACH_MAX => return Err(Malformed("an attach is larger than 8 KiB")),
         ATTACH => Frame::Attach(Box::new(DecodedAttach {
             attach: decode_with_library(&body)?,
             memory: value::decoded_memory(&body[..length]),

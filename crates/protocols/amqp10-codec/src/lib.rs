@@ -9,4 +9,5 @@ pub mod send;
 pub mod value;
 
 pub use fe2o3_amqp_types as types;
+pub use serde_amqp::described::Described;
 pub use serde_amqp::descriptor::Descriptor;

@@ -8,6 +8,9 @@
 //! /topic/KEY  topic://KEY          a topic, which is a key on amq.topic
 //! KEY with the capability "topic"  the same
 //! ```
+//!
+//! The name of a JMS destination can start with a slash, as in `/jms/orders`, unless it starts like one
+//! of these forms.
 
 use amqp::rules::AmqpError;
 use amqp_codec::ShortStr;
@@ -35,10 +38,29 @@ pub(crate) enum Node {
     },
 }
 
+/// The kind of destination with which a JMS client marks an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JmsKind {
+    Queue,
+    Topic,
+}
+
+impl JmsKind {
+    pub(crate) fn of(capabilities: &Capabilities) -> Option<Self> {
+        if has(capabilities, "topic") || has(capabilities, "temporary-topic") {
+            Some(Self::Topic)
+        } else if has(capabilities, "queue") || has(capabilities, "temporary-queue") {
+            Some(Self::Queue)
+        } else {
+            None
+        }
+    }
+}
+
 impl Node {
-    /// Parses an address. `is_topic` says that the client has marked it as a topic.
-    pub(crate) fn parse(address: &[u8], is_topic: bool) -> Result<Self, AmqpError> {
-        let node = std::str::from_utf8(address).ok().and_then(|text| Self::of(text, is_topic));
+    /// Parses an address. Only a JMS client marks it with a `kind`.
+    pub(crate) fn parse(address: &[u8], kind: Option<JmsKind>) -> Result<Self, AmqpError> {
+        let node = std::str::from_utf8(address).ok().and_then(|text| Self::of(text, kind));
         node.ok_or_else(|| {
             invalid_field(format!(
                 "invalid address '{:.255}'; use /queues/QUEUE or /exchanges/EXCHANGE/KEY, with \
@@ -49,7 +71,8 @@ impl Node {
     }
 
     /// Parses the forms that the module lists. Only those with a leading slash are percent-encoded.
-    fn of(address: &str, is_topic: bool) -> Option<Self> {
+    fn of(address: &str, kind: Option<JmsKind>) -> Option<Self> {
+        let is_topic = kind == Some(JmsKind::Topic);
         let plain = |text: &str| ShortStr::new(text.as_bytes().to_vec());
         let decoded = |text: &str| ShortStr::new(percent_decode_str(text).collect::<Vec<u8>>());
         let exchange = |name: &str, key| {
@@ -66,7 +89,10 @@ impl Node {
             ["", "exchange", name] => exchange(name, None),
             ["", "exchanges" | "exchange", name, key] => exchange(name, Some(decoded(key)?)),
             ["", "topic", key] => decoded(key).map(Self::topic),
-            ["", ..] => None,
+            [""] | ["", "queues" | "queue" | "amq" | "exchanges" | "exchange" | "topic", ..] => {
+                None
+            }
+            ["", ..] if kind.is_none() => None,
             ["queue:", "", ..] => Self::queue_on_demand(plain(address.strip_prefix("queue://")?)?),
             ["topic:", "", ..] => plain(address.strip_prefix("topic://")?).map(Self::topic),
             _ if is_topic => plain(address).map(Self::topic),
@@ -121,7 +147,7 @@ mod tests {
         ];
         for (address, creates) in forms {
             let name = ShortStr::from_static("a/b");
-            assert_eq!(Node::of(address, false), Some(Node::Queue { name, creates }), "{address}");
+            assert_eq!(Node::of(address, None), Some(Node::Queue { name, creates }), "{address}");
         }
     }
 
@@ -130,7 +156,7 @@ mod tests {
         for address in
             ["", "/", "/queues/", "/queues/a/b", "/exchanges//k", "/other/a", &"q".repeat(256)]
         {
-            assert_eq!(Node::of(address, false), None, "{address}");
+            assert_eq!(Node::of(address, None), None, "{address}");
         }
     }
 }

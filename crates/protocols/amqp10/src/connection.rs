@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-use amqp::rules::{AmqpError, Context, IMPERSONATOR, NameGenerator, TransientTopology};
+use amqp::rules::{AmqpError, Context, IMPERSONATOR, NameGenerator};
 use amqp10_codec::frame::Frame;
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::ConnectionError;
 use amqp10_codec::types::performatives::{self, Begin, End, Flow, Performative};
 use broker_api::{
-    Authenticated, Calls, Close, Delete, DeliveryTag, Node, Peer, QueueRequest, Reply, Request,
-    RequestError, RequestId, SessionRequest, Settle, Settlement, Task,
+    Authenticated, Calls, Close, Delete, Node, Peer, QueueRequest, Reply, Request, RequestError,
+    RequestId, SessionRequest, Settle, Settlement, Task,
 };
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
@@ -44,6 +44,8 @@ pub(crate) enum Termination {
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) user: Vec<u8>,
+    /// The SASL mechanism of the login.
+    pub(crate) mechanism: String,
     /// Whether the broker has named the user, whose access to `/` must then be checked too.
     pub(crate) is_identified: bool,
     /// Whether the client can publish messages with the `user-id` of another user.
@@ -100,6 +102,7 @@ pub(crate) enum Purpose {
     Publish,
     Credit,
     StreamRead,
+    Browse,
     /// The barrier after which the consumers continue that [`OUTPUT_BYTES_MAX`] has stopped.
     ResumeOutput,
 }
@@ -110,7 +113,14 @@ impl Purpose {
     }
 
     fn of(id: RequestId) -> (Self, u32) {
-        let all = [Self::Task, Self::Publish, Self::Credit, Self::StreamRead, Self::ResumeOutput];
+        let all = [
+            Self::Task,
+            Self::Publish,
+            Self::Credit,
+            Self::StreamRead,
+            Self::Browse,
+            Self::ResumeOutput,
+        ];
         (all[(id.0 >> 32) as usize % all.len()], id.0 as u32)
     }
 }
@@ -139,7 +149,6 @@ pub(crate) struct Connection {
     pub(crate) accepted: Option<AcceptedRange>,
     pub(crate) known_nodes: KnownNodes,
     pub(crate) transactions: Transactions,
-    pub(crate) transient: TransientTopology,
     /// The total size of the incomplete incoming messages.
     pub(crate) assembling_bytes: usize,
     /// The memory that the publishers and their pending publishes have allocated, in bytes.
@@ -188,7 +197,6 @@ impl Connection {
             accepted: None,
             known_nodes: KnownNodes::default(),
             transactions: Transactions::default(),
-            transient: TransientTopology::default(),
             assembling_bytes: 0,
             publisher_bytes: 0,
             waiting_bytes: 0,
@@ -328,6 +336,7 @@ impl Connection {
         match (purpose, reply) {
             // These requests are the server's own, so the client need not learn their outcome.
             (Purpose::Credit, reply) => self.on_credit_reply(cx, number, &reply),
+            (Purpose::Browse, reply) => self.on_browsed(cx, number, reply),
             (Purpose::ResumeOutput, _) => self.resume_output(cx),
             // Close the connection if the outcome is unknown, because a rejection would claim that
             // the request had no effect.
@@ -434,19 +443,10 @@ impl Connection {
         }
     }
 
-    /// Prepares for the next leader, which uses the tags of transient messages for other messages, and
-    /// has restored the consumers without credit (ADR 118).
+    /// Prepares for the next leader, which has restored the consumers without credit (ADR 118).
     pub(crate) fn on_handover(&mut self, cx: &mut Context<'_>) {
-        let unsettled =
-            self.sessions.values_mut().flat_map(|session| session.unsettled.values_mut());
-        let waiting = self.consumers.values_mut().flat_map(Consumer::tags_mut);
-        let tags = unsettled
-            .map(|delivery| &mut delivery.tag)
-            .chain(waiting)
-            .chain(self.transactions.tags_mut());
-        tags.filter(|tag| !tag.is_stable()).for_each(|tag| *tag = DeliveryTag::LOST);
-
         self.restart_consumers(cx);
+        self.end_browsers(cx);
         // The next leader reports it if it blocks publishers too.
         self.set_blocked(cx, false);
     }
@@ -464,7 +464,6 @@ impl Connection {
             + self.client.memory()
             + self.known_nodes.memory()
             + self.transactions.memory()
-            + self.transient.memory()
             + self.waiting_bytes
             + self.task_bytes
     }

@@ -3,7 +3,7 @@
 //! The link has the delivery count and the credit, so both survive a change of the leader. The queue
 //! gets the part of the credit that no waiting message needs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::connection::{Connection, OUTPUT_BYTES_MAX, Purpose, barrier, session_
 use crate::error::{Condition, Error, error};
 use crate::link::Link;
 use crate::message::{self, Attempt};
-use crate::session::{Session, Unsettled, effective_settlement, remaining};
-use crate::source::{Source, Stream};
+use crate::session::{Session, Unsettled, remaining};
+use crate::source::{Browser, BrowserState, Source, Stream, browse_error};
 use crate::transaction::TransactionId;
 
 /// The maximum number of management responses that wait for credit on a link.
@@ -67,7 +67,7 @@ enum CreditState {
 
 #[derive(Debug)]
 enum Outgoing {
-    /// A message, with its tag unless it comes from a stream.
+    /// A message, with its tag unless it comes from a stream or a browser.
     Message(Arc<Message>, Attempt, Option<DeliveryTag>),
     /// An encoded management response.
     Response(Bytes),
@@ -119,24 +119,23 @@ impl Consumer {
         if let Source::Queue { timeout } = self.source { timeout } else { None }
     }
 
-    pub(crate) fn tags_mut(&mut self) -> impl Iterator<Item = &mut DeliveryTag> {
-        self.waiting.iter_mut().filter_map(|(outgoing, _)| match outgoing {
-            Outgoing::Message(_, _, tag) => tag.as_mut(),
-            Outgoing::Response(_) => None,
-        })
-    }
-
     /// Returns the memory use in bytes, without the waiting messages.
     pub(crate) fn memory(&self) -> usize {
-        let stream = if let Source::Stream(stream) = &self.source {
-            size_of::<Stream>()
-                + stream.name.len()
-                + stream.reader.memory()
-                + stream.filter.memory()
-        } else {
-            0
+        let source = match &self.source {
+            Source::Stream(stream) => {
+                size_of::<Stream>()
+                    + stream.name.len()
+                    + stream.reader.memory()
+                    + stream.filter.memory()
+            }
+            Source::Browser(browser) => {
+                let selector = browser.next.selector.as_ref().map_or(0, String::len);
+                // A request in flight has a second copy.
+                2 * (size_of::<Browser>() + browser.next.queue.len() + selector)
+            }
+            Source::Queue { .. } | Source::Management => 0,
         };
-        stream + self.link.memory() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
+        source + self.link.memory() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
     }
 
     fn has_messages(&self) -> bool {
@@ -161,7 +160,7 @@ impl Consumer {
         for (outgoing, bytes) in self.waiting.drain(keep.min(self.waiting.len())..) {
             total += bytes;
             if let Outgoing::Message(_, _, Some(tag)) = outgoing {
-                settle(cx, [tag], effective_settlement(tag, Settlement::RequeueUndelivered));
+                settle(cx, [tag], Settlement::RequeueUndelivered);
             }
         }
         total
@@ -182,9 +181,11 @@ impl Consumer {
         let (parts, tag) = match outgoing {
             Outgoing::Response(encoded) => ([encoded, Bytes::new(), Bytes::new()], None),
             Outgoing::Message(message, attempt, tag) => {
-                session.meter.add(cx.now.unix_ms, MessageEvent::deliver(!self.is_settled), 1);
-                if !attempt.is_first {
-                    session.meter.add(cx.now.unix_ms, MessageEvent::Redeliver, 1);
+                if !matches!(self.source, Source::Browser(_)) {
+                    session.meter.add(cx.now.unix_ms, MessageEvent::deliver(!self.is_settled), 1);
+                    if !attempt.is_first {
+                        session.meter.add(cx.now.unix_ms, MessageEvent::Redeliver, 1);
+                    }
                 }
                 let mut head = BytesMut::with_capacity(HEAD_BYTES);
                 let [payload, footer] =
@@ -230,7 +231,21 @@ impl Consumer {
         match self.source {
             Source::Queue { .. } => self.adjust_queue_credit(cx, number, spare_link_credit),
             Source::Stream(_) if spare_link_credit > 0 => self.read_stream(cx, number),
-            Source::Stream(_) | Source::Management => {}
+            Source::Browser(_) if spare_link_credit > 0 => self.browse(cx, number),
+            Source::Stream(_) | Source::Browser(_) | Source::Management => {}
+        }
+    }
+
+    /// Requests the next page of a browser once the last is sent.
+    fn browse(&mut self, cx: &mut Context<'_>, number: u32) {
+        if let Source::Browser(browser) = &mut self.source
+            && browser.state == BrowserState::Idle
+            && self.waiting.is_empty()
+        {
+            browser.state = BrowserState::Reading;
+            browser.next.limit = self.link.credit;
+            let request = QueueRequest::Browse(Box::new(browser.next.clone()));
+            cx.out.send_request(Purpose::Browse.id(number), request);
         }
     }
 
@@ -303,6 +318,7 @@ impl Consumer {
             Source::Stream(stream) => {
                 self.state == CreditState::Drained && stream.next_offset >= stream.drain_offset
             }
+            Source::Browser(browser) => browser.state == BrowserState::AtEnd,
             Source::Management => true,
         };
         self.link.credit == 0 || (is_at_end && !self.has_messages())
@@ -310,6 +326,11 @@ impl Consumer {
 
     /// Discards the progress of a drain.
     fn restart_drain(&mut self) {
+        if let Source::Browser(browser) = &mut self.source
+            && browser.state == BrowserState::AtEnd
+        {
+            browser.state = BrowserState::Idle;
+        }
         self.state = match self.state {
             CreditState::Flowing | CreditState::Drained => CreditState::Flowing,
             CreditState::Draining | CreditState::Superseded => CreditState::Superseded,
@@ -451,6 +472,41 @@ impl Connection {
         }
     }
 
+    pub(crate) fn on_browsed(&mut self, cx: &mut Context<'_>, number: u32, reply: Reply) {
+        // The link can have ended since the request.
+        let Some(Consumer { source: Source::Browser(browser), waiting, .. }) =
+            self.consumers.get_mut(&number)
+        else {
+            return;
+        };
+
+        if let Reply::Browsed(page) = reply {
+            browser.next.from = page.next;
+            browser.state = if page.is_last { BrowserState::AtEnd } else { BrowserState::Idle };
+            for (message, failed) in page.messages {
+                let attempt = Attempt { is_first: failed == 0, failed, stream_offset: None };
+                let bytes = message.memory();
+                waiting.push_back((Outgoing::Message(message, attempt, None), bytes));
+                self.waiting_bytes += bytes;
+            }
+            self.continue_consumer(cx, number);
+        } else if let Reply::Error(cause) = reply {
+            let refusal = self.client.error(browse_error(&browser.next.queue, &cause));
+            self.fail_link(cx, number, refusal);
+        }
+    }
+
+    /// Detaches the browsers, whose positions mean nothing to the next leader.
+    pub(crate) fn end_browsers(&mut self, cx: &mut Context<'_>) {
+        let browsers =
+            self.consumers.iter().filter(|(_, it)| matches!(it.source, Source::Browser(_)));
+        let numbers: BTreeSet<u32> = browsers.map(|(number, _)| *number).collect();
+        for number in numbers {
+            let text = "the queue has moved to another node; browse it again";
+            self.fail_link(cx, number, error(LinkError::DetachForced, text));
+        }
+    }
+
     /// Returns all waiting messages to their queues, which get their credit anew.
     pub(crate) fn restart_consumers(&mut self, cx: &mut Context<'_>) {
         for (number, consumer) in &mut self.consumers {
@@ -531,11 +587,10 @@ impl Connection {
         let transaction =
             TransactionId::of_state(state.as_ref()).map(|id| self.transactions.get(id));
         match transaction {
-            None => session
-                .take_range(range, |tag| settle(cx, [tag], effective_settlement(tag, outcome))),
-            Some(Ok(transaction)) => session.take_range(range, |tag| {
-                transaction.settled.push((tag, effective_settlement(tag, outcome)))
-            }),
+            None => session.take_range(range, |tag| settle(cx, [tag], outcome)),
+            Some(Ok(transaction)) => {
+                session.take_range(range, |tag| transaction.settled.push((tag, outcome)))
+            }
             Some(Err(unknown)) => {
                 // The transaction is unknown, so requeue the deliveries. It is no error if none was
                 // unsettled, because clients repeat the state after a transaction has ended.
@@ -571,7 +626,7 @@ impl Connection {
         if let Source::Stream(_) = consumer.source {
             cx.out.send_oneway(SessionRequest::Unsubscribe(number));
         }
-        if !matches!(consumer.source, Source::Management) {
+        if let Source::Queue { .. } | Source::Stream(_) = consumer.source {
             cx.out.send_oneway(QueueRequest::Cancel(number));
         }
 

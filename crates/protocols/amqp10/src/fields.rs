@@ -8,7 +8,7 @@ use amqp_codec::{ShortStr, Table, TableRef, TableWriter, Value as Field};
 use amqp10_codec::value::{Items, Value, Writer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_encode};
 
-const UUID_PREFIX: &str = "urn:uuid:";
+pub(crate) const UUID_PREFIX: &str = "urn:uuid:";
 
 /// Escapes a name for an address: only the unreserved characters of RFC 3986 remain.
 pub(crate) fn escaped(name: &[u8]) -> PercentEncode<'_> {
@@ -17,7 +17,7 @@ pub(crate) fn escaped(name: &[u8]) -> PercentEncode<'_> {
     percent_encode(name, RESERVED)
 }
 
-fn uuid_text(uuid: [u8; 16]) -> String {
+pub(crate) fn uuid_text(uuid: [u8; 16]) -> String {
     let mut text = format!("{UUID_PREFIX}{:032x}", u128::from_be_bytes(uuid));
     for digits in [20, 16, 12, 8] {
         text.insert(UUID_PREFIX.len() + digits, '-');

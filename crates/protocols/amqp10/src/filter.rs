@@ -1,4 +1,5 @@
-//! The property filters of a stream consumer (AMQP Filter Expressions 1.0 §4.2.4 and §4.2.5).
+//! The names of filters, and the property filters of a stream consumer (AMQP Filter Expressions 1.0
+//! §4.2.4 and §4.2.5).
 
 use amqp::rules::AmqpError;
 use amqp10_codec::message::Sections;
@@ -9,6 +10,11 @@ use bytes::{BufMut, BytesMut};
 use crate::error::invalid_field;
 use crate::message::{self, Attempt};
 
+/// The name and the numeric descriptor of the filter with a JMS selector.
+pub(crate) const SELECTOR: &str = "apache.org:selector-filter:string";
+pub(crate) const SELECTOR_CODE: u64 = 0x0000_468c_0000_0004;
+/// The key under which JMS clients send that filter.
+pub(crate) const SELECTOR_KEY: &str = "jms-selector";
 /// The name of the filter for the properties section.
 pub(crate) const PROPERTIES: &str = "amqp:properties-filter";
 /// The name of the filter for the application properties.

@@ -8,7 +8,7 @@
 //! address      the syntax of addresses
 //! target       finds the node that a client publishes to
 //! source       finds the queue that a client consumes from; subscription creates those of topics
-//! filter       selects the messages of a stream by their properties
+//! filter       the filters of a source; selector_fields has the values that a JMS selector tests
 //! publish      incoming messages, their outcomes and the credit of publishers
 //! consume      outgoing messages, their outcomes, credit and drain
 //! transaction  the coordinator of local transactions
@@ -34,6 +34,7 @@ mod link;
 mod management;
 mod message;
 mod publish;
+mod selector_fields;
 mod session;
 mod source;
 mod stats;
@@ -44,7 +45,7 @@ mod tests;
 mod transaction;
 
 use amqp10_codec::frame::{AMQP_HEADER, SASL_HEADER};
-use broker_api::{Node, Now, Peer, Protocol, Session};
+use broker_api::{Message, Node, Now, Peer, Protocol, Session};
 use model::record::Record;
 
 /// The AMQP 1.0 protocol, which shares the listeners and the settings of AMQP 0-9-1.
@@ -70,6 +71,14 @@ impl Protocol for Amqp10 {
 
     fn message_fields(&self, record: &Record) -> Vec<(&'static str, String)> {
         message::own_fields(record)
+    }
+
+    fn selector_fields(&self, message: &Message) -> Option<selector::Fields> {
+        Some(selector_fields::of(message))
+    }
+
+    fn message_group<'a>(&self, message: &'a Message) -> Option<&'a [u8]> {
+        message::group(&message.record)
     }
 
     fn counters(&self, node: &Node) -> Vec<broker_api::ProtocolCounter> {

@@ -159,6 +159,7 @@ impl Lifecycle {
         let request = Authenticate::new(login.credentials(), Bytes::new());
         cx.out.send_request(RequestId(0), AccessRequest::Authenticate(request));
         self.client.user = login.user;
+        self.client.mechanism.clone_from(&init.mechanism.0);
         self.stage = Stage::Authenticating;
         Ok(())
     }
@@ -308,12 +309,8 @@ impl Lifecycle {
 
     fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match (notice, &mut self.stage) {
-            // The leader has changed. Only a connection without transient resources can continue.
-            (Notice::Interrupted, Stage::Open(connection)) if connection.transient.is_empty() => {
-                connection.on_handover(cx)
-            }
-            (Notice::Draining | Notice::BrokerClosed, _)
-            | (Notice::Interrupted, Stage::Open(_)) => {
+            (Notice::Interrupted, Stage::Open(connection)) => connection.on_handover(cx),
+            (Notice::Draining | Notice::BrokerClosed, _) => {
                 let text = "the server is shutting down or its leader has changed; connect again";
                 self.fail(cx, error(ConnectionError::ConnectionForced, text));
                 return Err(Close::Draining);
@@ -473,7 +470,11 @@ impl Session for Lifecycle {
     }
 
     fn stats(&self) -> Option<SessionStats> {
-        if let Stage::Open(connection) = &self.stage { Some(connection.stats()) } else { None }
+        if let Stage::Open(connection) = &self.stage {
+            Some(connection.stats(self.peer.local))
+        } else {
+            None
+        }
     }
 
     fn client(&self) -> Option<ClientDescription> {

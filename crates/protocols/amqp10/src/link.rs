@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use amqp::rules::{AmqpError, Context, Resource, execute};
-use amqp_codec::{Method, ReplyCode, ShortStr, queue};
+use amqp::rules::{AmqpError, Context, JMS_ARGUMENT, Resource, exclusive_queue, execute};
+use amqp_codec::{Method, ReplyCode, ShortStr, TableWriter, Value, queue};
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::{
     Handle, ReceiverSettleMode, Role, SenderSettleMode, SessionError,
@@ -46,7 +46,7 @@ impl Link {
     pub(crate) fn memory(&self) -> usize {
         let queue = match &self.lifetime {
             Lifetime::Temporary(name) | Lifetime::DurableSubscription(name) => name.len(),
-            Lifetime::Independent | Lifetime::TransientExchange => 0,
+            Lifetime::Independent => 0,
         };
         heap_bytes(self.name.capacity()) + heap_bytes(queue)
     }
@@ -58,8 +58,6 @@ pub(crate) enum Lifetime {
     /// The node does not depend on the link.
     #[default]
     Independent,
-    /// The node is an exchange that ends with the leader.
-    TransientExchange,
     /// This queue is deleted when the link ends.
     Temporary(Bytes),
     /// This queue is deleted when the client closes the link, but not when it only detaches it.
@@ -72,9 +70,17 @@ pub(crate) struct Topology {
     pub(crate) calls: Calls,
     pub(crate) node: Arc<Node>,
     pub(crate) now: Now,
+    /// Whether the client uses JMS, so that the queues which it creates get the defaults of JMS.
+    pub(crate) is_jms: bool,
 }
 
 impl Topology {
+    /// Returns the arguments of a queue that is created on demand.
+    pub(crate) fn default_arguments(&self) -> TableWriter {
+        let arguments = TableWriter::new();
+        if self.is_jms { arguments.with(JMS_ARGUMENT, Value::Bool(true)) } else { arguments }
+    }
+
     /// Executes a method by the rules of AMQP 0-9-1.
     pub(crate) async fn execute(&self, method: Method) -> Result<(), AmqpError> {
         execute(&self.calls, &self.node, self.now, method).await.map(drop)
@@ -90,8 +96,13 @@ impl Topology {
         let describe = || self.calls.call(Call::describe_queue(name.clone().into_bytes()));
         let mut reply = describe().await;
         if creates && matches!(reply, Err(RequestError::NotFound)) {
-            let declare =
-                queue::Declare { queue: name.clone(), durable: true, ..Default::default() };
+            let arguments = self.default_arguments().finish();
+            let declare = queue::Declare {
+                queue: name.clone(),
+                durable: true,
+                arguments,
+                ..Default::default()
+            };
             self.execute(declare.into()).await?;
             reply = describe().await;
         }
@@ -124,8 +135,15 @@ enum Attached {
 impl Attaching {
     /// Creates an exclusive queue that ends with the link, and returns its name.
     pub(crate) async fn create_temporary_queue(&mut self) -> Result<ShortStr, AmqpError> {
+        self.create_temporary_queue_with(self.topology.default_arguments()).await
+    }
+
+    pub(crate) async fn create_temporary_queue_with(
+        &mut self,
+        arguments: TableWriter,
+    ) -> Result<ShortStr, AmqpError> {
         let name = self.unique_name.clone().into_bytes();
-        let queue = QueueDeclaration { name: name.clone(), exclusive: true, ..Default::default() };
+        let queue = exclusive_queue(name.clone(), arguments.view())?;
         let reply = self.topology.calls.call(QueueRequest::Declare(Declare::Queue(queue))).await;
         if let Err(cause) = reply {
             let method = (queue::CLASS_ID, queue::Declare::METHOD_ID);
@@ -229,11 +247,12 @@ impl Connection {
             Link { channel, handle, name: format!("{:.255}", attach.name), ..Link::default() };
         let node = self.node.clone();
         let now = cx.now;
+        let is_jms = self.client.is_qpid_jms;
         let container = self.client.container.clone();
         let unique_name = ShortStr::new(self.names.queue()).unwrap_or_default();
         let link_count = self.publishers.len() + self.consumers.len();
         let work = move |calls| async move {
-            let topology = Topology { calls, node, now };
+            let topology = Topology { calls, node, now, is_jms };
             let mut attaching =
                 Attaching { topology, number, link, attach, container, unique_name };
             let result = attaching.open(link_count).await;
@@ -259,12 +278,6 @@ impl Connection {
         let max_bytes = attach.max_message_size;
         let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
         send::put(cx.out.buffer(), link.channel, &Performative::Attach(answer));
-
-        match &link.lifetime {
-            Lifetime::Temporary(name) => self.transient.add_queue(name),
-            Lifetime::TransientExchange => self.transient.add_exchange(),
-            Lifetime::Independent | Lifetime::DurableSubscription(_) => {}
-        }
 
         match result {
             Ok(Attached::Publisher(target)) => {
@@ -342,7 +355,6 @@ impl Connection {
 
     fn delete_temporary_queue(&mut self, cx: &mut Context<'_>, link: &Link) {
         if let Lifetime::Temporary(name) = &link.lifetime {
-            self.transient.remove_queue(name);
             cx.out.send_oneway(delete_queue(name.clone()));
         }
     }

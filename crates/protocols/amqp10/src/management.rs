@@ -35,7 +35,7 @@ pub(crate) struct Caller {
 pub(crate) struct Response {
     /// The encoded response.
     pub(crate) message: Result<Bytes, AccessError>,
-    pub(crate) effect: Effect,
+    pub(crate) renewed_login: Option<Authenticated>,
 }
 
 /// A failure that gets no response, as in RabbitMQ.
@@ -45,17 +45,6 @@ pub(crate) enum AccessError {
     Unauthorized(String),
     /// The new token is invalid, which closes the connection.
     Token(String),
-}
-
-/// A result of a request that the connection must remember: a change of the resources that would not
-/// survive a change of the leader, or a new login.
-#[derive(Debug)]
-pub(crate) enum Effect {
-    None,
-    TransientQueue(Bytes),
-    QueueDeleted(Bytes),
-    TransientExchange,
-    LoginRenewed(Authenticated),
 }
 
 enum Failure {
@@ -78,7 +67,7 @@ fn invalid(text: impl Into<String>) -> Failure {
 
 /// Executes an encoded request.
 pub(crate) async fn handle(calls: Calls, caller: Caller, request: Bytes) -> Response {
-    let mut handler = Handler { calls, caller, effect: Effect::None };
+    let mut handler = Handler { calls, caller, renewed_login: None };
     let mut id = Value::Null;
     let outcome = match Sections::parse(&request) {
         Ok(sections) => {
@@ -95,7 +84,7 @@ pub(crate) async fn handle(calls: Calls, caller: Caller, request: Bytes) -> Resp
         Err(Failure::Status(status, text)) => Ok(response(id, status, string(&text))),
         Err(Failure::Refused(refusal)) => Err(refusal),
     };
-    Response { message, effect: handler.effect }
+    Response { message, renewed_login: handler.renewed_login }
 }
 
 fn response(request_id: Value<'_>, status: u16, body: Value<'_>) -> Bytes {
@@ -301,7 +290,7 @@ impl BindingSpec {
 struct Handler {
     calls: Calls,
     caller: Caller,
-    effect: Effect,
+    renewed_login: Option<Authenticated>,
 }
 
 impl Handler {
@@ -319,11 +308,7 @@ impl Handler {
                 return self.put_queue(path_name(name)?, Body::of(body)?).await;
             }
             ("DELETE", ["", "queues", name]) => {
-                let queue = path_name(name)?;
-                let effect = Effect::QueueDeleted(queue.clone().into_bytes());
-                let deleted = self.execute(queue::Delete { queue, ..Default::default() }).await?;
-                self.effect = effect;
-                return Ok(deleted);
+                queue::Delete { queue: path_name(name)?, ..Default::default() }.into()
             }
             ("DELETE", ["", "queues", name, "messages"]) => {
                 queue::Purge { queue: path_name(name)?, ..Default::default() }.into()
@@ -419,7 +404,7 @@ impl Handler {
         ])
     }
 
-    async fn put_queue(&mut self, name: ShortStr, body: Body<'_>) -> Outcome {
+    async fn put_queue(&self, name: ShortStr, body: Body<'_>) -> Outcome {
         let declare = queue::Declare {
             queue: name.clone(),
             durable: body.flag_or("durable", true)?,
@@ -428,17 +413,13 @@ impl Handler {
             arguments: body.arguments()?,
             ..Default::default()
         };
-        let is_transient = declare.exclusive || !declare.durable;
 
         let status = if self.get_queue(&name, 200).await.is_ok() { 200 } else { 201 };
         self.execute(declare).await?;
-        if is_transient {
-            self.effect = Effect::TransientQueue(name.clone().into_bytes());
-        }
         self.get_queue(&name, status).await
     }
 
-    async fn put_exchange(&mut self, name: ShortStr, body: Body<'_>) -> Outcome {
+    async fn put_exchange(&self, name: ShortStr, body: Body<'_>) -> Outcome {
         let durable = body.flag_or("durable", true)?;
         let declare = exchange::Declare {
             exchange: name,
@@ -451,9 +432,6 @@ impl Handler {
         };
 
         self.execute(declare).await?;
-        if !durable {
-            self.effect = Effect::TransientExchange;
-        }
         Ok(Success::NoContent)
     }
 
@@ -501,7 +479,7 @@ impl Handler {
         if let Ok(identity) = reply
             && (identity.user.is_empty() || identity.user == self.caller.user)
         {
-            self.effect = Effect::LoginRenewed(identity);
+            self.renewed_login = Some(identity);
             return Ok(Success::NoContent);
         }
 

@@ -5,7 +5,7 @@
 //! the rest of the message:
 //!
 //! ```text
-//! [length: u32][0-9-1 properties]
+//! [length: u32][0-9-1 properties][group-id: string, only if the message has one]
 //! [annotations: map][bare message before the payload: binary][payload length: uint][footer section]
 //! ```
 
@@ -128,8 +128,9 @@ fn delay_ms(sections: &Sections<'_>, unix_ms: i64) -> Result<u64, AmqpError> {
 /// Returns the priority of a message. JMS clients omit the default of 4 (§3.2.1), which a queue must
 /// not take for the lowest priority.
 fn priority(sections: &Sections<'_>) -> Option<u8> {
-    const JMS_DEFAULT: u8 = 4;
-    sections.priority.or_else(|| sections.annotation("x-opt-jms-msg-type").map(|_| JMS_DEFAULT))
+    sections
+        .priority
+        .or_else(|| sections.annotation("x-opt-jms-msg-type").map(|_| rules::JMS_DEFAULT_PRIORITY))
 }
 
 /// Builds and validates the properties that a 0-9-1 consumer gets.
@@ -230,6 +231,10 @@ impl<'a> Original<'a> {
         let mut block = BytesMut::with_capacity(32 + basic.len() + sections.before_payload.len());
         block.put_u32(wire_len(basic.len()));
         block.put_slice(basic);
+        // A queue looks for the group at each delivery, and finds it here without parsing a section.
+        if let group @ Value::String([_, ..]) = sections.properties.get(Property::GroupId) {
+            group.put(&mut block);
+        }
         Value::Map(sections.annotations).put(&mut block);
         Value::Binary(sections.before_payload).put(&mut block);
         Value::U32(wire_len(sections.payload.len())).put(&mut block);
@@ -239,15 +244,32 @@ impl<'a> Original<'a> {
 
     /// Returns `None` for a record of another protocol, and if its payload no longer fits the rest.
     fn of(record: &'a Record) -> Option<Self> {
-        let raw = record.properties.as_ref()?.raw.as_ref();
-        let block = &raw.filter(|raw| raw.protocol == SourceProtocol::Amqp10)?.block;
+        let block = own_block(record)?;
         let (_, mut rest) = rules::split_block(block)?;
+        take_group(&mut rest);
         let Value::Map(annotations) = value::take(&mut rest).ok()? else { return None };
         let before_payload = value::take(&mut rest).ok()?.as_bytes()?;
         let length = value::take(&mut rest).ok()?.as_u64()?;
         let fits = length == record.value.as_ref().map_or(0, Bytes::len) as u64;
         fits.then(|| Self { annotations, before_payload, footer: block.slice_ref(rest) })
     }
+}
+
+fn own_block(record: &Record) -> Option<&Bytes> {
+    let raw = record.properties.as_ref()?.raw.as_ref()?;
+    (raw.protocol == SourceProtocol::Amqp10).then_some(&raw.block)
+}
+
+/// Reads the group id that follows the 0-9-1 properties in a block, if there is one.
+fn take_group<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    const STRING_CODES: [u8; 2] = [0xa1, 0xb1];
+    if STRING_CODES.contains(rest.first()?) { value::take(rest).ok()?.as_text() } else { None }
+}
+
+/// Returns the `group-id` of a message that was published through AMQP 1.0.
+pub(crate) fn group(record: &Record) -> Option<&[u8]> {
+    let (_, mut rest) = rules::split_block(own_block(record)?)?;
+    take_group(&mut rest)
 }
 
 /// Returns the names and values of the properties that only AMQP 1.0 has.
@@ -294,7 +316,11 @@ pub(crate) fn encode(
     if let Some(original) = Original::of(record) {
         original.annotations.pairs().for_each(|(key, value)| annotate(key, value));
         Section::MessageAnnotations.put(head, Value::Map(annotations.items()));
-        head.put_slice(original.before_payload);
+        if is_dead_letter {
+            put_without_expiry(head, original.before_payload);
+        } else {
+            head.put_slice(original.before_payload);
+        }
         return [record.payload(), original.footer];
     }
 
@@ -317,6 +343,22 @@ pub(crate) fn encode(
         put_body_start(head, is_text && str::from_utf8(&payload).is_ok(), payload.len());
     }
     [payload, Bytes::new()]
+}
+
+/// Appends the start of a bare message without its expiry time. Qpid JMS would reject an expired dead
+/// letter without showing it, which deletes it.
+#[cold]
+fn put_without_expiry(head: &mut BytesMut, bare: &[u8]) {
+    // The properties are the first section of the bare message.
+    let (first, rest) = bare.split_at(value::check(bare).unwrap_or(0));
+    let mut properties = Sections::parse(first).unwrap_or_default().properties;
+    if properties.get(Property::AbsoluteExpiryTime) == Value::Null {
+        head.put_slice(first);
+    } else {
+        properties.set(Property::AbsoluteExpiryTime, Value::Null);
+        Section::Properties.put_fields(head, &properties.0);
+    }
+    head.put_slice(rest);
 }
 
 /// Returns `true` if the server sets this annotation itself, in place of the message's own.

@@ -28,11 +28,11 @@ use model::budget::heap_bytes;
 use model::reached_limits::{describe, exceeds};
 use model::record::Address;
 
-use crate::address::Node;
+use crate::address::{JmsKind, Node};
 use crate::connection::{Connection, Purpose, session_of};
 use crate::error::{Condition, Error, error, invalid_field};
 use crate::link::{Link, Topology};
-use crate::management::{self, AccessError, Caller, Effect};
+use crate::management::{self, AccessError, Caller};
 use crate::message;
 use crate::target::{self, KnownNodes, Route, Target};
 use crate::transaction::TransactionId;
@@ -126,11 +126,12 @@ pub(crate) struct AcceptedRange {
 fn node_of(sections: &Sections<'_>) -> Result<Node, AmqpError> {
     let missing =
         || invalid_field("a message on a link without a target address needs the field 'to'");
-    let kind = sections.annotation("x-opt-jms-dest").and_then(|kind| kind.as_i64());
-    Node::parse(
-        sections.to().ok_or_else(missing)?,
-        kind.is_some_and(|kind| JMS_TOPICS.contains(&kind)),
-    )
+    Node::parse(sections.to().ok_or_else(missing)?, jms_kind(sections))
+}
+
+fn jms_kind(sections: &Sections<'_>) -> Option<JmsKind> {
+    let code = sections.annotation("x-opt-jms-dest")?.as_i64()?;
+    Some(if JMS_TOPICS.contains(&code) { JmsKind::Topic } else { JmsKind::Queue })
 }
 
 /// Appends a frame to a message. The buffer doubles, but not beyond `max_bytes`.
@@ -327,7 +328,8 @@ impl Connection {
             let pending = PendingPublish { incoming, route: Some(Box::new(route.clone())) };
             return self.publish(cx, pending, route, encoded, sections);
         }
-        self.look_up_and_repeat(cx, incoming, node, encoded.clone());
+        let is_jms = jms_kind(sections).is_some();
+        self.look_up_and_repeat(cx, incoming, node, is_jms, encoded.clone());
         Ok(())
     }
 
@@ -337,21 +339,19 @@ impl Connection {
         cx: &Context<'_>,
         incoming: Incoming,
         to: Node,
+        is_jms: bool,
         encoded: Bytes,
     ) {
         let node = self.node.clone();
         let now = cx.now;
         self.task_bytes = encoded.len();
         let work = move |calls| async move {
-            (target::look_up(&Topology { calls, node, now }, &to).await, to)
+            (target::look_up(&Topology { calls, node, now, is_jms }, &to).await, to)
         };
 
         self.spawn(work, move |this, cx, (lookup, to)| {
             match lookup {
                 Ok(exchange) => {
-                    if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
-                        this.transient.add_exchange();
-                    }
                     this.known_nodes.insert(&to, exchange.as_ref(), cx.now.instant);
                     this.on_message(cx, incoming, &encoded);
                 }
@@ -636,12 +636,8 @@ impl Connection {
         self.task_follows_publishes = true;
         let work = |calls| management::handle(calls, caller, request.clone());
         self.spawn(work, move |this, cx, response| {
-            match response.effect {
-                Effect::None => {}
-                Effect::TransientQueue(name) => this.transient.add_queue(&name),
-                Effect::QueueDeleted(name) => this.transient.remove_queue(&name),
-                Effect::TransientExchange => this.transient.add_exchange(),
-                Effect::LoginRenewed(identity) => this.client.set_identity(&identity),
+            if let Some(identity) = &response.renewed_login {
+                this.client.set_identity(identity);
             }
 
             // The request can have deleted a queue or an exchange.

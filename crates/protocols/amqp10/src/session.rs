@@ -62,13 +62,6 @@ pub(crate) fn remaining(granted: u32, seen: Option<u32>, sent: u32) -> u32 {
     granted.saturating_sub_signed(in_flight)
 }
 
-/// Returns the settlement for a tag. A message that has ended with an earlier leader cannot return to its
-/// queue, and only `Requeue` tells the client so (ADR 118).
-pub(crate) fn effective_settlement(tag: DeliveryTag, settlement: Settlement) -> Settlement {
-    let is_lost = tag == DeliveryTag::LOST && settlement == Settlement::RequeueUndelivered;
-    if is_lost { Settlement::Requeue } else { settlement }
-}
-
 impl Session {
     /// Creates a session and answers the client's begin.
     pub(crate) fn begin(
@@ -243,7 +236,7 @@ impl Session {
         let deliveries =
             self.unsettled.extract_if(.., |_, delivery| is_affected(delivery.consumer));
         for (_, Unsettled { tag, .. }) in deliveries {
-            settle(cx, [tag], effective_settlement(tag, outcome));
+            settle(cx, [tag], outcome);
         }
     }
 

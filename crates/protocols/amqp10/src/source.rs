@@ -2,18 +2,23 @@
 
 use std::time::Duration;
 
-use amqp::rules::{AmqpError, Resource, StreamReader};
+use amqp::rules::{AmqpError, JMS_DEAD_LETTER_QUEUE, Resource, StreamReader};
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value as Field, basic};
 use amqp10_codec::Descriptor;
 use amqp10_codec::types::messaging::{self, DistributionMode, FilterSet, Modified, Outcome};
 use amqp10_codec::types::primitives::{Symbol, Value};
-use broker_api::{Consume, QueueRequest, RequestError, StartPosition, TailBatch};
+use broker_api::{
+    Browse, Consume, QueueDeclaration, QueueRequest, RequestError, StartPosition, TailBatch,
+};
 use bytes::Bytes;
+use model::log_throttle::KeyedLogThrottle;
 
-use crate::address::{MANAGEMENT, Node, has, supported};
+use crate::address::{JmsKind, MANAGEMENT, Node, has, supported};
 use crate::error::{invalid_field, not_implemented};
-use crate::filter::{APPLICATION_PROPERTIES, PROPERTIES, PropertyFilter};
+use crate::filter::{
+    APPLICATION_PROPERTIES, PROPERTIES, PropertyFilter, SELECTOR, SELECTOR_CODE, SELECTOR_KEY,
+};
 use crate::link::{Attaching, Lifetime};
 use crate::subscription;
 
@@ -30,6 +35,7 @@ pub(crate) enum Source {
         timeout: Option<Duration>,
     },
     Stream(Box<Stream>),
+    Browser(Box<Browser>),
     /// The responses to management requests.
     Management,
 }
@@ -39,6 +45,23 @@ pub(crate) enum Source {
 enum Access {
     Shared,
     Exclusive,
+}
+
+/// A link that reads the messages of a queue without taking them.
+#[derive(Debug)]
+pub(crate) struct Browser {
+    /// The request for the next page.
+    pub(crate) next: Browse,
+    pub(crate) state: BrowserState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BrowserState {
+    Idle,
+    /// A request is in flight.
+    Reading,
+    /// The queue had no further message. The next flow asks it again.
+    AtEnd,
 }
 
 /// The reader of a stream queue.
@@ -61,8 +84,9 @@ impl Stream {
     }
 }
 
-/// The filters of a source. Only streams have any.
+/// The filters of a source. All but the selector are for streams.
 struct Filters {
+    selector: Option<String>,
     /// The equivalent consumer arguments of AMQP 0-9-1.
     arguments: Table,
     /// The start time, which is more precise than the timestamps in such arguments.
@@ -90,27 +114,46 @@ fn text(value: &Value) -> Option<Field<'_>> {
     Some(Field::LongStr(text.as_bytes()))
 }
 
+/// Validates a selector. An empty one selects all messages (Jakarta Messaging 3.1 §3.8.1.1).
+fn checked_selector(text: &str) -> Result<Option<String>, AmqpError> {
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    match selector::Selector::parse(text) {
+        Ok(_) => Ok(Some(text.to_owned())),
+        Err(cause) => Err(invalid_field(format!("invalid selector \"{text:.100}\": {cause}"))),
+    }
+}
+
 impl Filters {
     /// Converts the filters of a source, mostly to the consumer arguments of AMQP 0-9-1.
     fn parse(filters: Option<&FilterSet>) -> Result<Self, AmqpError> {
         let mut arguments = TableWriter::new();
         let mut start_ms = None;
+        let mut selector = None;
         let mut properties = PropertyFilter::default();
 
-        for (mut name, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
-            // A symbolic descriptor names the filter, whatever its key in the map.
+        for (key, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
+            // A descriptor names the filter, whatever its key in the map.
+            let mut name = key.0.as_str();
             if let Value::Described(described) = value {
                 value = &described.value;
-                if let Descriptor::Name(descriptor) = &described.descriptor {
-                    name = descriptor;
+                match &described.descriptor {
+                    Descriptor::Name(descriptor) => name = descriptor.0.as_str(),
+                    Descriptor::Code(SELECTOR_CODE) => name = SELECTOR,
+                    Descriptor::Code(_) => {}
                 }
             }
 
             let invalid =
-                || invalid_field(format!("the filter '{}' has a value of the wrong type", name.0));
-            match (name.0.as_str(), value) {
-                // A timestamp in the arguments has only seconds, so the start time is kept
-                // separately.
+                || invalid_field(format!("the filter '{name}' has a value of the wrong type"));
+            match (name, value) {
+                (SELECTOR | SELECTOR_KEY, Value::String(text)) if selector.is_none() => {
+                    selector = checked_selector(text)?
+                }
+                (SELECTOR | SELECTOR_KEY, _) => {
+                    return Err(invalid_field("a source can have one selector, which is a string"));
+                }
                 ("rabbitmq:stream-offset-spec", Value::Timestamp(time)) => {
                     start_ms = Some(time.milliseconds())
                 }
@@ -136,17 +179,16 @@ impl Filters {
                 }
                 (name, _) => {
                     return Err(not_implemented(format!(
-                        "the filter '{name}' is not supported; instead of selectors and no-local, use \
-                         separate topics or a headers exchange"
+                        "the filter '{name}' is not supported; use a selector instead"
                     )));
                 }
             }
         }
 
-        Ok(Self { arguments: arguments.finish(), start_ms, properties })
+        Ok(Self { selector, arguments: arguments.finish(), start_ms, properties })
     }
 
-    fn check_empty(&self) -> Result<(), AmqpError> {
+    fn check_no_stream_filters(&self) -> Result<(), AmqpError> {
         let is_empty =
             self.arguments.is_empty() && self.start_ms.is_none() && self.properties.is_empty();
         if !is_empty {
@@ -163,23 +205,32 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError>
         None => subscription::find(attaching).await?,
     };
     let filters = Filters::parse(terminus.filter.as_ref())?;
+    let kind = JmsKind::of(&terminus.capabilities);
+    attaching.topology.is_jms |= kind.is_some();
     if terminus.dynamic {
         terminus.address = Some(format!("/queues/{}", attaching.create_temporary_queue().await?));
     }
 
     let source = match terminus.address.as_deref().unwrap_or_default() {
         MANAGEMENT => {
-            filters.check_empty()?;
+            filters.check_no_stream_filters()?;
             Source::Management
         }
-        address => match Node::parse(address.as_bytes(), has(&terminus.capabilities, "topic"))? {
+        address => match Node::parse(address.as_bytes(), kind)? {
             Node::Queue { name, creates } => {
                 let is_copy = matches!(terminus.distribution_mode, Some(DistributionMode::Copy));
                 open_queue(attaching, name, creates, is_copy, &filters).await?
             }
             Node::Exchange { name, key, .. } => {
-                filters.check_empty()?;
-                open_subscription(attaching, &terminus, name, key.unwrap_or_default()).await?
+                filters.check_no_stream_filters()?;
+                open_subscription(
+                    attaching,
+                    &terminus,
+                    name,
+                    key.unwrap_or_default(),
+                    filters.selector,
+                )
+                .await?
             }
         },
     };
@@ -205,15 +256,17 @@ async fn open_subscription(
     terminus: &messaging::Source,
     exchange: ShortStr,
     routing_key: ShortStr,
+    selector: Option<String>,
 ) -> Result<Source, AmqpError> {
-    let queue = subscription::open(attaching, terminus, exchange, routing_key).await?;
+    let queue = subscription::open(attaching, terminus, exchange, routing_key, selector).await?;
     let creates = false;
     let declaration = attaching.topology.find_queue(&queue, creates).await?.unwrap_or_default();
 
     let is_durable = matches!(attaching.link.lifetime, Lifetime::DurableSubscription(_));
     let is_shared = has(&terminus.capabilities, "shared");
     let access = if is_durable && !is_shared { Access::Exclusive } else { Access::Shared };
-    consume(attaching, &queue, access).await?;
+    // The queue has the selector, so its consumer needs none.
+    consume(attaching, &queue, access, None).await?;
 
     let timeout = declaration.options().consumer_timeout_ms.map(Duration::from_millis);
     Ok(Source::Queue { timeout })
@@ -233,16 +286,59 @@ async fn open_queue(
         return open_stream(attaching, &name, declaration.name, filters).await;
     }
 
+    filters.check_no_stream_filters()?;
     if is_copy {
-        return Err(not_implemented(format!(
-            "browsing queue '{name}' is not supported; search its messages in the console, or use a stream queue"
-        )));
+        return open_browser(attaching, &name, filters.selector.clone()).await;
     }
-    filters.check_empty()?;
 
-    consume(attaching, &name, Access::Shared).await?;
+    consume(attaching, &name, Access::Shared, filters.selector.clone()).await?;
+    if attaching.topology.is_jms {
+        report_missing_defaults(&declaration, attaching.topology.now.unix_ms);
+    }
     let timeout = declaration.options().consumer_timeout_ms.map(Duration::from_millis);
     Ok(Source::Queue { timeout })
+}
+
+/// Logs what a JMS consumer lacks on a queue that was declared in another way.
+fn report_missing_defaults(queue: &QueueDeclaration, unix_ms: i64) {
+    static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(1);
+    let options = queue.options();
+    let lacks_limit = options.delivery_limit.is_none() && options.fallback_queue.is_none();
+    let lacks_priorities = options.max_priority.is_none() && !options.fair_priorities;
+    let missing = match (lacks_limit, lacks_priorities) {
+        (true, true) => "delivery limit and no priorities",
+        (true, false) => "delivery limit",
+        (false, true) => "priorities",
+        (false, false) => return,
+    };
+
+    // The declaration is empty if the client may not describe the queue.
+    let is_exempt = queue.name.is_empty() || queue.name == JMS_DEAD_LETTER_QUEUE;
+    if !is_exempt && THROTTLE.admit(&queue.name, unix_ms).is_some() {
+        tracing::info!(
+            "a JMS client consumes queue {}, which has no {missing}; let JMS create the queue, or \
+             declare it with the argument x-jms=true",
+            queue.name.escape_ascii()
+        );
+    }
+}
+
+async fn open_browser(
+    attaching: &Attaching,
+    queue: &ShortStr,
+    selector: Option<String>,
+) -> Result<Source, AmqpError> {
+    // A request for no messages checks the permission before the attach is answered.
+    let probe = Browse { queue: queue.clone().into_bytes(), selector: None, from: 0, limit: 0 };
+    let next = Browse { selector, ..probe.clone() };
+    match attaching.topology.calls.call(QueueRequest::Browse(Box::new(probe))).await {
+        Ok(_) => Ok(Source::Browser(Box::new(Browser { next, state: BrowserState::Idle }))),
+        Err(cause) => Err(browse_error(queue.as_bytes(), &cause)),
+    }
+}
+
+pub(crate) fn browse_error(queue: &[u8], cause: &RequestError) -> AmqpError {
+    Resource::Queue(queue).rejected(cause).with_method(CONSUME)
 }
 
 /// Starts to read a stream queue at the position that the filters select.
@@ -252,6 +348,12 @@ async fn open_stream(
     declared_name: Bytes,
     filters: &Filters,
 ) -> Result<Source, AmqpError> {
+    if filters.selector.is_some() {
+        return Err(not_implemented(format!(
+            "queue '{name}' is a stream, which has no selectors; use the filter {APPLICATION_PROPERTIES}"
+        )));
+    }
+
     let Attaching { topology, number, .. } = attaching;
     // The link's credit limits the deliveries, but the reader refuses a prefetch count of 0.
     let unused_prefetch = 1;
@@ -267,7 +369,7 @@ async fn open_stream(
 
     // The messages are read from the stream, but the queue must still count and cancel this
     // consumer.
-    consume(attaching, name, Access::Shared).await?;
+    consume(attaching, name, Access::Shared, None).await?;
     let filter = filters.properties.clone();
     let mut stream =
         Stream { name: declared_name, reader, filter, next_offset: 0, drain_offset: 0 };
@@ -292,7 +394,12 @@ async fn open_stream(
 }
 
 /// Starts the consumer of a link, without credit.
-async fn consume(attaching: &Attaching, queue: &ShortStr, access: Access) -> Result<(), AmqpError> {
+async fn consume(
+    attaching: &Attaching,
+    queue: &ShortStr,
+    access: Access,
+    selector: Option<String>,
+) -> Result<(), AmqpError> {
     let properties = attaching.attach.properties.as_ref();
     let priority = match properties.and_then(|map| map.get(&Symbol::from("rabbitmq:priority"))) {
         Some(value) => integer(value)
@@ -315,6 +422,7 @@ async fn consume(attaching: &Attaching, queue: &ShortStr, access: Access) -> Res
         priority,
         prefetch_ids: vec![prefetch_id],
         needs_credit: true,
+        selector,
     };
 
     let Err(cause) = calls.call(QueueRequest::Consume(consume)).await else {

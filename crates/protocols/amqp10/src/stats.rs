@@ -1,10 +1,12 @@
 //! Reports the sessions of a connection as channels, for monitoring.
 
+use std::net::SocketAddr;
+
 use amqp::rules::Context;
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
 use bytes::Bytes;
 
-use crate::connection::Connection;
+use crate::connection::{CHANNEL_MAX, Connection};
 use crate::lifecycle::IDLE_TIMEOUT;
 use crate::source::Source;
 
@@ -26,8 +28,10 @@ impl Connection {
     }
 
     fn consumer_stats(&self, number: u32) -> Option<ConsumerStats> {
-        let consumer =
-            self.consumers.get(&number).filter(|it| !matches!(it.source, Source::Management))?;
+        let consumer = self
+            .consumers
+            .get(&number)
+            .filter(|it| !matches!(it.source, Source::Management | Source::Browser(_)))?;
         Some(ConsumerStats {
             number,
             tag: consumer.link.name.clone(),
@@ -37,7 +41,7 @@ impl Connection {
         })
     }
 
-    pub(crate) fn stats(&self) -> SessionStats {
+    pub(crate) fn stats(&self, local_address: SocketAddr) -> SessionStats {
         let mut sessions: Vec<_> = self.sessions.iter().collect();
         sessions.sort_unstable_by_key(|(channel, _)| **channel);
 
@@ -57,6 +61,10 @@ impl Connection {
                 prefetch: 0,
                 unacked: session.unsettled.len() as u64,
                 unconfirmed: publishers.map(|publisher| u64::from(publisher.in_flight)).sum(),
+                // A transaction belongs to the connection, and not to one of its sessions.
+                transactional: false,
+                uncommitted_publishes: 0,
+                uncommitted_acks: 0,
                 meter: session.meter.clone(),
                 consumers,
             });
@@ -70,10 +78,17 @@ impl Connection {
             subscriptions: self
                 .consumers
                 .values()
-                .filter(|consumer| !matches!(consumer.source, Source::Management))
+                .filter(|consumer| {
+                    !matches!(consumer.source, Source::Management | Source::Browser(_))
+                })
                 .count(),
             channels: Some(ChannelDetails {
                 protocol_version: "1.0".to_owned(),
+                frame_max: self.client.frame_max as u64,
+                channel_max: CHANNEL_MAX,
+                mechanism: self.client.mechanism.clone(),
+                local_address: local_address.to_string(),
+                client_properties: Bytes::new(),
                 heartbeat_secs: IDLE_TIMEOUT.as_secs() as u16 / 2,
                 count: self.sessions.len() as u64,
                 channels,

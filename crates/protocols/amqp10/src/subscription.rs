@@ -8,18 +8,28 @@
 //!
 //! `NAME` is the link name up to a `|`. `CLIENT` is the container id, or empty with the capability `global`.
 
-use amqp::rules::{AmqpError, Resource, SUBSCRIPTION_TOPIC};
+use amqp::rules::{AmqpError, Resource, SUBSCRIPTION_SELECTOR, SUBSCRIPTION_TOPIC};
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value, queue};
-use amqp10_codec::types::messaging::{Source, TerminusDurability, TerminusExpiryPolicy};
+use amqp10_codec::types::messaging::{FilterSet, Source, TerminusDurability, TerminusExpiryPolicy};
+use amqp10_codec::types::primitives;
+use amqp10_codec::{Described, Descriptor};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::address::{Capabilities, has, symbols};
 use crate::error::invalid_field;
+use crate::filter::{SELECTOR_CODE, SELECTOR_KEY};
 use crate::link::{Attaching, Lifetime};
 
 /// The characters that are escaped in the parts of an address, and of a queue name.
 const IN_ADDRESS: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 const IN_NAME: &AsciiSet = &IN_ADDRESS.add(b'.');
+
+/// The messages that a subscription is for.
+#[derive(PartialEq, Eq)]
+struct Definition {
+    topic: String,
+    selector: Option<String>,
+}
 
 fn queue_name(
     attaching: &Attaching,
@@ -39,19 +49,31 @@ fn queue_name(
     })
 }
 
-/// Returns the topic of a subscription, or `None` if the client sees no such subscription.
-async fn topic_of(attaching: &Attaching, queue: &ShortStr) -> Result<Option<String>, AmqpError> {
+/// Returns the definition of a subscription, or `None` if the client sees no such subscription.
+async fn definition_of(
+    attaching: &Attaching,
+    queue: &ShortStr,
+) -> Result<Option<Definition>, AmqpError> {
     let creates = false;
     let declaration = match attaching.topology.find_queue(queue, creates).await {
         Err(error) if error.code == ReplyCode::NotFound => return Ok(None),
         found => found?.unwrap_or_default(),
     };
 
+    let selector = declaration.options().selector.clone();
     let arguments = Table::checked(declaration.arguments).unwrap_or_default();
     let Some(Value::LongStr(topic)) = arguments.view().get(SUBSCRIPTION_TOPIC) else {
         return Ok(None);
     };
-    Ok(Some(String::from_utf8_lossy(topic).into_owned()))
+    Ok(Some(Definition { topic: String::from_utf8_lossy(topic).into_owned(), selector }))
+}
+
+fn selector_filter(selector: String) -> FilterSet {
+    let value = primitives::Value::String(selector);
+    let described = Described { descriptor: Descriptor::Code(SELECTOR_CODE), value };
+    let mut filters = FilterSet::new();
+    filters.insert(SELECTOR_KEY.into(), primitives::Value::Described(Box::new(described)));
+    filters
 }
 
 /// Returns the source of the durable subscription that a link without a source names. JMS clients
@@ -60,7 +82,7 @@ pub(crate) async fn find(attaching: &Attaching) -> Result<Source, AmqpError> {
     let desired = &attaching.attach.desired_capabilities;
     let durable = true;
     let queue = queue_name(attaching, durable, desired)?;
-    let topic = topic_of(attaching, &queue)
+    let Definition { topic, selector } = definition_of(attaching, &queue)
         .await?
         .ok_or_else(|| Resource::Queue(queue.as_bytes()).not_found())?;
 
@@ -68,6 +90,7 @@ pub(crate) async fn find(attaching: &Attaching) -> Result<Source, AmqpError> {
     capabilities.extend(["shared", "global"].into_iter().filter(|name| has(desired, name)));
     Ok(Source {
         address: Some(topic),
+        filter: selector.map(selector_filter),
         durable: TerminusDurability::Configuration,
         expiry_policy: TerminusExpiryPolicy::Never,
         capabilities: Some(symbols(&capabilities)),
@@ -81,6 +104,7 @@ pub(crate) async fn open(
     source: &Source,
     exchange: ShortStr,
     routing_key: ShortStr,
+    selector: Option<String>,
 ) -> Result<ShortStr, AmqpError> {
     let [name, key] =
         [&exchange, &routing_key].map(|part| percent_encode(part.as_bytes(), IN_ADDRESS));
@@ -92,26 +116,35 @@ pub(crate) async fn open(
         ..Default::default()
     };
 
+    let mut arguments = attaching.topology.default_arguments();
+    if let Some(selector) = &selector {
+        arguments.push(SUBSCRIPTION_SELECTOR.as_bytes(), Value::LongStr(selector.as_bytes()));
+    }
+
     let durable = !matches!(source.durable, TerminusDurability::None);
     if !durable && !has(&source.capabilities, "shared") {
-        let queue = attaching.create_temporary_queue().await?;
+        let queue = attaching.create_temporary_queue_with(arguments).await?;
         attaching.topology.execute(bind(&queue).into()).await?;
         return Ok(queue);
     }
 
-    // A durable or shared subscription has a named queue, which records the topic that it is for.
+    // A durable or shared subscription has a named queue, which records its definition.
     let queue = queue_name(attaching, durable, &source.capabilities)?;
     let topology = &attaching.topology;
-    let previous_topic = topic_of(attaching, &queue).await?;
-    let is_new = previous_topic.as_ref() != Some(&topic);
+    let definition = Definition { topic, selector };
+    let previous = definition_of(attaching, &queue).await?;
+    let is_new = previous.as_ref() != Some(&definition);
     if is_new {
-        if previous_topic.is_some() {
-            // Another topic replaces a subscription that has no consumers (Jakarta Messaging 3.1 §8.3.3).
+        if previous.is_some() {
+            // Another topic or selector replaces a subscription that has no consumers
+            // (Jakarta Messaging 3.1 §8.3.3).
             let delete =
                 queue::Delete { queue: queue.clone(), if_unused: true, ..Default::default() };
             topology.execute(delete.into()).await?;
         }
-        topology.execute(queue_declaration(&queue, &topic, durable).into()).await?;
+        topology
+            .execute(queue_declaration(&queue, &definition.topic, durable, arguments).into())
+            .await?;
     }
 
     // Each link binds again, which checks its permission and completes an interrupted creation.
@@ -132,10 +165,15 @@ pub(crate) async fn open(
 }
 
 /// Builds the method that creates the queue of a subscription to `topic`.
-fn queue_declaration(queue: &ShortStr, topic: &str, durable: bool) -> queue::Declare {
+fn queue_declaration(
+    queue: &ShortStr,
+    topic: &str,
+    durable: bool,
+    arguments: TableWriter,
+) -> queue::Declare {
     // Ask for a classic queue explicitly. The default type could be a stream, which keeps no
     // position for a subscription.
-    let arguments = TableWriter::new().with("x-queue-type", Value::LongStr(b"classic"));
+    let arguments = arguments.with("x-queue-type", Value::LongStr(b"classic"));
     let arguments = arguments.with(SUBSCRIPTION_TOPIC, Value::LongStr(topic.as_bytes())).finish();
     queue::Declare {
         queue: queue.clone(),

@@ -12,9 +12,9 @@ use hashbrown::HashSet;
 use model::generated_names::topic_key_of_queue;
 use model::record::{Address, Record};
 
-use crate::address::{MANAGEMENT, Node, has, supported};
+use crate::address::{JmsKind, MANAGEMENT, Node, has, supported};
 use crate::error::invalid_field;
-use crate::link::{Attaching, Lifetime, Topology};
+use crate::link::{Attaching, Topology};
 
 /// The receiver of the messages of a link.
 #[derive(Debug)]
@@ -160,6 +160,8 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
         None => messaging::Target::default(),
     };
 
+    let kind = JmsKind::of(&requested.capabilities);
+    attaching.topology.is_jms |= kind.is_some();
     let address = match requested.dynamic {
         true if has(&requested.capabilities, "temporary-topic") => {
             // The queue stays empty. It tells the broker which connection can subscribe.
@@ -174,7 +176,7 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
         None | Some("") => Target::Anonymous,
         Some(MANAGEMENT) => Target::Management,
         Some(address) => {
-            let node = Node::parse(address.as_bytes(), has(&requested.capabilities, "topic"))?;
+            let node = Node::parse(address.as_bytes(), kind)?;
             open_node(attaching, node).await?
         }
     };
@@ -199,11 +201,8 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
     Ok(target)
 }
 
-async fn open_node(attaching: &mut Attaching, node: Node) -> Result<Target, AmqpError> {
+async fn open_node(attaching: &Attaching, node: Node) -> Result<Target, AmqpError> {
     let exchange = look_up(&attaching.topology, &node).await?;
-    if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
-        attaching.link.lifetime = Lifetime::TransientExchange;
-    }
 
     let mut known = KnownNodes::default();
     let now = attaching.topology.now.instant;

@@ -78,6 +78,7 @@ impl Script {
         let peer = Peer {
             remote: ([127, 0, 0, 1], 50_000).into(),
             local: ([127, 0, 0, 1], 5672).into(),
+            listener_port: 5672,
             seed: Seed([0; 32]),
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
             auth_required: false,
@@ -324,7 +325,7 @@ fn delivery_returns_to_its_queue_when_the_credit_was_lowered() {
 }
 
 #[test]
-fn next_leader_gets_the_remaining_credit_and_no_transient_tag() {
+fn next_leader_gets_the_remaining_credit_and_all_tags() {
     let mut script = Script::with_link(true);
     script.flow(100, 5, false);
     script.deliver(7, 1);
@@ -336,7 +337,7 @@ fn next_leader_gets_the_remaining_credit_and_no_transient_tag() {
         DISPOSITION,
         &[Bool(true), U32(u32::MAX), U32(1), Bool(true), described(ACCEPTED, &[])],
     );
-    assert_eq!(script.settled(), [(7, Settlement::Ack)]);
+    assert_eq!(script.settled(), [(7, Settlement::Ack), (u64::MAX - 1, Settlement::Ack)]);
 }
 
 #[test]

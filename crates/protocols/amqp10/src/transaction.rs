@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use amqp::rules::{AmqpError, Context, must_send, settle};
+use amqp::rules::{AmqpError, Context, is_of_stream, settle};
 use amqp_codec::ReplyCode;
 use amqp10_codec::frame::{Control, decode_control};
 use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome};
@@ -124,10 +124,6 @@ impl Transactions {
         for id in own.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.roll_back(cx, id);
         }
-    }
-
-    pub(crate) fn tags_mut(&mut self) -> impl Iterator<Item = &mut DeliveryTag> {
-        self.open.values_mut().flat_map(|open| &mut open.settled).map(|(tag, _)| tag)
     }
 
     pub(crate) fn memory(&self) -> usize {
@@ -250,7 +246,7 @@ impl Connection {
         let settlements = runs_of_same_outcome.map(|run| {
             let (_, outcome) = run[0];
             // Leave out the deliveries of stream queues, which the broker does not need to settle.
-            let tags = run.iter().map(|(tag, _)| *tag).filter(|tag| must_send(tag, outcome));
+            let tags = run.iter().map(|(tag, _)| *tag).filter(|tag| !is_of_stream(tag));
             Settle { tags: tags.collect(), outcome }
         });
         let publishes = std::mem::take(&mut transaction.publishes);

@@ -238,6 +238,7 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             | StreamViolation::PurgeDenied
             | StreamViolation::WrongBookmark
             | StreamViolation::SourceCycle
+            | StreamViolation::NameOfOtherProtocol
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption
             | StreamViolation::PermanentPartitions

@@ -111,9 +111,14 @@ pub(crate) fn check_name(name: &StreamName, partitions: u32) -> Result<(), ApiEr
 /// Converts an error of the broker. `general` is the code of the failed operation.
 pub(crate) fn failure(name: &StreamName, error: &RequestError, general: ErrorCode) -> ApiError {
     if let RequestError::Overlap(other) = error {
-        let other = StreamName { stream: other.clone(), suffix: None };
-        let text = format_args!("subjects overlap with an existing stream: {other}");
-        ErrorCode::SUBJECT_OVERLAP.with(text)
+        let topic = String::from_utf8_lossy(other);
+        let stream = StreamName { stream: other.clone(), suffix: None }.to_string();
+        let mut text = format!("subjects overlap with an existing stream: {stream}");
+        // JetStream spells a name with dots differently than the protocol that has created it.
+        if stream != topic {
+            text += &format!(" (the topic {topic})");
+        }
+        ErrorCode::SUBJECT_OVERLAP.with(format_args!("{text}"))
     } else if *error == RequestError::Stream(StreamViolation::Sealed) {
         ErrorCode::STREAM_SEALED.into()
     } else if *error == RequestError::Stream(StreamViolation::PurgeDenied) {
@@ -185,9 +190,18 @@ pub(crate) async fn declare(
         Ok(_) => announce(cx, &name, StreamAction::Create),
         Err(RequestError::Exists) => {
             // A repeated request with the same configuration succeeds.
-            let existing = described(&name, cx.call(describe(&name)).await);
-            if !existing.is_ok_and(|(existing, _)| existing == *config) {
-                return Err(ErrorCode::STREAM_NAME_IN_USE.into());
+            match described(&name, cx.call(describe(&name)).await) {
+                Ok((existing, _)) if existing == *config => {}
+                Ok((_, details)) if details.declaration.options.private_exchange.is_some() => {
+                    return Err(ErrorCode::STREAM_NAME_IN_USE.into());
+                }
+                // A topic with several partitions has no description under its plain name.
+                Ok(_) | Err(_) => {
+                    return Err(ErrorCode::STREAM_NAME_IN_USE.with(format_args!(
+                        "stream name already in use with a different configuration: all \
+                         protocols share the stream or topic {name}"
+                    )));
+                }
             }
         }
         Err(error) => return Err(failure(&name, &error, ErrorCode::STREAM_CREATE)),

@@ -10,9 +10,13 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     match error {
         RequestError::NotFound | RequestError::InvalidNumber => unknown_topic(stream),
         RequestError::Exists => ErrorCode::TopicAlreadyExists,
-        // In a Metadata response this code stops Java clients from waiting, unlike
-        // TOPIC_ALREADY_EXISTS.
-        RequestError::InvalidName | RequestError::Overlap(_) => ErrorCode::InvalidTopicException,
+        // Kafka has this code for names that collide. Frameworks would take TOPIC_ALREADY_EXISTS
+        // for success, and Java clients would keep waiting for the topic's metadata.
+        RequestError::InvalidName
+        | RequestError::Overlap(_)
+        | RequestError::Stream(StreamViolation::NameOfOtherProtocol) => {
+            ErrorCode::InvalidTopicException
+        }
         RequestError::TooLarge(_) => ErrorCode::MessageTooLarge,
         RequestError::OutOfRange => ErrorCode::OffsetOutOfRange,
         RequestError::Corrupt => ErrorCode::CorruptMessage,
@@ -47,8 +51,6 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
 pub(crate) fn declare_code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
     if *error == RequestError::InvalidNumber {
         ErrorCode::InvalidPartitions
-    } else if matches!(error, RequestError::Overlap(_)) {
-        ErrorCode::TopicAlreadyExists
     } else {
         code(error, stream)
     }
@@ -74,7 +76,8 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
         | RequestError::ShardUnavailable
         | RequestError::UnknownOutcome => Some(error.to_string()),
         RequestError::Overlap(other) => Some(format!(
-            "the subject is already captured by topic {}",
+            "the topic collides with stream {}, which already stores its subject; read that \
+             stream, choose another name, or set security.separate_protocols",
             String::from_utf8_lossy(other)
         )),
         RequestError::TooLarge(bytes) => {

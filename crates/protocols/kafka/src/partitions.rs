@@ -179,7 +179,7 @@ pub(crate) async fn find_epoch_ends(
     cx.call_each(
         pending,
         |&EpochLookup { topic_index, partition, .. }| {
-            Call::list_offset(streams[topic_index].clone(), partition, Position::HighWatermark)
+            Call::list_offset(streams[topic_index].clone(), partition, Position::LogEnd)
         },
         |&EpochLookup { topic_index, result_index, epoch, .. }, reply| {
             let result = &mut topics[topic_index].partitions[result_index];

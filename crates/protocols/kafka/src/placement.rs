@@ -41,7 +41,9 @@ pub(crate) struct Placement {
 /// Returns the host and port to advertise to a client.
 fn advertised_address(peer: &Peer) -> (String, i32) {
     let node = &peer.node;
-    match if peer.encrypted { &node.tls_advertised_address } else { &node.advertised_address } {
+    let of_transport =
+        if peer.encrypted { &node.tls_advertised_address } else { &node.advertised_address };
+    match node.advertised_by_port.get(&peer.listener_port).or(of_transport.as_ref()) {
         Some((host, port)) => (host.clone(), i32::from(*port)),
         None => {
             let local = peer.local;
@@ -57,13 +59,23 @@ impl Placement {
         let id = peer.node.id();
         let topology = peer.node.topology.get();
         let rack = topology.as_ref().and_then(|topology| topology.node(id)?.zone.clone());
-        Self::new(topology, Broker { id, host, port, rack }, peer.encrypted)
+        Self::new(topology, Broker { id, host, port, rack }, peer.encrypted, peer.listener_port)
     }
 
-    fn new(topology: Option<Arc<Topology>>, own: Broker, is_encrypted: bool) -> Self {
+    fn new(
+        topology: Option<Arc<Topology>>,
+        own: Broker,
+        is_encrypted: bool,
+        listener_port: u16,
+    ) -> Self {
+        // A client stays on its listener. If that is not announced, it gets the main listeners.
+        let this_node = topology.as_ref().and_then(|topology| topology.node(own.id));
+        let listener =
+            this_node.and_then(|node| node.endpoint_on(listener_port)?.listener.as_deref());
+
         let serving = topology.iter().flat_map(|topology| topology.brokers());
         let reachable = serving.filter_map(|node| {
-            let endpoint = node.endpoint("kafka", is_encrypted)?;
+            let endpoint = node.endpoint("kafka", is_encrypted, listener)?;
             let host = endpoint.host.clone();
             let port = endpoint.port.into();
             Some(Broker { id: node.id, host, port, rack: node.zone.clone() })
@@ -182,7 +194,8 @@ mod tests {
     fn node(id: i32, is_serving: bool, replica: ReplicaKind) -> ClusterNode {
         let protocol = "kafka".to_owned();
         let host = format!("n{id}");
-        let endpoints = vec![NodeEndpoint { protocol, is_encrypted: false, host, port: 9092 }];
+        let endpoints =
+            vec![NodeEndpoint { protocol, host, port: 9092, ..NodeEndpoint::default() }];
         let online = ClusterNode { is_online: true, is_in_sync: true, ..ClusterNode::default() };
         ClusterNode { id, is_serving, replica, endpoints, ..online }
     }
@@ -197,7 +210,7 @@ mod tests {
         let shards = vec![ShardNodes { id: ShardId::DEFAULT_HOME, leader: Some(2), replicas }];
         let topology = Topology { leader_epoch: 7, nodes, shards, ..Topology::default() };
         let own = Broker { id: 1, host: "own".to_owned(), port: 1, rack: None };
-        Placement::new(Some(Arc::new(topology)), own, false)
+        Placement::new(Some(Arc::new(topology)), own, false, 9092)
     }
 
     #[test]

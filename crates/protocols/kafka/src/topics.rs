@@ -71,7 +71,9 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
             Err(error) => {
                 let stream = StreamRef::Name(result.name.bytes().clone());
                 result.error_code = error::declare_code(&error, &stream).into();
-                result.error_message = error::message(&error).map(Text::from);
+                let name = String::from_utf8_lossy(result.name.as_bytes());
+                let explain = |reason| format!("failed to create topic {name}: {reason}");
+                result.error_message = error::message(&error).map(explain).map(Text::from);
             }
         }
     }

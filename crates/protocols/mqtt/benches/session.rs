@@ -37,6 +37,7 @@ fn open(version: Version, out: &mut Outbox) -> Box<dyn Session> {
     let peer = Peer {
         remote: address,
         local: address,
+        listener_port: 0,
         seed: broker_api::Seed([0; 32]),
         conn,
         auth_required: false,

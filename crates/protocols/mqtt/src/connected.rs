@@ -60,6 +60,8 @@ pub(crate) enum WillState {
     Present,
     /// The client has sent a normal DISCONNECT.
     Discarded,
+    /// The planned stop of a cluster node ends the connection, so the client gets time to return.
+    AwaitingReturn,
 }
 
 /// The settings negotiated by CONNECT.
@@ -694,6 +696,14 @@ impl Connected {
         Err(DisconnectCause::Close(Close::Timeout))
     }
 
+    /// Makes the will wait for the client's return. This DEVIATES from [MQTT-3.1.2-8], so that the
+    /// maintenance of a cluster does not announce devices as dead.
+    pub(crate) fn await_return(&mut self) {
+        if self.will == WillState::Present {
+            self.will = WillState::AwaitingReturn;
+        }
+    }
+
     /// Returns `true` if the client has discarded its will with a normal DISCONNECT.
     pub(crate) fn has_discarded_will(&self) -> bool {
         self.will == WillState::Discarded
@@ -721,6 +731,7 @@ impl Connected {
         let detach = Request::Session(SessionRequest::Detach(DetachSession {
             expiry,
             discard_will,
+            is_node_stopping: self.will == WillState::AwaitingReturn,
             handover,
             keep,
         }));

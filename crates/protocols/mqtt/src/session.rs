@@ -522,6 +522,13 @@ impl Session {
                 Close::SessionTakenOver,
             ),
             Notice::Draining | Notice::BrokerClosed => {
+                let is_in_cluster = self.node.topology.get().is_some();
+                if is_in_cluster
+                    && *notice == Notice::Draining
+                    && let State::Connected(connected) = &mut self.state
+                {
+                    connected.await_return();
+                }
                 (ReasonCode::ServerShuttingDown, "server is shutting down", Close::Draining)
             }
             Notice::Kicked => {

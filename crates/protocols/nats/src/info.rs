@@ -14,20 +14,23 @@ pub fn account_name(tenant: &str) -> &str {
     if tenant.is_empty() { "$G" } else { tenant }
 }
 
-/// Returns the addresses of all brokers for the transport that a client uses. A client of a listener
+/// Returns the addresses of all brokers for the listener that a client uses. A client of a listener
 /// that the node does not announce gets none.
 fn connect_urls(peer: &Peer, topology: &Topology) -> Vec<String> {
-    let serves_client = |protocol: &&str| {
-        let this_node = topology.node(peer.node.id());
-        let endpoint = this_node.and_then(|node| node.endpoint(protocol, peer.encrypted));
-        endpoint.is_some_and(|endpoint| endpoint.port == peer.local.port())
-    };
-    let Some(protocol) = ["nats", "nats+ws"].into_iter().find(serves_client) else {
+    let this_node = topology.node(peer.node.id());
+    let Some(own) = this_node.and_then(|node| node.endpoint_on(peer.listener_port)) else {
         return Vec::new();
     };
+    // A client of a proxy on another port would bypass the proxy, unless that is advertised.
+    let is_advertised = peer.node.advertised_by_port.contains_key(&peer.listener_port);
+    if !is_advertised && peer.local.port() != peer.listener_port {
+        return Vec::new();
+    }
 
-    let endpoints =
-        topology.brokers().filter_map(|broker| broker.endpoint(protocol, peer.encrypted));
+    let listener = own.listener.as_deref();
+    let endpoints = topology
+        .brokers()
+        .filter_map(|broker| broker.endpoint(&own.protocol, own.is_encrypted, listener));
     endpoints.map(ToString::to_string).collect()
 }
 
@@ -41,6 +44,10 @@ pub(crate) fn initial(peer: &Peer) -> Info {
     let node = &peer.node;
     // Only a node of a cluster has a topology.
     let topology = node.topology.get();
+    let (host, port) = match node.advertised_by_port.get(&peer.listener_port) {
+        Some(advertised) => advertised.clone(),
+        None => (peer.local.ip().to_string(), peer.local.port()),
+    };
 
     Info {
         server_id: match topology {
@@ -53,8 +60,8 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         version: NATS_SERVER_VERSION.to_owned(),
         proto: 1,
         go: Some(LANGUAGE.to_owned()),
-        host: peer.local.ip().to_string(),
-        port: peer.local.port(),
+        host,
+        port,
         headers: node.allows_headers,
         #[cfg(feature = "jetstream")]
         jetstream: node.stream_api,
@@ -64,7 +71,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         api_lvl: node.stream_api.then_some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
-        tls_verify: peer.encrypted && node.listener(peer.local.port()).requires_client_certificate,
+        tls_verify: peer.encrypted && node.listener(peer.listener_port).requires_client_certificate,
         nonce: Some(auth::nonce(peer)),
         max_payload: node.limits.payload_limit().bytes as u64,
         client_id: Some(client_id(peer)),

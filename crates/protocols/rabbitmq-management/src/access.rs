@@ -1,5 +1,7 @@
 //! Virtual hosts, which are tenants; users, whose tags are roles; and limits, which are quotas.
 
+use std::collections::HashMap;
+
 use admin_api::{QueueType, Quota, Role, TenantSettings, User};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -35,8 +37,10 @@ pub(crate) async fn vhosts(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Ve
         let mut view = vhost_definition(admin, &name).await?;
         let traffic = totals.of(&name).await?;
         view["tracing"] = false.into();
+        view["protected_from_deletion"] = (name == DEFAULT_TENANT).into();
+        view["cluster_state"] = crate::monitoring::node_states(&admin.0.state().node);
         let view = extended(view, stats::queue_totals(&traffic));
-        all.push(stats::with_stats(view, &traffic.message_stats, Subject::Queues));
+        all.push(stats::with_stats(view, &traffic.message_stats, Subject::Vhosts));
     }
     Ok(all)
 }
@@ -108,11 +112,35 @@ pub(crate) fn given_tags(body: &Value) -> Vec<&str> {
     tags.filter(|tag| !tag.is_empty()).collect()
 }
 
+/// The limits of the users that have any, by name.
+pub(crate) struct UserLimits(HashMap<String, Value>);
+
+impl UserLimits {
+    /// Returns no limits to a caller who cannot read quotas.
+    pub(crate) async fn read(admin: Admin<'_>) -> ApiResult<Self> {
+        if admin.can_describe("quotas").await? {
+            Self::read_all(admin).await
+        } else {
+            Ok(Self(HashMap::new()))
+        }
+    }
+
+    /// Fails for a caller who cannot read quotas.
+    pub(crate) async fn read_all(admin: Admin<'_>) -> ApiResult<Self> {
+        let mut by_user = HashMap::new();
+        for item in limits(admin, Owner::User, None).await? {
+            by_user.insert(text(&item, "user").to_owned(), item["value"].clone());
+        }
+        Ok(Self(by_user))
+    }
+}
+
 /// The admin API never returns password hashes.
-pub(crate) fn user_view(user: &User) -> Value {
+pub(crate) fn user_view(user: &User, limits: &UserLimits) -> Value {
+    let limits = limits.0.get(&user.name).cloned().unwrap_or_else(|| json!({}));
     json!({
         "name": user.name, "tags": tags_of(&user.roles), "password_hash": "",
-        "hashing_algorithm": SHA256, "limits": {},
+        "hashing_algorithm": SHA256, "limits": limits,
     })
 }
 
@@ -121,7 +149,8 @@ pub(crate) async fn user(admin: Admin<'_>, name: &str) -> ApiResult<User> {
 }
 
 pub(crate) async fn users(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
-    Ok(admin.list(GLOBAL, "users").await?.iter().map(user_view).collect())
+    let limits = UserLimits::read(admin).await?;
+    Ok(admin.list(GLOBAL, "users").await?.iter().map(|user| user_view(user, &limits)).collect())
 }
 
 /// Returns the role of a tag, and creates it if necessary.
@@ -228,6 +257,9 @@ pub(crate) async fn limits(
     let (prefix, field) = owner.names();
     let view = |Quota { id, limits }: &Quota| {
         let name = id.strip_prefix(prefix).filter(|name| only.is_none_or(|only| only == *name))?;
+        if owner == Owner::Vhost && security::is_protocol_tenant(name) {
+            return None;
+        }
         let all = [("max-connections", limits.connections), ("max-queues", limits.queues)];
         let set = all.into_iter().filter_map(|(key, max)| Some((key.to_owned(), max?.into())));
         let value: Map<String, Value> = set.collect();

@@ -157,6 +157,8 @@ impl<'a> Admin<'a> {
             let grants = caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok());
             names.extend(grants.filter_map(|grant| grant.tenant));
         }
+        // The tenant of this protocol is listed as `/`, and those of others are no virtual hosts.
+        names.retain(|name| !security::is_protocol_tenant(name));
         names.sort_unstable();
         names.dedup();
 

@@ -7,6 +7,9 @@ use broker_api::{BlockedReason, Node, RequestExecutor};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+/// The protocol whose data this API serves. If it has its own tenant, that is the virtual host `/`.
+pub const PROTOCOL: &str = "amqp";
+
 /// A future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -46,6 +49,8 @@ pub trait Backend: Sync {
 pub struct ServerState {
     /// The settings of the node, and the other nodes of its cluster.
     pub node: Arc<Node>,
+    /// `false` if an external service has authenticated the caller.
+    pub is_builtin_user: bool,
     /// The protocol and the address of each unencrypted listener.
     pub listeners: Vec<(&'static str, std::net::SocketAddr)>,
     /// The reason why the server does not accept publishes, if there is one.

@@ -355,29 +355,32 @@ pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Va
     };
 
     let Declarations { queues, exchanges, bindings } = declarations(admin, only).await?;
-    // The file lists operator policies and the limits of virtual hosts as parameters.
-    let mut parameters = Vec::new();
-    for policy in policies::list(admin, PolicyKind::Operator, only).await? {
-        let value = select_columns(policy.clone(), Some("pattern,apply-to,priority,definition"));
-        parameters.push(json!({
-            "component": "operator_policy",
-            "vhost": policy["vhost"],
-            "name": policy["name"],
-            "value": value,
-        }));
-    }
-
+    let parameters = parameters(admin, only).await?;
+    let node = admin.0.state().node;
     let mut file = json!({
         "rabbit_version": RABBITMQ_VERSION,
         "rabbitmq_version": RABBITMQ_VERSION,
         "product_name": "RobustMQ",
+        "product_version": node.version,
         "queues": fields(queues, "name,type,durable,auto_delete,arguments"),
         "exchanges": fields(exchanges, "name,type,durable,auto_delete,internal,arguments"),
         "bindings": fields(bindings, "source,destination,destination_type,routing_key,arguments"),
         "policies": fields(policies::list(admin, PolicyKind::User, only).await?, "name,pattern,apply-to,priority,definition"),
     });
 
-    if only.is_none() {
+    if let Some(vhost) = only {
+        let definition = access::vhost_definition(admin, vhost).await?;
+        let limits = parameters.iter().find(|item| item["component"] == "vhost-limits");
+        file["rabbitmq_definition_format"] = "single_virtual_host".into();
+        file["original_vhost_name"] = vhost.into();
+        file["explanation"] = format!("Definitions of virtual host '{vhost}'").into();
+        file["metadata"] = definition["metadata"].clone();
+        file["description"] = definition["description"].clone();
+        file["limits"] = limits.map_or_else(|| json!({}), |item| item["value"].clone());
+    } else {
+        file["rabbitmq_definition_format"] = "cluster".into();
+        file["original_cluster_name"] = node.cluster_name().into();
+        file["explanation"] = format!("Definitions of cluster '{}'", node.cluster_name()).into();
         export_users(admin, &mut file).await?;
 
         let mut vhosts = Vec::new();
@@ -386,18 +389,36 @@ pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Va
         }
         file["vhosts"] = vhosts.into();
         file["global_parameters"] = json!([]);
-        for limits in access::limits(admin, Owner::Vhost, None).await? {
-            parameters.push(json!({
-                "component": "vhost-limits",
-                "vhost": limits["vhost"],
-                "name": "limits",
-                "value": limits["value"],
-            }));
-        }
     }
 
     file["parameters"] = fields(parameters, "component,name,value").into();
     Ok(file)
+}
+
+/// Lists the operator policies and the limits of one virtual host or of all as RabbitMQ's
+/// parameters, as far as the caller can read them.
+pub(crate) async fn parameters(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
+    let mut parameters = Vec::new();
+    if admin.can_describe("policies").await? {
+        for policy in policies::list(admin, PolicyKind::Operator, only).await? {
+            let value =
+                select_columns(policy.clone(), Some("pattern,apply-to,priority,definition"));
+            parameters.push(json!({
+                "component": "operator_policy", "vhost": policy["vhost"], "name": policy["name"],
+                "value": value,
+            }));
+        }
+    }
+
+    if admin.can_describe("quotas").await? {
+        for limits in access::limits(admin, Owner::Vhost, only).await? {
+            parameters.push(json!({
+                "component": "vhost-limits", "vhost": limits["vhost"], "name": "limits",
+                "value": limits["value"],
+            }));
+        }
+    }
+    Ok(parameters)
 }
 
 /// The queues, exchanges and bindings that an import can declare.
@@ -438,15 +459,8 @@ async fn declarations(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Declara
 /// Adds the users, with their limits and permissions, to a definitions file.
 async fn export_users(admin: Admin<'_>, file: &mut Value) -> ApiResult<()> {
     let users: Vec<User> = admin.list(GLOBAL, "users").await?;
-    let user_limits = access::limits(admin, Owner::User, None).await?;
-    let view = |user: &User| {
-        let mut view = access::user_view(user);
-        if let Some(limits) = user_limits.iter().find(|limits| limits["user"] == user.name) {
-            view["limits"] = limits["value"].clone();
-        }
-        view
-    };
-    file["users"] = users.iter().map(view).collect();
+    let limits = access::UserLimits::read_all(admin).await?;
+    file["users"] = users.iter().map(|user| access::user_view(user, &limits)).collect();
 
     for (section, is_topic) in [("permissions", false), ("topic_permissions", true)] {
         file[section] =

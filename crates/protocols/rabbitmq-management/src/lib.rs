@@ -9,6 +9,7 @@
 //! connection   the caller's connection to the broker
 //! listing      the query parameters of lists
 //! stats        message counts and rates
+//! features     feature flags, exchange types and other fixed lists
 //! topology     queues, exchanges and bindings
 //! messages     publish and get
 //! access       virtual hosts, users and limits
@@ -24,6 +25,7 @@ mod admin;
 mod backend;
 mod connection;
 mod definitions;
+mod features;
 mod listing;
 mod long_lists;
 mod messages;
@@ -34,6 +36,6 @@ mod routes;
 mod stats;
 mod topology;
 
-pub use backend::{ApiError, Backend, BoxFuture, Request, Response, ServerState};
+pub use backend::{ApiError, Backend, BoxFuture, PROTOCOL, Request, Response, ServerState};
 pub use definitions::check_definitions;
 pub use routes::{handle, import, serves};

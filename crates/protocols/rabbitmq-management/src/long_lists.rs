@@ -11,11 +11,11 @@ use security::NameRegex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::access::user_view;
+use crate::access::{UserLimits, user_view};
 use crate::admin::{Admin, GLOBAL, check_count, encode, parse};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::listing::{Query, select_columns};
-use crate::monitoring::{channel_views, connection_view, consumer_views, node_name};
+use crate::monitoring::{channel_views, connection_view, consumer_views};
 use crate::stats::DELIVERIES;
 use crate::topology::{self, exchange_view, implicit_view, queue_view, stored_view};
 
@@ -51,7 +51,12 @@ impl Part {
     }
 
     /// Converts a page of the admin API.
-    fn views(self, admin: Admin<'_>, vhost: &str, body: &[u8]) -> ApiResult<SortedPage<Value>> {
+    async fn views(
+        self,
+        admin: Admin<'_>,
+        vhost: &str,
+        body: &[u8],
+    ) -> ApiResult<SortedPage<Value>> {
         fn convert<T: DeserializeOwned>(
             body: &[u8],
             view: &dyn Fn(&T) -> Option<Value>,
@@ -60,7 +65,7 @@ impl Part {
             Ok(SortedPage { items: items.iter().filter_map(view).collect(), next, total, matched })
         }
 
-        let node = node_name(&admin.0.state().node.name);
+        let node = admin.0.state().node;
         match self {
             Self::Queues => convert(body, &|queue| Some(queue_view(queue, vhost, &node))),
             Self::DefaultExchange | Self::Exchanges => {
@@ -68,7 +73,10 @@ impl Part {
             }
             Self::DefaultBindings => convert(body, &|queue| Some(implicit_view(queue, vhost))),
             Self::Bindings => convert(body, &|binding| Some(stored_view(binding, vhost))),
-            Self::Users => convert(body, &|user| Some(user_view(user))),
+            Self::Users => {
+                let limits = UserLimits::read(admin).await?;
+                convert(body, &|user| Some(user_view(user, &limits)))
+            }
             Self::Connections => convert(body, &connection_view),
             // With the parameter `each`, an item has only one channel or consumer.
             Self::Channels => convert(body, &|connection| channel_views(connection).pop()),
@@ -85,6 +93,9 @@ fn queue_field(path: &str) -> Option<String> {
         "messages_ready" => "ready",
         "messages_unacknowledged" => "unacked",
         "message_bytes_ready" => "ready_bytes",
+        "message_bytes_unacknowledged" => "unacked_bytes",
+        "message_bytes" => "bytes",
+        "delivery_limit" | "messages_persistent" | "message_bytes_persistent" => return None,
         "memory" => "memory_bytes",
         _ if path.starts_with("message_stats.") => {
             let path = path.replace("deliver_get", &DELIVERIES.join(","));
@@ -194,7 +205,7 @@ async fn whole(
         let mut next = Some(String::new());
         while let Some(after) = next {
             let path = format!("{}limit={STEP}&after={}", part.path(), encode(&after));
-            let page = part.views(admin, vhost, &admin.0.read_page(vhost, path).await?)?;
+            let page = part.views(admin, vhost, &admin.0.read_page(vhost, path).await?).await?;
             page.items.into_iter().for_each(&mut push);
             next = page.next;
         }
@@ -288,7 +299,7 @@ async fn read(
         let items_needed = wanted.end - position;
         // Even if no item is wanted, one call is needed for the counts.
         let path = format!("{list}&after={position}&limit={}", items_needed.clamp(1, STEP));
-        let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?)?;
+        let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?).await?;
         items.extend(page.items.into_iter().take(items_needed));
         check_count(items.len())?;
 

@@ -2,17 +2,17 @@
 
 use std::net::SocketAddr;
 
-use admin_api::{Channel, Connection, Overview, Tenant, TenantTraffic};
+use admin_api::{Channel, Connection, NodeOverview, Overview, TenantTraffic};
 use amqp::rules::RABBITMQ_VERSION;
-use broker_api::{BlockedReason, ShardId};
+use broker_api::{BlockedReason, Node};
 use security::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
 use crate::access::tags_of;
 use crate::admin::{Admin, GLOBAL, extended};
-use crate::backend::{ApiError, ApiResult, Response, ServerState};
+use crate::backend::{ApiError, ApiResult, PROTOCOL, Response, ServerState};
 use crate::stats::{self, Subject, Totals};
-use crate::topology;
+use crate::{features, topology};
 
 pub(crate) fn node_name(name: &str) -> String {
     format!("rabbit@{name}")
@@ -20,9 +20,37 @@ pub(crate) fn node_name(name: &str) -> String {
 
 pub(crate) async fn whoami(admin: Admin<'_>) -> ApiResult<Value> {
     let caller = admin.whoami().await?;
-    Ok(match &*caller.user {
+    let mut view = match &*caller.user {
         "" => json!({ "name": "guest", "tags": ["administrator"] }),
         name => json!({ "name": name, "tags": tags_of(&caller.roles) }),
+    };
+    view["is_internal_user"] = admin.0.state().is_builtin_user.into();
+    Ok(view)
+}
+
+/// Returns the state of a virtual host on each node. Every running node serves all of them.
+pub(crate) fn node_states(local: &Node) -> Value {
+    let mut states = json!({});
+    for node in &local.topology.get().unwrap_or_default().nodes {
+        states[node_name(&node.name)] = if node.is_online { "running" } else { "nodedown" }.into();
+    }
+    states[node_name(&local.name)] = "running".into();
+    states
+}
+
+/// Returns the numbers of connections, channels and queues that some nodes have opened and closed.
+fn churn(nodes: &[NodeOverview]) -> Value {
+    let sum = |read: fn(&admin_api::NodeCounters) -> u64| -> u64 {
+        nodes.iter().map(|node| read(&node.counters)).sum()
+    };
+    json!({
+        "connection_created": sum(|node| node.queue_connections_opened),
+        "connection_closed": sum(|node| node.queue_connections_closed),
+        "channel_created": sum(|node| node.channels_opened),
+        "channel_closed": sum(|node| node.channels_closed),
+        "queue_declared": sum(|node| node.queues_declared),
+        "queue_created": sum(|node| node.queues_created),
+        "queue_deleted": sum(|node| node.queues_deleted),
     })
 }
 
@@ -33,6 +61,7 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     let listener = |(protocol, address): (&str, SocketAddr)| {
         json!({
             "node": name, "protocol": protocol, "ip_address": address.ip(), "port": address.port(),
+            "tls": false, "socket_opts": {},
         })
     };
     let listeners: Vec<_> = listeners.into_iter().map(listener).collect();
@@ -54,14 +83,27 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
         "consumers": channels().map(|details| details.consumers).sum::<u64>(),
     });
 
-    Ok(json!({
+    let mut view = json!({
         "management_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION,
         "product_name": "RobustMQ", "product_version": node.version, "erlang_version": "",
-        "erlang_full_version": "", "rates_mode": "basic", "cluster_name": node.cluster_id,
+        "erlang_full_version": "", "rates_mode": "basic", "cluster_name": node.cluster_name(),
         "node": name, "listeners": listeners, "contexts": [], "object_totals": object_totals,
-        "message_stats": stats::view(&sum.message_stats, Subject::Queues),
+        "message_stats": stats::view(&sum.message_stats, Subject::Vhosts),
         "queue_totals": stats::queue_totals(&sum),
-    }))
+    });
+    if admin.can_describe("metrics").await? {
+        let Overview { nodes, .. } = admin.get(GLOBAL, "overview".to_owned()).await?;
+        view["churn_rates"] = churn(&nodes);
+    }
+
+    // Statistics are read at each request, so no events wait and no samples are kept.
+    let settings = json!({
+        "disable_stats": false, "enable_queue_totals": false, "statistics_db_event_queue": 0,
+        "sample_retention_policies": { "global": [], "basic": [], "detailed": [] },
+        "default_queue_type": "classic", "is_op_policy_updating_enabled": true,
+        "exchange_types": features::exchange_types(), "cluster_tags": {}, "node_tags": {},
+    });
+    Ok(extended(view, settings))
 }
 
 /// Lists all nodes, starting with the one that answers. In a cluster, that is the leader.
@@ -96,9 +138,17 @@ pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
             "mem_alarm": memory_alarm, "disk_free_alarm": disk_alarm,
             "sockets_used": node.connections, "being_drained": node.draining, "rates_mode": "basic",
             "rabbitmq_version": RABBITMQ_VERSION, "enabled_plugins": [], "run_queue": 0,
-            "proc_total": 0,
+            "proc_total": 0, "proc_used": 0, "sockets_total": node.open_files_max,
         });
-        extended(basic_fields, figures)
+        let details = json!({
+            "mem_calculation_strategy": "rss", "exchange_types": features::exchange_types(),
+            "auth_mechanisms": features::auth_mechanisms(), "applications": [], "contexts": [],
+            "io_write_count": node.counters.log_writes, "io_sync_count": node.counters.log_syncs,
+            "io_write_bytes": node.counters.log_written_bytes,
+        });
+        [figures, details, churn(std::slice::from_ref(node))]
+            .into_iter()
+            .fold(basic_fields, extended)
     };
 
     let mut views = vec![node_view(&local.name, true)];
@@ -114,14 +164,20 @@ pub(crate) fn node_memory(node: &Value) -> Value {
     const EMPTY: &str = "allocated_unused atom binary code connection_channels connection_other \
         connection_readers connection_writers metadata_store metadata_store_ets metrics mgmt_db \
         mnesia msg_index other_ets other_proc plugins queue_procs quorum_ets quorum_queue_procs \
-        reserved_unallocated stream_queue_coordinator_procs stream_queue_procs \
-        stream_queue_replica_reader_procs";
+        quorum_queue_dlx_procs reserved_unallocated stream_queue_coordinator_procs \
+        stream_queue_procs stream_queue_replica_reader_procs";
     let memory = node.get("mem_used").map(|used| {
         let total = json!({ "rss": used, "allocated": used, "erlang": 0 });
         let known = json!({ "strategy": "rss", "other_system": used, "total": total });
         extended(EMPTY.split(' ').map(|category| (category, 0)).collect(), known)
     });
     json!({ "memory": memory })
+}
+
+fn missing_home_leader(state: &ServerState) -> Option<&'static str> {
+    let cluster = state.node.topology.get()?;
+    let home = cluster.shards.iter().find(|shard| shard.id == broker_api::ShardId::DEFAULT_HOME)?;
+    home.leader.is_none().then_some("the shard of the default virtual host has no leader")
 }
 
 /// Runs the health check that the path after `health/checks` names.
@@ -134,7 +190,7 @@ pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response>
 
     let failure = match check {
         ["alarms" | "local-alarms" | "is-in-service" | "ready-to-serve-clients"] => {
-            state.not_ready.map(BlockedReason::text)
+            state.not_ready.map(BlockedReason::text).or_else(|| missing_home_leader(state))
         }
         // A server that answers has opened all tenants.
         ["virtual-hosts"] => None,
@@ -149,14 +205,44 @@ pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response>
         _ => return Err(ApiError::not_found()),
     };
 
+    let details = health_details(state, check, failure.is_some());
     Ok(match failure {
-        None => json!({ "status": "ok" }).into(),
-        Some(reason) => Response::with_status(503, json!({ "status": "failed", "reason": reason })),
+        None => extended(details, json!({ "status": "ok" })).into(),
+        Some(reason) => {
+            let outcome = json!({ "status": "failed", "reason": reason });
+            Response::with_status(503, extended(details, outcome))
+        }
     })
 }
 
+/// Returns the fields that a health check reports besides its outcome.
+fn health_details(state: &ServerState, check: &[&str], has_failed: bool) -> Value {
+    let ports: Vec<_> = state.listeners.iter().map(|(_, address)| address.port()).collect();
+    let protocols: Vec<_> = state.listeners.iter().map(|(protocol, _)| *protocol).collect();
+    match check {
+        ["port-listener", port] if has_failed => {
+            json!({ "missing": port.parse::<u16>().ok(), "ports": ports })
+        }
+        ["port-listener", port] => json!({ "port": port.parse::<u16>().ok() }),
+        ["protocol-listener", wanted] if has_failed => {
+            json!({ "missing": [wanted], "protocols": protocols })
+        }
+        ["protocol-listener", _] => json!({ "protocols": protocols }),
+        ["node-is-quorum-critical"] if state.node.topology.get().is_none() => {
+            json!({ "reason": "single node cluster" })
+        }
+        _ => json!({}),
+    }
+}
+
 fn vhost_of(connection: &Connection) -> &str {
-    if connection.tenant.is_empty() { DEFAULT_TENANT } else { &connection.tenant }
+    let tenant = &connection.tenant;
+    let is_default = tenant.is_empty() || *tenant == security::protocol_tenant(PROTOCOL);
+    if is_default { DEFAULT_TENANT } else { tenant }
+}
+
+fn user_of(connection: &Connection) -> &str {
+    if connection.user.is_empty() { "guest" } else { &connection.user }
 }
 
 /// Returns the AMQP connections that have completed their handshake.
@@ -178,7 +264,7 @@ fn peer_view(connection: &Connection) -> Value {
     let peer = connection.address.as_ref().and_then(|address| address.parse::<SocketAddr>().ok());
     json!({
         "name": connection_name(connection), "node": node_name(&connection.node),
-        "user": if connection.user.is_empty() { "guest" } else { &connection.user },
+        "user": user_of(connection),
         "vhost": vhost_of(connection), "peer_host": peer.map(|peer| peer.ip().to_string()),
         "peer_port": peer.map(|peer| peer.port()),
     })
@@ -188,12 +274,17 @@ fn peer_view(connection: &Connection) -> Value {
 pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
     let details = connection.channels.as_ref()?;
     let protocol = format!("AMQP {}", details.protocol_version.replace('.', "-"));
+    let local = details.local_address.parse::<SocketAddr>().ok();
+    let library = json!({ "platform": details.platform, "version": details.version });
     let mut view = json!({
         "type": "network", "protocol": protocol, "state": "running", "ssl": connection.encrypted,
         "channels": details.count, "timeout": details.heartbeat_secs,
         "connected_at": connection.connected_at_ms, "recv_oct": connection.received_bytes,
         "send_oct": connection.sent_bytes, "send_pend": connection.pending_bytes,
-        "client_properties": { "platform": details.platform, "version": details.version },
+        "client_properties": extended(library, json!(details.client_properties)),
+        "frame_max": details.frame_max, "channel_max": details.channel_max,
+        "host": local.map(|local| local.ip()), "port": local.map(|local| local.port()),
+        "auth_mechanism": details.mechanism, "user_who_performed_action": user_of(connection),
     });
 
     if !connection.client.is_empty() {
@@ -241,6 +332,9 @@ pub(crate) fn channel_views(connection: &Connection) -> Vec<Value> {
             "state": "running", "confirm": channel.confirms, "prefetch_count": channel.prefetch,
             "consumer_count": channel.consumers.len(), "messages_unacknowledged": channel.unacked,
             "messages_unconfirmed": channel.unconfirmed, "connection_details": peer_view(connection),
+            "transactional": channel.transactional, "acks_uncommitted": channel.uncommitted_acks,
+            "messages_uncommitted": channel.uncommitted_publishes,
+            "user_who_performed_action": user_of(connection),
         });
         stats::with_stats(extended(base, view), &channel.message_stats, Subject::Channel)
     };
@@ -251,7 +345,13 @@ pub(crate) fn consumer_views(connection: &Connection) -> Vec<Value> {
     let mut all = Vec::new();
     for (channel, base) in channels_of(connection) {
         all.extend(channel.consumers.iter().map(|consumer| {
+            let activity = match (consumer.single_active, consumer.active) {
+                (false, _) => "up",
+                (true, true) => "single_active",
+                (true, false) => "waiting",
+            };
             json!({
+                "activity_status": activity,
                 "consumer_tag": consumer.tag, "ack_required": !consumer.no_ack,
                 "prefetch_count": channel.prefetch, "channel_details": base,
                 "active": consumer.active, "exclusive": consumer.exclusive,
@@ -292,27 +392,36 @@ pub(crate) async fn queue_details(admin: Admin<'_>, vhost: &str, name: &str) -> 
         details = consumers(admin, Some(vhost)).await?;
         details.retain(|consumer| consumer["queue"]["name"] == name);
     }
-    queue["consumer_details"] = details.into();
 
-    // In a cluster, the members of a durable queue are the voters of its shard.
-    if let Some(cluster) = admin.0.state().node.topology.get()
-        && queue["durable"] == true
-        && let Some(home) = home_of(admin, vhost).await?
+    let exclusive = details.iter().find(|consumer| consumer["exclusive"] == true);
+    let active = details.iter().find(|consumer| consumer["activity_status"] == "single_active");
+    queue["exclusive_consumer_tag"] = json!(exclusive.map(|consumer| &consumer["consumer_tag"]));
+    queue["single_active_consumer_tag"] = json!(active.map(|consumer| &consumer["consumer_tag"]));
+
+    // Only its owner can consume an exclusive queue.
+    if queue["exclusive"] == true
+        && let Some(consumer) = details.first()
     {
-        let voters = cluster.shard(home).replicas.into_iter().filter(|replica| replica.is_voter);
-        let nodes = voters.filter_map(|replica| cluster.node(replica.node));
-        queue["members"] = nodes.map(|node| node_name(&node.name)).collect();
+        let channel = &consumer["channel_details"];
+        queue["owner_pid_details"] = json!({
+            "name": channel["connection_name"], "peer_host": channel["peer_host"],
+            "peer_port": channel["peer_port"],
+        });
     }
+    queue["consumer_details"] = details.into();
     Ok(queue)
 }
 
-/// Returns the shard that has the queues of a virtual host, if the caller can see it.
-async fn home_of(admin: Admin<'_>, vhost: &str) -> ApiResult<Option<ShardId>> {
-    if vhost == DEFAULT_TENANT {
-        return Ok(Some(ShardId::DEFAULT_HOME));
-    } else if !admin.can_describe("tenants").await? {
-        return Ok(None);
+/// Returns a channel with its consumers.
+pub(crate) async fn channel_details(admin: Admin<'_>, name: &str) -> ApiResult<Value> {
+    for connection in open_connections(admin, None).await? {
+        let found = channel_views(&connection).into_iter().find(|view| view["name"] == name);
+        if let Some(mut channel) = found {
+            let mut details = consumer_views(&connection);
+            details.retain(|consumer| consumer["channel_details"]["name"] == name);
+            channel["consumer_details"] = details.into();
+            return Ok(channel);
+        }
     }
-    let tenants: Vec<Tenant> = admin.list(GLOBAL, "tenants").await?;
-    Ok(tenants.iter().find(|it| it.name == vhost).and_then(|it| it.home_shard).map(ShardId))
+    Err(ApiError::not_found())
 }

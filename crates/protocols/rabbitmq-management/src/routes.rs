@@ -9,7 +9,7 @@ use crate::backend::{ApiError, ApiResult, Backend, BoxFuture, Request, Response}
 use crate::listing::Query;
 use crate::permissions::{self, Selection};
 use crate::topology::{self, Ends, exchange_name};
-use crate::{definitions, long_lists, messages, monitoring, policies};
+use crate::{definitions, features, long_lists, messages, monitoring, policies};
 
 /// The first segments of all paths.
 const RESOURCES: &[&str] = &[
@@ -192,13 +192,23 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
         }
         ["consumers"] | ["consumers", _] => monitoring::consumers(admin, only).await?,
 
+        ["feature-flags"] => features::feature_flags(),
+        ["deprecated-features"] => features::deprecated_features(),
+        ["parameters"] => definitions::parameters(admin, None).await?,
+        ["parameters", component] | ["parameters", component, _] => {
+            let all = definitions::parameters(admin, path.get(2).copied()).await?;
+            matching(all, "component", component)
+        }
+        ["global-parameters"] => {
+            let id = admin.0.state().node.cluster_id.clone();
+            vec![json!({ "name": "internal_cluster_id", "value": id })]
+        }
+
         // This server has none of these objects.
-        ["parameters" | "global-parameters" | "feature-flags" | "deprecated-features"]
-        | ["federation-links" | "shovels"]
-        | ["parameters" | "federation-links" | "shovels", _]
+        ["federation-links" | "shovels"]
+        | ["federation-links" | "shovels", _]
         | ["stream", "connections" | "publishers" | "consumers"]
         | ["stream", "connections" | "publishers" | "consumers", _]
-        | ["parameters", _, _]
         | ["deprecated-features", "used"] => Vec::new(),
         _ => return Ok(None),
     }))
@@ -209,7 +219,7 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
     match *path {
         ["overview"] => monitoring::overview(admin).await,
         ["whoami"] => monitoring::whoami(admin).await,
-        ["cluster-name"] => Ok(json!({ "name": admin.0.state().node.cluster_id })),
+        ["cluster-name"] => Ok(json!({ "name": admin.0.state().node.cluster_name() })),
         ["aliveness-test", vhost] => {
             admin.check_vhost(vhost).await.map(|()| json!({ "status": "ok" }))
         }
@@ -225,7 +235,10 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
         }
 
         ["vhosts", name] => first(access::vhosts(admin, Some(name)).await?),
-        ["users", name] => access::user(admin, name).await.map(|user| access::user_view(&user)),
+        ["users", name] => {
+            let user = access::user(admin, name).await?;
+            Ok(access::user_view(&user, &access::UserLimits::read(admin).await?))
+        }
         [resource @ "permissions", vhost, user] => {
             first(permissions::list(admin, selection(resource, Some(vhost), Some(user))).await?)
         }
@@ -241,9 +254,7 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
         ["connections", name] => {
             first(matching(monitoring::connections(admin, None).await?, "name", name))
         }
-        ["channels", name] => {
-            first(matching(monitoring::channels(admin, None).await?, "name", name))
-        }
+        ["channels", name] => monitoring::channel_details(admin, name).await,
         _ => Err(ApiError::not_found()),
     }
 }
@@ -252,6 +263,7 @@ async fn put(admin: Admin<'_>, path: &[&str], body: &Value) -> ApiResult<Respons
     match *path {
         ["queues", vhost, name] => topology::put_queue(admin.at(vhost, name), body).await,
         ["exchanges", vhost, name] => topology::put_exchange(admin.at(vhost, name), body).await,
+        ["feature-flags", name, "enable"] if features::is_enabled(name) => Ok(().into()),
         ["vhosts", name] => access::put_vhost(admin, name, body).await,
         ["users", name] => access::put_user(admin, name, body).await,
         ["permissions", vhost, user] => permissions::set(admin.at(vhost, user), Some(body)).await,

@@ -13,8 +13,9 @@ pub(crate) const DELIVERIES: [&str; 4] = ["deliver", "deliver_no_ack", "get", "g
 /// The kinds of resources, which differ in their events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// A queue, or all queues of one or all virtual hosts.
-    Queues,
+    Queue,
+    /// One or all virtual hosts.
+    Vhosts,
     Exchange,
     Channel,
 }
@@ -46,12 +47,9 @@ pub(crate) fn view(stats: &MessageStats, subject: Subject) -> Value {
     if subject == Subject::Channel {
         insert("confirm", count("confirm"));
         insert("return_unroutable", count("return_unroutable"));
-    }
-    // Apart from a channel's `return_unroutable` above, these appear only once they are counted.
-    for event in ["drop_unroutable", "return_unroutable"] {
-        if let Some(count) = stats.get(event) {
-            insert(event, *count);
-        }
+    } else if subject == Subject::Vhosts {
+        insert("return_unroutable", count("return_unroutable"));
+        insert("drop_unroutable", count("drop_unroutable"));
     }
     for event in ["publish", "ack", "redeliver", "get_empty"].into_iter().chain(DELIVERIES) {
         insert(event, count(event));

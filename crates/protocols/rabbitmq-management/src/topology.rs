@@ -6,9 +6,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use admin_api::{Binding, Exchange, MessageStats, Queue};
 use amqp::admin::{BindDestination, BindingSpec, Declaration, short};
 use amqp_codec::{exchange, queue};
+use broker_api::{Node, ShardId};
 use serde_json::{Value, json};
 
-use crate::admin::{Admin, Target, check_count, decode, encode, flag, found, required, text};
+use crate::admin::{
+    Admin, Target, check_count, decode, encode, extended, flag, found, required, text,
+};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::connection::{Connection, table};
 use crate::listing::Query;
@@ -25,24 +28,71 @@ pub(crate) fn exchange_name(segment: &str) -> &str {
     if segment == DEFAULT_EXCHANGE { "" } else { segment }
 }
 
-pub(crate) fn queue_view(queue: &Queue, vhost: &str, node: &str) -> Value {
+/// The names of the nodes that have a queue.
+struct Replicas {
+    leader: String,
+    members: Vec<String>,
+    online: Vec<String>,
+}
+
+impl Replicas {
+    /// In a cluster, the members of a queue are the voters of its shard.
+    fn of(queue: &Queue, local: &Node) -> Self {
+        let Some(cluster) = local.topology.get() else {
+            let name = node_name(&local.name);
+            return Self { members: vec![name.clone()], online: vec![name.clone()], leader: name };
+        };
+
+        let shard = cluster.shard(ShardId(queue.shard));
+        let voters = shard.replicas.iter().filter(|replica| replica.is_voter);
+        let voters: Vec<_> = voters.filter_map(|replica| cluster.node(replica.node)).collect();
+        let online = voters.iter().filter(|node| node.is_online);
+        // The topology can lag behind an election, and clients require a name.
+        let leader = shard.leader.and_then(|id| cluster.node(id));
+        Self {
+            leader: node_name(leader.map_or(&local.name, |node| &node.name)),
+            members: voters.iter().map(|node| node_name(&node.name)).collect(),
+            online: online.map(|node| node_name(&node.name)).collect(),
+        }
+    }
+}
+
+pub(crate) fn queue_view(queue: &Queue, vhost: &str, local: &Node) -> Value {
     let applied = &queue.policies;
     let kind = queue.arguments.get("x-queue-type").and_then(Value::as_str).unwrap_or("classic");
-    let view = json!({
-        "name": queue.name, "vhost": vhost, "node": node, "type": kind, "state": "running",
+    let Replicas { leader, members, online } = Replicas::of(queue, local);
+    let mut view = json!({
+        "name": queue.name, "vhost": vhost, "node": leader, "type": kind, "state": "running",
         "durable": queue.durable, "auto_delete": queue.auto_delete, "exclusive": queue.exclusive,
         "arguments": queue.arguments, "consumers": queue.consumers,
         "messages": queue.ready + queue.unacked, "messages_ready": queue.ready,
         "messages_unacknowledged": queue.unacked, "message_bytes_ready": queue.ready_bytes,
         "policy": applied.policy, "operator_policy": applied.operator_policy,
         "effective_policy_definition": applied.definition, "memory": queue.memory_bytes,
+        "message_bytes": queue.ready_bytes + queue.unacked_bytes,
+        "message_bytes_unacknowledged": queue.unacked_bytes,
     });
-    with_stats(view, &queue.message_stats, Subject::Queues)
+
+    // Unlike in RabbitMQ, a durable classic queue is replicated too.
+    if queue.durable {
+        view = extended(view, json!({ "leader": leader, "members": members, "online": online }));
+    }
+    if let Some(limit) = queue.delivery_limit {
+        view["delivery_limit"] = limit.into();
+    } else if kind == "quorum" {
+        view["delivery_limit"] = "unlimited".into();
+    }
+    // A quorum queue stores every message.
+    if kind == "quorum" {
+        view["messages_persistent"] = view["messages"].clone();
+        view["message_bytes_persistent"] = view["message_bytes"].clone();
+    }
+    with_stats(view, &queue.message_stats, Subject::Queue)
 }
 
 pub(crate) async fn queues(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
     let mut all = Vec::new();
-    let node = node_name(&admin.0.state().node.name);
+    let node = admin.0.state().node;
     for vhost in admin.vhosts(only).await? {
         let queues: Vec<Queue> = admin.list(&vhost, "queues").await?;
         check_count(all.len() + queues.len())?;
@@ -53,7 +103,7 @@ pub(crate) async fn queues(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Ve
 
 pub(crate) async fn queue(admin: Admin<'_>, vhost: &str, name: &str) -> ApiResult<Value> {
     let queue = admin.get(vhost, format!("queues/{}", encode(name))).await?;
-    Ok(queue_view(&queue, vhost, &node_name(&admin.0.state().node.name)))
+    Ok(queue_view(&queue, vhost, &admin.0.state().node))
 }
 
 /// Reads the fields that queues and exchanges have in common.

@@ -3,6 +3,8 @@
 //! Every client has the same rule: it trusts only the certificates of its CA file, or those of the
 //! system if it has no such file.
 
+mod verifier;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,6 +14,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use rustls_platform_verifier::BuilderVerifierExt as _;
+
+use self::verifier::CaFileVerifier;
 
 /// The certificates that verify a remote server. The default value stands for those of the system.
 #[derive(Clone, Debug, Default)]
@@ -54,11 +58,16 @@ impl CaCertificates {
         &self,
         provider: CryptoProvider,
     ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+        let provider = Arc::new(provider);
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
         match self.certificates() {
-            Some(certificates) => Ok(builder.with_root_certificates(root_store(certificates)?)),
+            Some(certificates) => {
+                let verifier =
+                    CaFileVerifier::new(certificates, root_store(certificates)?, provider)?;
+                Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+            }
             None => builder.with_platform_verifier().map_err(|error| {
                 format!(
                     "failed to load the system's CA certificates: {error}; install them or name a \

@@ -18,7 +18,9 @@ pub enum ClusterState {
     Joining,
     /// The node knows no leader.
     NoLeader,
-    /// A leader exists.
+    /// Shard 0 has a leader, but shard 1, the home of the default tenant, has none.
+    NoHomeLeader,
+    /// Both of these shards have a leader.
     #[default]
     Available,
 }
@@ -127,14 +129,18 @@ pub struct ClusterNode {
     pub version: String,
     /// The part that it takes in replication.
     pub replica: ClusterReplica,
-    /// Whether it is the leader.
+    /// Whether it is the leader of shard 0.
     pub leader: bool,
+    /// The ids of all shards that it leads.
+    pub leads: Vec<u16>,
     /// Whether it reports to the leader.
     pub online: bool,
     /// Whether it is being drained.
     pub draining: bool,
     /// Whether every shard keeps its quorum if the node stops now.
     pub stoppable: bool,
+    /// The reason why it cannot be stopped now.
+    pub stop_risk: Option<String>,
     /// The nodes with data shards that it cannot connect to.
     pub unreachable: Vec<String>,
     /// Whether its replica keeps up with the leader.
@@ -146,6 +152,27 @@ pub struct ClusterNode {
     pub silent_ms: u64,
     /// The reason why its replica does not work.
     pub fault: Option<String>,
+    /// Describes a disk or links that are much slower than those of the other nodes.
+    pub slowness: Option<String>,
+    /// Its load. It is unknown while the node is offline, and for two seconds after its start.
+    pub load: Option<ClusterNodeLoad>,
+}
+
+/// The work of one node in the last few seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterNodeLoad {
+    /// The CPU use of the process, in percent of one core.
+    pub cpu_percent: u64,
+    /// The resident memory of the process in bytes.
+    pub memory_resident_bytes: u64,
+    /// The free space on the disk of its data directory in bytes, if it has one.
+    pub disk_free_bytes: Option<u64>,
+    /// The number of clients that are connected to it.
+    pub connections: u64,
+    /// The messages that those clients publish per second.
+    pub published_per_second: u64,
+    /// The messages that those clients receive per second.
+    pub delivered_per_second: u64,
 }
 
 /// The cluster that a node should join.
@@ -163,6 +190,16 @@ pub struct ClusterJoin {
 pub struct ClusterDrainQuery {
     /// Drains the node even if stopping it would lose a quorum.
     pub force: bool,
+}
+
+/// The options for a new data shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterAddShardQuery {
+    /// Accepts that the cluster cannot return to one data shard, and that each then has three
+    /// replicas unless `cluster.replication_factor` is 5. The second data shard requires it.
+    pub confirm: bool,
 }
 
 /// The successor of a node.

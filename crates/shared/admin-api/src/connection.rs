@@ -52,6 +52,16 @@ pub struct Channels {
     pub protocol_version: String,
     /// The heartbeat interval in seconds, or 0.
     pub heartbeat_secs: u16,
+    /// The size of the largest frame in bytes.
+    pub frame_max: u64,
+    /// The highest channel number.
+    pub channel_max: u16,
+    /// The SASL mechanism of the login.
+    pub mechanism: String,
+    /// The address to which the client has connected.
+    pub local_address: String,
+    /// The properties of an AMQP 0-9-1 client, unless they take more than 1 KiB.
+    pub client_properties: BTreeMap<String, serde_json::Value>,
     /// Number of open channels.
     pub count: u64,
     /// Number of consumers on all channels.
@@ -73,6 +83,12 @@ pub struct Channel {
     pub unacked: u64,
     /// The number of publishes that wait for their confirm.
     pub unconfirmed: u64,
+    /// Whether the channel is in transaction mode.
+    pub transactional: bool,
+    /// The number of publishes in its open transaction.
+    pub uncommitted_publishes: u64,
+    /// The number of acknowledgements in its open transaction.
+    pub uncommitted_acks: u64,
     /// The counts of messages by event, such as `publish`, `confirm` and `deliver`.
     pub message_stats: BTreeMap<String, EventCount>,
     /// The consumers of queues.
@@ -90,6 +106,8 @@ pub struct ChannelConsumer {
     pub no_ack: bool,
     /// `false` while another consumer is the single active consumer of the queue.
     pub active: bool,
+    /// Whether the queue has only one active consumer at a time.
+    pub single_active: bool,
     /// Whether the queue can have no other consumer.
     pub exclusive: bool,
     /// The time within which a delivery must be settled, in milliseconds.

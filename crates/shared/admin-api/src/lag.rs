@@ -138,6 +138,11 @@ pub struct Member {
     pub prefetch: Option<u64>,
     /// Number of messages that it has received and not acknowledged; `null` if they are not counted.
     pub unacked: Option<u64>,
+    /// The first 200 characters of its JMS selector; `null` if it has none.
+    pub selector: Option<String>,
+    /// `true` if it gets no further messages, because the first 10,000 of its queue do not match its
+    /// selector or belong to the message groups of other members.
+    pub blocked: bool,
     /// The lag in its assignment or, if the members share all messages, that of the consumer.
     pub lag: Option<u64>,
     /// `true` if `lag` can include records that the consumer will not get.

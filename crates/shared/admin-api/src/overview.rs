@@ -112,6 +112,33 @@ pub struct NodeOverview {
     pub open_files_max: u64,
     /// Whether it is being drained.
     pub draining: bool,
+    /// Its counters since the start of its process.
+    pub counters: NodeCounters,
+}
+
+/// The counters of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeCounters {
+    /// AMQP connections accepted.
+    pub queue_connections_opened: u64,
+    /// AMQP connections closed.
+    pub queue_connections_closed: u64,
+    /// AMQP channels opened.
+    pub channels_opened: u64,
+    /// AMQP channels closed.
+    pub channels_closed: u64,
+    /// Declarations of queues that were not passive.
+    pub queues_declared: u64,
+    /// Queues created.
+    pub queues_created: u64,
+    /// Queues deleted.
+    pub queues_deleted: u64,
+    /// Group commits to the write-ahead log.
+    pub log_writes: u64,
+    /// Bytes written to the write-ahead log.
+    pub log_written_bytes: u64,
+    /// Completed fsyncs of the write-ahead log.
+    pub log_syncs: u64,
 }
 
 /// The messages that the clients of one protocol have sent and received.

@@ -19,6 +19,8 @@ pub struct Queue {
     pub unacked: u64,
     /// Total payload size of the ready messages in bytes. It is estimated for those from before a restart.
     pub ready_bytes: u64,
+    /// Total payload size of the unacknowledged messages in bytes. It can lack those from before a restart.
+    pub unacked_bytes: u64,
     /// Number of consumers.
     pub consumers: u32,
     /// Its clients. Returned only for a single queue, to a caller who can describe connections.
@@ -38,6 +40,10 @@ pub struct Queue {
     pub discard: Discard,
     /// Message time to live in milliseconds.
     pub message_ttl_ms: Option<u64>,
+    /// The number of times that a message can be returned to the queue; `null` for no limit.
+    pub delivery_limit: Option<u32>,
+    /// The shard that has the queue, which is 0 on a single node.
+    pub shard: u16,
     /// The destination of dead letters; `null` if they are discarded.
     pub dead_letter: Option<DeadLetterTarget>,
     /// The declared AMQP arguments.

@@ -14,6 +14,16 @@ pub struct ChannelDetails {
     pub channels: Vec<ChannelStats>,
     /// The version of the protocol, such as `0-9-1`.
     pub protocol_version: String,
+    /// The size of the largest frame in bytes.
+    pub frame_max: u64,
+    /// The highest channel number.
+    pub channel_max: u16,
+    /// The SASL mechanism of the login.
+    pub mechanism: String,
+    /// The address to which the client has connected.
+    pub local_address: String,
+    /// The encoded properties of the client. They are empty if they are too long.
+    pub client_properties: bytes::Bytes,
 }
 
 /// One channel.
@@ -29,6 +39,12 @@ pub struct ChannelStats {
     pub unacked: u64,
     /// The number of publishes that wait for their confirm.
     pub unconfirmed: u64,
+    /// Whether the channel is in transaction mode.
+    pub transactional: bool,
+    /// The number of publishes in its open transaction.
+    pub uncommitted_publishes: u64,
+    /// The number of acknowledgements in its open transaction.
+    pub uncommitted_acks: u64,
     /// The counts of its messages.
     pub meter: crate::MessageMeter,
     /// The consumers.

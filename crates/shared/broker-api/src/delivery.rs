@@ -125,10 +125,6 @@ pub struct DeliveryTag {
 }
 
 impl DeliveryTag {
-    /// Replaces the tag of a transient message that has ended with an earlier leader. A session may
-    /// only requeue it, which closes its connection (ADR 118).
-    pub const LOST: Self = Self { source: u64::MAX, offset: u64::MAX };
-
     /// Returns `false` for a queue's transient message. Such offsets count down from the top of the
     /// range, and name other messages after a restart.
     pub fn is_stable(self) -> bool {

@@ -18,6 +18,7 @@ mod acquire;
 mod atomic;
 mod authentication;
 mod blocked;
+mod browse;
 mod call;
 mod channel_stats;
 mod client_event;
@@ -67,6 +68,7 @@ pub use authentication::{
     Secret, UserJwt, VerifiedLogin,
 };
 pub use blocked::BlockedReason;
+pub use browse::{Browse, BrowsedPage};
 pub use call::{Call, ConsumerCounts, ReplyReader};
 pub use channel_stats::{ChannelDetails, ChannelStats, ChannelTotals, ConsumerStats};
 pub use client_event::{
@@ -134,6 +136,7 @@ pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};
 pub use scope::{Scope, can_receive};
 pub use search::{RecordFilter, RecordState, RecordStatus, SearchPage, SearchRequest};
 pub use security::Action;
+pub use selector::Fields as SelectorFields;
 pub use service::ServiceCall;
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol,

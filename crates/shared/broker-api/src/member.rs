@@ -25,6 +25,10 @@ pub struct Member {
     pub prefetch: Option<u64>,
     /// The number of messages that it has received and not acknowledged, if they are counted.
     pub unacked: Option<u64>,
+    /// The start of its selector, if it has one.
+    pub selector: Option<String>,
+    /// `true` if it has skipped as many messages of its queue as it can, and further ones wait.
+    pub is_blocked: bool,
 }
 
 /// A consumer group of a coordinator.

@@ -98,6 +98,8 @@ pub enum Reply {
     /// the tenant's home. A request without an id gets this reply with [`crate::RequestId::NONE`].
     /// Routers consume it, so sessions never see it.
     Moved(Option<crate::ShardId>, Box<crate::Request>),
+    /// Reply to `Browse`.
+    Browsed(Box<crate::BrowsedPage>),
 }
 
 impl Reply {

@@ -306,6 +306,15 @@ pub enum Position {
     UncommittedTime(i64),
     /// Like `MaxTimestamp`, for a reader with [`crate::Isolation::Uncommitted`].
     UncommittedMaxTimestamp,
+    /// Like `HighWatermark`, but always after the offsets that a forced promotion has skipped.
+    LogEnd,
+}
+
+impl Position {
+    /// The number of offsets that a partition skips in a forced promotion (ADR 149). A consumer that
+    /// has read lost records would otherwise pass over the new records with their offsets. Until
+    /// the next write, all positions but `LogEnd` stay before them, so they do not look like lag.
+    pub const SKIPPED_IN_PROMOTION: u64 = 1_000_000_000;
 }
 
 /// A request to subscribe to the subjects that match a filter.
@@ -431,6 +440,9 @@ pub struct DetachSession {
     pub expiry: Option<Expiry>,
     /// `true` to discard the connection's will. The reply is then sent when that is durable.
     pub discard_will: bool,
+    /// `true` if the planned stop of a cluster node ends the connection. The will then waits as long
+    /// as after a failover, and any attach of the session cancels it (ADR 118).
+    pub is_node_stopping: bool,
     /// In-memory state for the next connection. It does not survive a restart.
     pub handover: Option<Handover>,
     /// Queue deliveries that the client may already have received and that must not go to another
@@ -635,6 +647,9 @@ impl QueueDeclaration {
             is_stream: false,
             max_age_ms: None,
             is_subscription: false,
+            default_priority: 0,
+            fallback_queue: None,
+            selector: None,
         };
         self.options.as_deref().unwrap_or(&PLAIN)
     }
@@ -686,6 +701,21 @@ pub struct QueueOptions {
     /// `true` if the queue holds the messages of a subscription, as in JMS. A consumer is then
     /// cancelled when it loses the permission for one of the queue's bindings.
     pub is_subscription: bool,
+    /// The priority of a message that has none.
+    pub default_priority: u8,
+    /// The queue for the messages that are rejected or over the delivery limit, unless `dead_letter`
+    /// is set. The broker creates it on demand. It needs no grant, so clients must not choose its name.
+    pub fallback_queue: Option<Bytes>,
+    /// The condition that a message must meet to enter the queue, as in [`Consume::selector`].
+    pub selector: Option<String>,
+}
+
+impl QueueOptions {
+    /// Returns the destination of the messages that are rejected or over the delivery limit.
+    pub fn failure_destination(&self) -> Option<DeadLetter> {
+        let fallback = || Some(DeadLetter::To(Address::Queue(self.fallback_queue.clone()?)));
+        self.dead_letter.clone().or_else(fallback)
+    }
 }
 
 /// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).
@@ -841,6 +871,8 @@ pub struct Consume {
     /// `true` if each delivery uses one unit of credit, of which the consumer has none at first or
     /// after a failover. Every queue reports [`crate::Delivery::deliveries`] to such a consumer.
     pub needs_credit: bool,
+    /// The text of a [`selector::Selector`]. The messages that do not match it stay in the queue.
+    pub selector: Option<String>,
 }
 
 /// A change of a consumer's credit, which is the number of messages that it can still get.

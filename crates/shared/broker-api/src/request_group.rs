@@ -192,6 +192,8 @@ pub enum QueueRequest {
         /// The change.
         change: crate::CreditChange,
     },
+    /// Reads ready messages without taking them. Reply: `Browsed` or `Error`.
+    Browse(Box<crate::Browse>),
 }
 
 /// A request for the login of the connection, or for users and roles.

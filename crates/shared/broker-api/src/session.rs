@@ -294,8 +294,13 @@ pub struct Node {
     pub advertised_address: Option<(String, u16)>,
     /// The host and port advertised to clients that connected over TLS.
     pub tls_advertised_address: Option<(String, u16)>,
+    /// The host and port that specific listeners advertise instead, by their own port.
+    pub advertised_by_port: std::collections::BTreeMap<u16, (String, u16)>,
     /// The rules of the listeners by port. Port 0 has those of all other ports.
     pub listeners: std::collections::BTreeMap<u16, crate::ListenerRules>,
+    /// The tenants that replace the default tenant for some protocols, by the protocol's index in
+    /// the server's registry.
+    pub protocol_tenants: std::collections::BTreeMap<u8, String>,
     /// `true` if clients can log in with NATS user JWTs.
     pub accepts_user_jwts: bool,
     /// If set, clients are redirected to this `host:port` instead of being served (MQTT Server
@@ -335,6 +340,12 @@ impl Node {
     /// Returns the rules of the listeners on a port.
     pub fn listener(&self, port: u16) -> crate::ListenerRules {
         self.listeners.get(&port).or_else(|| self.listeners.get(&0)).copied().unwrap_or_default()
+    }
+
+    /// Returns the tenant that replaces the default tenant for a protocol, if it has one.
+    pub fn tenant_of_protocol(&self, protocol: &str) -> Option<&str> {
+        let name = security::protocol_tenant(protocol);
+        self.protocol_tenants.values().find(|tenant| **tenant == name).map(String::as_str)
     }
 
     /// Returns the name of the cluster, which is its id unless the operator has chosen one.
@@ -392,6 +403,8 @@ pub struct Peer {
     pub remote: SocketAddr,
     /// The local address that the peer connected to.
     pub local: SocketAddr,
+    /// The port of the listener. It differs from that of `local` if a proxy has reported its own.
+    pub listener_port: u16,
     /// A unique and unpredictable seed for the ids that the session generates.
     pub seed: Seed,
     /// The connection's id.
@@ -502,7 +515,7 @@ pub trait Protocol: Send + Sync {
         None
     }
 
-    /// Reconstructs [`crate::PublishExtras::routing_headers`] for a message that is being dead-lettered.
+    /// Reconstructs [`crate::PublishExtras::routing_headers`] from the record of a message.
     /// Returns `None` if the message was published through another protocol.
     fn routing_headers(&self, _message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
         None
@@ -579,6 +592,18 @@ pub trait Protocol: Send + Sync {
     /// Returns the names and values of a record's properties that only this protocol has.
     fn message_fields(&self, _record: &model::record::Record) -> Vec<(&'static str, String)> {
         Vec::new()
+    }
+
+    /// Returns the fields that the selectors of queues test, if this protocol defines them. It does so
+    /// for the messages of all protocols.
+    fn selector_fields(&self, _message: &Message) -> Option<crate::SelectorFields> {
+        None
+    }
+
+    /// Returns the group that a publisher of this protocol has given a message. A queue delivers all
+    /// messages of a group to one consumer.
+    fn message_group<'a>(&self, _message: &'a Message) -> Option<&'a [u8]> {
+        None
     }
 
     /// Returns the metrics that only this protocol counts.

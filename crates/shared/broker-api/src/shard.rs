@@ -219,6 +219,9 @@ pub enum ShardRequest {
     },
     /// Reply: `Done` when the connection's earlier publishes have reached a stage, or `Error`.
     AwaitPublishes(PublishStage),
+    /// Takes over the queue state with the key of a [`ShardNotice::Carried`]. Its consumers get no
+    /// messages until their requests are repeated. Reply: `Done`, or `Error(NotFound)`.
+    Reclaim(u64),
 }
 
 /// A point on the way of a session's messages between its home and their partitions (ADR 94).
@@ -253,6 +256,9 @@ pub enum ShardNotice {
     Direct(crate::DirectNotice),
     /// A partition may have moved since the home last returned a write of this connection (ADR 148).
     PartitionMoved,
+    /// A planned handover has stored the connection's exclusive queues, consumers and
+    /// unacknowledged queue deliveries under this key (ADR 118).
+    Carried(u64),
 }
 
 impl From<ShardRequest> for crate::Request {

@@ -256,6 +256,12 @@ pub enum StreamViolation {
     /// See [`StreamOptions::deny_purge`].
     #[display("the stream does not allow purging")]
     PurgeDenied,
+    /// The name of a new stream is that of one with a [`StreamOptions::private_exchange`].
+    #[display(
+        "a JetStream stream has the same name; choose another name, or set \
+         security.separate_protocols"
+    )]
+    NameOfOtherProtocol,
     /// See [`StreamOptions::allow_rollup`].
     #[display("the stream does not allow rollups")]
     RollupDenied,

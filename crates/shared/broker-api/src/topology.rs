@@ -20,13 +20,17 @@ pub enum ReplicaKind {
 }
 
 /// An address at which a node serves clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeEndpoint {
     /// The name of the protocol, as in [`crate::Protocol::name`]. For a WebSocket listener, `+ws`
     /// follows it.
     pub protocol: String,
     /// `true` if the listener uses TLS.
     pub is_encrypted: bool,
+    /// The name that the corresponding listeners of all nodes share. The main listener has none.
+    pub listener: Option<String>,
+    /// The port on which the node itself listens, as in [`crate::Peer::listener_port`].
+    pub listener_port: u16,
     /// A host name or an IP address without brackets.
     pub host: String,
     /// The TCP port.
@@ -72,10 +76,23 @@ pub struct ClusterNode {
 }
 
 impl ClusterNode {
-    /// Returns the node's address for a protocol with or without TLS.
-    pub fn endpoint(&self, protocol: &str, is_encrypted: bool) -> Option<&NodeEndpoint> {
-        let mut all = self.endpoints.iter();
-        all.find(|one| one.protocol == protocol && one.is_encrypted == is_encrypted)
+    /// Returns the address of one of the node's listeners for a protocol with or without TLS.
+    pub fn endpoint(
+        &self,
+        protocol: &str,
+        is_encrypted: bool,
+        listener: Option<&str>,
+    ) -> Option<&NodeEndpoint> {
+        self.endpoints.iter().find(|one| {
+            one.protocol == protocol
+                && one.is_encrypted == is_encrypted
+                && one.listener.as_deref() == listener
+        })
+    }
+
+    /// Returns the address of the node's listener on a port, if it announces that listener.
+    pub fn endpoint_on(&self, listener_port: u16) -> Option<&NodeEndpoint> {
+        self.endpoints.iter().find(|one| one.listener_port == listener_port)
     }
 }
 

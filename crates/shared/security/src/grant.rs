@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use crate::memory::heap_bytes;
 use crate::pattern::Variables;
-use crate::{IpNet, KeyCondition, NameRegex, Pattern, PatternError};
+use crate::{IpNet, KeyCondition, NameRegex, Pattern, PatternError, is_protocol_tenant};
 
 /// The name by which grants and clients refer to the default tenant.
 pub const DEFAULT_TENANT: &str = "/";
@@ -322,6 +322,20 @@ fn parse_actions(text: &str, kind: ResourceKind) -> Result<Actions, GrantError> 
 }
 
 impl Grant {
+    /// Returns `true` if the grant applies in a tenant. The default tenant is [`DEFAULT_TENANT`].
+    pub(crate) fn applies_in(&self, tenant: &str) -> bool {
+        let Some(named) = &self.tenant else { return true };
+        if !is_protocol_tenant(tenant) {
+            return named == tenant;
+        }
+
+        // A client in a protocol's tenant administers the whole server, which a grant for that
+        // one tenant must not allow.
+        let allows_administration =
+            self.effect == Effect::Allow && self.kind == ResourceKind::Admin;
+        named == DEFAULT_TENANT || (named == tenant && !allows_administration)
+    }
+
     /// Estimates the memory of the grant in bytes, including its compiled regular expression.
     pub fn memory(&self) -> usize {
         let text = self.pattern.text_len();

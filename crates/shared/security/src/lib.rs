@@ -5,6 +5,7 @@
 //! name_regex     regular expressions over names and routing keys
 //! key_condition  the expression of `unless-key`, with its variables
 //! grant          allow|deny ACTIONS KIND PATTERN
+//! protocol_tenant  the names of the tenants that protocols can have
 //! user           users and roles, with their grants and credentials
 //! account_user   the limits and further permissions of a NATS user JWT
 //! change, edit   administrative changes to users, roles and quotas
@@ -43,6 +44,7 @@ mod password_hash;
 mod pattern;
 mod permissions;
 mod policy;
+mod protocol_tenant;
 mod quota;
 mod rule;
 mod scram;
@@ -67,6 +69,7 @@ pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};
 pub use permissions::{Decision, Explanation, FilterCoverage, Permissions, is_service_stream};
 pub use policy::{ADMIN, ANONYMOUS, AccessPolicy, AccessPolicyError, EVERYONE, Identity};
+pub use protocol_tenant::{is_protocol_tenant, protocol_tenant};
 pub use quota::{Quota, RateLimit};
 pub use scram::{ScramError, ScramServer};
 pub use tenant_admin::{TenantAdministrator, is_tenant_area};

@@ -41,6 +41,8 @@ struct Compiled {
     excluded: Option<Automaton>,
     /// `None` for the empty expression, and for those that match every name.
     included: Option<Automaton>,
+    /// `true` if [`contains_name`] matches the text, which then has no automaton.
+    is_plain_name: bool,
     /// See [`NameRegex::steps`].
     steps: usize,
     /// If present, it replaces the other two expressions.
@@ -115,6 +117,9 @@ impl NameRegex {
         }
 
         let name = String::from_utf8_lossy(name);
+        if self.0.is_plain_name {
+            return Some(contains_name(&name, self.as_str()));
+        }
         let matches =
             |regex: &Option<Automaton>| regex.as_ref().is_some_and(|it| it.is_match(&name));
         Some(!matches(&self.0.excluded) && matches(&self.0.included))
@@ -129,6 +134,9 @@ impl NameRegex {
             return lookaround.cost;
         }
         let text = self.as_str();
+        if self.0.is_plain_name {
+            return text.len();
+        }
         let head = text.strip_suffix(".*").unwrap_or(text);
         let is_fixed = head.starts_with('^') && !head.contains(['*', '+', '?', '{', '|', '(']);
         if is_fixed { 0 } else { self.size() }
@@ -207,6 +215,14 @@ impl NameRegex {
     ///
     /// Returns [`RegexError`] if the expression is invalid or too large.
     pub fn parse_policy(text: &str) -> Result<Self, RegexError> {
+        // NServiceBus creates a policy for each queue, with the queue's name as the pattern. Only a
+        // hundred automata for such names would fit into the limit on the cost of all policies.
+        if is_plain_name(text) {
+            let compiled =
+                Compiled { text: text.to_owned(), is_plain_name: true, ..Compiled::default() };
+            return Ok(Self(Arc::new(compiled)));
+        }
+
         let linear = Self::parse_small(text);
         #[cfg(feature = "lookaround")]
         if linear.is_err() && text.len() <= TEXT_MAX && lookaround::is_in(text) {
@@ -240,6 +256,7 @@ impl NameRegex {
             text: text.to_owned(),
             excluded,
             included,
+            is_plain_name: false,
             steps,
             #[cfg(feature = "lookaround")]
             lookaround: None,
@@ -249,6 +266,21 @@ impl NameRegex {
 
 fn too_long() -> RegexError {
     RegexError(format!("it is longer than {TEXT_MAX} bytes"))
+}
+
+/// Returns `true` for an expression that is as short as a queue name, and has no operator but `.`.
+fn is_plain_name(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=255).contains(&text.len()) && text.bytes().all(is_plain)
+}
+
+/// Returns `true` if an expression that [`is_plain_name`] accepts matches anywhere in a name.
+fn contains_name(name: &str, pattern: &str) -> bool {
+    let matches = |wanted, found| if wanted == '.' { found != '\n' } else { found == wanted };
+    name.char_indices().any(|(start, _)| {
+        let mut rest = name[start..].chars();
+        pattern.chars().all(|wanted| rest.next().is_some_and(|found| matches(wanted, found)))
+    })
 }
 
 fn is_everything(text: &str) -> bool {
@@ -414,6 +446,21 @@ mod tests {
 
     fn matches(regex: &str, name: &str) -> bool {
         regex.parse::<NameRegex>().expect(regex).is_match(name.as_bytes())
+    }
+
+    #[test]
+    fn plain_name_of_a_policy_matches_like_its_automaton_at_a_lower_cost() {
+        for pattern in ["Sales", "Shop.Sales-1", ".", "aab"] {
+            let plain = NameRegex::parse_policy(pattern).unwrap();
+            let automaton = NameRegex::parse_small(pattern).unwrap();
+            assert_eq!(plain.match_cost(), pattern.len());
+            for name in
+                ["", "Sale", "aaab", "My.Shop.Sales-12", "Shop\u{e9}Sales-1", "Shop\nSales-1"]
+            {
+                let expected = automaton.is_match(name.as_bytes());
+                assert_eq!(plain.is_match(name.as_bytes()), expected, "{pattern} in {name:?}");
+            }
+        }
     }
 
     #[test]

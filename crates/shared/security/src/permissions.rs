@@ -270,7 +270,7 @@ impl<'a> PermissionsBuilder<'a> {
             if !self.include_allow_rules && grant.effect == Effect::Allow {
                 continue;
             }
-            if grant.tenant.as_ref().is_some_and(|tenant| tenant != self.tenant) {
+            if !grant.applies_in(self.tenant) {
                 continue;
             }
             self.add_grant(grant, &source);
@@ -342,8 +342,10 @@ impl<'a> PermissionsBuilder<'a> {
 
         let user = String::from_utf8_lossy(self.user);
         let client = String::from_utf8_lossy(self.client);
+        let vhost =
+            if crate::is_protocol_tenant(self.tenant) { DEFAULT_TENANT } else { self.tenant };
         // This is `None` if these values make the expression too large. No key is then spared.
-        let spared = condition.compile([&user, self.tenant, &client]);
+        let spared = condition.compile([&user, vhost, &client]);
         if spared.as_ref().is_some_and(NameRegex::is_everything) {
             return None;
         }

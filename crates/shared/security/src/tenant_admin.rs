@@ -52,10 +52,6 @@ fn has_suffix(name: &str, tenant: &str) -> bool {
     name.rsplit_once('@').is_some_and(|(_, suffix)| suffix == tenant)
 }
 
-fn applies_in(grant: &Grant, tenant: &str) -> bool {
-    grant.tenant.as_ref().is_none_or(|own| own == tenant)
-}
-
 fn is_role_of(role: &Role, tenant: &str) -> bool {
     has_suffix(&role.name, tenant)
         && role.grants.iter().all(|it| it.tenant.as_deref() == Some(tenant))
@@ -106,8 +102,7 @@ fn view(policy: &AccessPolicy, tenant: &str) -> AccessPolicy {
         if !assigned_roles.contains(&role.name) && !is_role_of(&role, tenant) {
             continue;
         }
-        let grants =
-            role.grants.iter().filter(|grant| applies_in(grant, tenant)).cloned().collect();
+        let grants = role.grants.iter().filter(|grant| grant.applies_in(tenant)).cloned().collect();
         // This fails only for the role `admin`, which every policy has.
         let _ = view.put_role(Role { name: role.name.clone(), grants });
         grantees.push(Grantee::Role(role.name.clone()));
@@ -198,7 +193,7 @@ impl<'a> Costs<'a> {
     }
 
     fn of_grants(&self, grants: &[Grant], holder: Holder) -> GrantCost {
-        GrantCost::of(grants.iter().filter(|grant| applies_in(grant, self.tenant)), holder)
+        GrantCost::of(grants.iter().filter(|grant| grant.applies_in(self.tenant)), holder)
     }
 
     fn of_role(&self, name: &str) -> GrantCost {
@@ -603,12 +598,12 @@ impl<'a> TenantAdministrator<'a> {
         self.spend(count * (1 + self.denies.len()) * GRANT_STEPS)?;
 
         let all = roles.iter().flat_map(|role| &role.grants).chain(&user.grants);
-        let grants: Vec<_> = all.filter(|grant| applies_in(grant, self.tenant)).collect();
+        let grants: Vec<_> = all.filter(|grant| grant.applies_in(self.tenant)).collect();
         for allow in grants.iter().filter(|grant| grant.effect == Effect::Allow) {
             self.check_grant(allow)?;
         }
         // `check_grant` refuses a grant for another tenant, even if it is a deny.
-        for foreign in user.grants.iter().filter(|grant| !applies_in(grant, self.tenant)) {
+        for foreign in user.grants.iter().filter(|grant| !grant.applies_in(self.tenant)) {
             self.check_grant(foreign)?;
         }
 
@@ -638,7 +633,7 @@ impl<'a> TenantAdministrator<'a> {
             if applies && self.covers(own, grant)? {
                 missing = missing.without(own.actions.iter());
             }
-            if missing == Actions::default() && applies_in(grant, self.tenant) {
+            if missing == Actions::default() && grant.applies_in(self.tenant) {
                 return Ok(());
             }
         }
@@ -681,7 +676,7 @@ fn remove_user(
 fn grants_in(policy: &AccessPolicy, tenant: &str, roles: &[String], own: &[Grant]) -> Vec<Grant> {
     let roles: Vec<_> = roles.iter().filter_map(|name| policy.role(name)).collect();
     let all = roles.iter().flat_map(|role| &role.grants).chain(own);
-    all.filter(|grant| applies_in(grant, tenant)).cloned().collect()
+    all.filter(|grant| grant.applies_in(tenant)).cloned().collect()
 }
 
 #[cfg(test)]

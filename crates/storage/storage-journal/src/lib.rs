@@ -82,6 +82,6 @@ pub use replica::{
     JournalReplica, detach, detach_without_downtime, is_journal_file, is_standalone, set_aside,
 };
 pub use uploader::{
-    ImageStore, RecoveryImage, UploadError, Uploader, UploaderHandle, hold_origin, inherit_objects,
-    take_over_objects,
+    ImageStore, RecoveryImage, UploadError, Uploader, UploaderHandle, check_namespace, hold_origin,
+    inherit_objects, take_over_objects,
 };

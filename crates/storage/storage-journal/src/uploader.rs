@@ -49,7 +49,7 @@ pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
 use self::object::{BuiltObject, ObjectBuilder, ObjectSource};
 use self::ownership::Claims;
-pub use self::ownership::take_over_objects;
+pub use self::ownership::{check_namespace, take_over_objects};
 pub(crate) use self::purge::purge_lost;
 use self::salvage::DamagedObject;
 use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
@@ -204,6 +204,13 @@ impl Uploader {
     /// changes.
     pub fn upload_image(&mut self, store: Box<dyn ImageStore>, interval: Duration) {
         self.image = Some(ImageUploads::new(store, interval));
+    }
+
+    /// Makes the first recovery image due at once, and with it the claim of a namespace.
+    pub fn upload_image_now(&mut self) {
+        if let Some(image) = &mut self.image {
+            image.on_objects_changed();
+        }
     }
 
     /// Sets a value that a copy of the data directory does not share. A copy then leaves the objects

@@ -4,6 +4,7 @@
 //! ```text
 //!  backups/manifests/<id>  the files and objects of one backup, as JSON; written last
 //!  backups/data/<name>     up to 16 MiB of a file, named by its content, or a copy of an object
+//!  backups/replaced/<site>.<id>   a standby has replaced the site after the backup with this id
 //! ```
 //!
 //! Backups share the data that they have in common, so each uploads only what is new and each is
@@ -14,6 +15,7 @@ mod manifest;
 mod operations;
 mod repository;
 mod restore;
+mod sites;
 mod source;
 
 use std::io;
@@ -23,10 +25,11 @@ use storage_journal::format::tier_rows::TierRowError;
 use storage_journal::objects::ObjectError;
 
 pub use self::image::{ImageSummary, ImageWriter, LoadedImage, RedactRow, StoredImage};
-pub use self::manifest::{BackupSummary, ShardCopy};
+pub use self::manifest::{BackupSummary, ShardCopy, Site};
 pub use self::operations::{BackupKind, BackupRequest, Backups, OperationState, OperationStatus};
 pub use self::repository::{Repository, UploadOptions};
 pub use self::restore::{LOCK_FILE, RESTORE_MARKER, RestoreTarget, StoredBackup, StoredShard};
+pub use self::sites::ReplacedSites;
 pub use self::source::{BackupSource, PausedShard, PinnedShard, ShardSource, SingleShard};
 
 /// The reason why an operation on backups has failed.

@@ -13,6 +13,7 @@
 //! See `docs/internals/storage.md`.
 
 mod damage;
+mod errors;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,8 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 pub use self::damage::{Damage, LostOffsets};
-use crate::conditions::{AppendRules, FailedCondition};
+pub use self::errors::{ReadError, SubmitError};
+use crate::conditions::AppendRules;
 use crate::epochs;
 use crate::log_part::{LogPart, PartRequest};
 use crate::ranges;
@@ -123,7 +125,7 @@ pub enum Op {
     /// Appends records.
     Append(Append),
     /// Continues the copy of another engine's log. The log must have no limits, and no other write
-    /// in flight. The write fails with [`FailedCondition::End`] if the log ends above the part's start.
+    /// in flight. The write fails with [`crate::FailedCondition::End`] if the log ends above the part's start.
     Import {
         /// The copy.
         log: LogId,
@@ -136,7 +138,7 @@ pub enum Op {
         log: LogId,
         /// The offset of the next record, at most 2^62.
         end: Offset,
-        /// If `true`, the write fails with [`FailedCondition::End`] if the log already ends above
+        /// If `true`, the write fails with [`crate::FailedCondition::End`] if the log already ends above
         /// `end`, before any operation of the write. Otherwise the operation then has no effect.
         is_exact: bool,
     },
@@ -478,72 +480,6 @@ pub struct Appended {
     pub queue_offsets: Vec<Option<u64>>,
 }
 
-/// The reason why a write failed. Except for [`SubmitError::InDoubt`], none of its operations ever
-/// become visible.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SubmitError {
-    /// The log does not exist.
-    #[error("log {0:?} not found")]
-    NoLog(LogId),
-    /// A batch's sequence does not follow the last one of its producer.
-    #[error("producer sequence out of order")]
-    OutOfOrder,
-    /// A newer epoch of the producer has written.
-    #[error("producer fenced by a newer epoch")]
-    Fenced,
-    /// The log is at its limit and its policy is [`DiscardPolicy::New`].
-    #[error("the log has reached its record or byte limit")]
-    Limit(LogId),
-    /// A condition of an append has failed.
-    #[error("a condition of the append failed: {0}")]
-    Condition(FailedCondition),
-    /// The write exceeds 524 MiB, or an operation is invalid or too large.
-    #[error("invalid write: {0}")]
-    Bound(&'static str),
-    /// The write queue is full. The write can be retried later.
-    #[error("the write queue is full; retry later")]
-    Busy,
-    /// The disk is full. Writes that add data are rejected until space is freed.
-    #[error("no space left in the data directory; free disk space or delete data")]
-    Full,
-    /// An earlier write or fsync failed, or the engine is closed. All writes are rejected until a
-    /// restart.
-    #[error("storage is read-only after a write or fsync failure; restart the server")]
-    Poisoned,
-    /// The engine belongs to a leadership that has ended. It rejects all writes.
-    #[error("this node is no longer the leader of the shard")]
-    NotLeader,
-    /// The write or fsync of this write's own commit group failed, or its leadership ended. The write
-    /// is not visible, but recovery or the next leader can find it. Later writes fail with
-    /// [`SubmitError::Poisoned`] or [`SubmitError::NotLeader`].
-    #[error("the write was interrupted, so its outcome is unknown")]
-    InDoubt,
-}
-
-/// The reason why a read failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    /// The log does not exist.
-    #[error("log not found")]
-    NoLog,
-    /// The offset is below the log start or above the log end.
-    #[error("offset out of range {first}..={end}")]
-    OutOfRange {
-        /// The first visible offset.
-        first: Offset,
-        /// The log end offset.
-        end: Offset,
-    },
-    /// The records cannot be read at present, for example at the open file limit. Damaged records
-    /// do not cause this error: they are skipped and reported by [`Engine::damage`].
-    #[error("failed to read records: {0}")]
-    Unreadable(String),
-    /// The query needs data that is not in memory, and the thread is inside a
-    /// [`NonBlocking`](crate::NonBlocking) scope. This says nothing about the existence of records.
-    #[error("the records are not in memory")]
-    NotResident,
-}
-
 /// The options of a read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
@@ -837,6 +773,21 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// Tells the engine that a committed write has deleted all records of a subject in `range`, which
     /// ends with one of them. It saves later queries a search, and an engine can ignore it.
     fn note_purged(&self, _log: LogId, _subject: &Subject, _range: Range<Offset>) {}
+
+    /// Starts or renews a watch that remembers the subjects of the records from `from` on when they
+    /// are removed, for [`Engine::removed_range`]. The watch ends with the process, at a memory
+    /// limit, and after a million removals without a renewal.
+    fn watch_removals(&self, log: LogId, from: Offset);
+
+    /// Makes the watch of `log` forget and ignore the records below an offset.
+    fn forget_removals(&self, log: LogId, below: Offset);
+
+    /// Returns a range around the removed records from `from` on that match `filter`, if there are
+    /// any. A trimmed record whose subject is unknown counts as a match, and a deleted one does not.
+    fn removed_range(&self, log: LogId, filter: &Filter, from: Offset) -> Option<Range<Offset>>;
+
+    /// Returns `true` if the log start has passed some records of a subject, but not the last one.
+    fn is_partly_trimmed(&self, log: LogId, subject: &Subject) -> bool;
 
     /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on
     /// the engine clock, or the log end if there is none.

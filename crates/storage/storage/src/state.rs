@@ -12,6 +12,7 @@
 //! log, log_table   the state of one log, and the table of all logs
 //! batch_index      a log's extents and WAL batches (wal_batches)
 //! subjects         a log's subject table; subject_removal updates it when records are removed
+//! removal_watch    the subjects of recently removed records
 //! references       queue references and their counts
 //! dropped          releases the state of a dropped log
 //! table, cursors   the rows of a table, and the cursors of all logs
@@ -55,6 +56,7 @@ use self::offset_set::block_of;
 use self::producers::ProducerState;
 use self::references::refs_block;
 pub use self::references::{References, StoredRef};
+use self::removal_watch::{Removal, RemovalWatches};
 pub use self::subjects::removed_subject;
 use self::table::{RowState, TableRows};
 pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
@@ -83,6 +85,7 @@ pub mod planner;
 pub mod producers;
 pub mod query;
 mod references;
+mod removal_watch;
 mod repair;
 mod retention;
 mod size_index;
@@ -145,6 +148,7 @@ pub struct State<P> {
     held_subjects: HashMap<LogId, u64>,
     /// The logs that have skipped a lease at this start, each with the end of that lease.
     interrupted_logs: Vec<(LogId, Offset)>,
+    watches: RemovalWatches,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The batches of memory logs.
@@ -463,6 +467,7 @@ impl<P: Location> State<P> {
     /// records keeps the deleted set from growing forever.
     fn trim(&mut self, id: LogId, first: Offset) {
         let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
+        self.before_removal(id, &(0..first), Removal::Trim);
         self.clear_deleted_rows(id, first);
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.mark_log_dirty(id);
@@ -551,6 +556,7 @@ impl<P: Location> State<P> {
     fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         let mut touched_spans = Vec::new();
         for range in ranges {
+            self.before_removal(id, range, Removal::Delete);
             let Some(log) = self.logs.get_mut(id) else { return };
             touched_spans.extend(log.delete(range));
             let last = range.end.saturating_sub(1).max(range.start).min(log.row.next);

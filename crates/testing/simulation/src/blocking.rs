@@ -112,6 +112,18 @@ impl TurnTakingEngine {
         }
     }
 
+    /// Counts a write that turns a log with open transactions into a relay log. Only the end of a
+    /// move expires all producers of a log.
+    fn count_moved_transactions(&self, write: &WriteBatch) {
+        for op in &write.ops {
+            if let Op::ExpireProducers { log, idle_since_ms: i64::MAX } = op
+                && self.inner.bounds(*log).is_some_and(|bounds| bounds.unstable > 0)
+            {
+                self.world.count("moves from the home with open transactions");
+            }
+        }
+    }
+
     /// Counts the result of a write that stores a step of the relay. Only those have a mark.
     fn count_relay_step(&self, write: &WriteBatch, done: CommitCallback) -> CommitCallback {
         if !write.ops.iter().any(|op| matches!(op, Op::PutEnd { .. })) {
@@ -142,6 +154,7 @@ macro_rules! delegate {
 impl Engine for TurnTakingEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let done = self.count_relay_step(&write, done);
+        self.count_moved_transactions(&write);
         if write.ops.iter().any(|op| matches!(op, Op::Import { part, .. } if part.is_last())) {
             self.world.count("complete copies of partitions");
         }
@@ -174,6 +187,10 @@ impl Engine for TurnTakingEngine {
         fn export(log: LogId, request: &storage::PartRequest) -> Result<storage::LogPart, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
+        fn watch_removals(log: LogId, from: Offset);
+        fn forget_removals(log: LogId, below: Offset);
+        fn removed_range(log: LogId, filter: &Filter, from: Offset) -> Option<Range<Offset>>;
+        fn is_partly_trimmed(log: LogId, subject: &Subject) -> bool;
         fn bounds(log: LogId) -> Option<Bounds>;
         fn seek_isolated(log: LogId, timestamp_ms: i64, isolation: storage::Isolation)
             -> Result<Option<(Offset, i64)>, ReadError>;

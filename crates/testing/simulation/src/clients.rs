@@ -4,6 +4,7 @@
 //! A function that returns `None` has lost its connection or timed out.
 
 mod amqp;
+pub(crate) mod feed;
 mod kafka;
 mod mailboxes;
 mod mqtt;
@@ -104,6 +105,9 @@ pub(crate) fn start(world: &World) {
 
     if world.planted.is_none() && one_in(if is_sharded { 2 } else { 4 }) {
         spawn(transactions::produce(client("transactions")));
+        if is_sharded {
+            spawn(transactions::produce(client("overlapping")));
+        }
         for (index, subject) in (0..).zip(transactions::SUBJECTS) {
             let reader = client(&format!("reader-of-{subject}"));
             spawn(kafka::consume(reader, kafka::Partition(transactions::TOPIC, index)));
@@ -113,6 +117,16 @@ pub(crate) fn start(world: &World) {
             spawn(mqtt::read_late(reader, transactions::TOPIC, &transactions::SUBJECTS));
         }
     }
+}
+
+/// Starts the clients whose state only a planned handover keeps.
+pub(crate) fn start_feed(world: &World) {
+    let client = |name: &str| Client::new(world, name);
+    spawn(mqtt::publish_feed(client("mqtt-feed")));
+    spawn(mqtt::follow_feed(client("clean-session"), feed::FEED, feed::TO_SESSION));
+    spawn(mqtt::follow_feed(client("clean-member"), "$share/members/feed", feed::TO_SHARE));
+    spawn(amqp::publish_feed(client("amqp-feed")));
+    spawn(amqp::follow_feed(client("exclusive-owner")));
 }
 
 /// Starts the clients whose readers begin at the start of their logs, to show what a cluster has.

@@ -10,7 +10,7 @@ use storage_journal::vfs::Vfs;
 
 use crate::clock::{HOUR_MS, wait_until};
 use crate::world::{Machine, NODES, PlantedFault, World};
-use crate::{damage, node, operator};
+use crate::{damage, handovers, node, operator};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -162,21 +162,7 @@ async fn inject(world: &World, fault: Fault) {
             sleep(length).await;
             set(storage, &|machine| machine.is_demoted = false);
         }
-        Fault::LeadershipTransfer => {
-            let successor = world.raft(shard, world.choose(&world.nodes_of(shard)));
-            if let Some((leader, successor)) =
-                operator::leading_replica(world, shard).zip(successor)
-            {
-                let result = leader.transfer_leadership(successor.id()).await;
-                world.note(format!("the transfer has ended: {result:?}"));
-                if result.is_ok() && leader.id() != successor.id() {
-                    world.count(match shard {
-                        ShardId::META => "leadership transfers",
-                        _ => "leadership transfers of data shards",
-                    });
-                }
-            }
-        }
+        Fault::LeadershipTransfer => handovers::transfer(world, shard).await,
         Fault::RefusedProposal => refuse_proposal(world, shard).await,
         Fault::ReplicaMove => operator::move_replica(world, shard, storage),
     }

@@ -166,7 +166,8 @@ async fn finish_work(
             HandoverAction::Call(call) => call(&tenants, process.enter()),
             HandoverAction::CallBlocking(call) => {
                 let tenants = tenants.clone();
-                blocking::run(process, &*leadership.engine(), move || call(&tenants)).await;
+                let now = process.enter();
+                blocking::run(process, &*leadership.engine(), move || call(&tenants, now)).await;
             }
             HandoverAction::Exchange(step) => {
                 is_complete = perform(process, workers, tenants.shard(), step).await;

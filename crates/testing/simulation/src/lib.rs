@@ -10,6 +10,8 @@
 //! standby_cluster
 //!            a standby cluster and its connections
 //! faults     the injected faults
+//! slow_nodes disks and links that stay slow
+//! handovers  planned changes of leaders
 //! damage     flipped bits, and the check of their repair
 //! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
 //! clients    clients of the protocols and of mailboxes that record a history
@@ -34,6 +36,7 @@ mod clock;
 mod damage;
 mod disk;
 mod faults;
+mod handovers;
 mod kernel;
 mod network;
 mod node;
@@ -43,11 +46,12 @@ mod random;
 mod scenario;
 mod services;
 mod sink;
+mod slow_nodes;
 mod standby_cluster;
 mod tasks;
 mod worker;
 mod world;
 
 use allocator as _;
-pub use scenario::{Report, run, run_promotion, run_services};
+pub use scenario::{Report, run, run_handovers, run_promotion, run_services, run_slow_nodes};
 pub use world::PlantedFault;

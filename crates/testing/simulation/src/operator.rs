@@ -36,6 +36,7 @@ pub(crate) fn publish_topology(world: &World) {
             is_encrypted: false,
             host: node_name(node),
             port: 1,
+            ..NodeEndpoint::default()
         }],
         ..ClusterNode::default()
     };
@@ -91,6 +92,7 @@ pub(crate) async fn run(world: World, shard: ShardId) {
     sleep(world.millis(0..delay_limit_ms(&world))).await;
     loop {
         sleep(world.millis(100..400)).await;
+        replace_slow_leader(&world, shard).await;
         for node in 0..NODES {
             check_health(&world, shard, node);
             let Some(leader) = leading_replica(&world, shard) else { continue };
@@ -102,6 +104,14 @@ pub(crate) async fn run(world: World, shard: ShardId) {
                 tracing::info!("failed to change the role of node {node} in {shard:?}: {error}");
             }
         }
+    }
+}
+
+async fn replace_slow_leader(world: &World, shard: ShardId) {
+    let Some(leader) = leading_replica(world, shard) else { return };
+    if let Some(faster) = leader.status().faster_voters.first() {
+        let result = leader.transfer_leadership(*faster).await;
+        world.note(format!("the transfer from the slow leader of {shard:?} has ended: {result:?}"));
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use broker_api::ShardId;
 use consensus::simulation::{elapsed, sleep, spawn};
 use history::Event;
+use standby::State;
 use storage_journal::sim::CrashModel;
 
 use crate::clock::{Reading, wait_until};
@@ -25,15 +26,7 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
     Reading::new(0).enter();
     found(old).await;
     let standby = StandbyCluster::start(old);
-    for _ in 0..3 {
-        sleep(old.millis(0..2_000)).await;
-        standby.crash(old.below(STANDBYS.len()));
-        faults::inject_random(old).await;
-    }
-    old.state().is_healed = true;
-    assert!(wait_until(STEP_LIMIT, || operator::is_complete(old)).await, "the cluster recovers");
-    await_following(&standby).await;
-    sleep(old.millis(0..2_000)).await;
+    let down = follow_through_faults(old, &standby).await;
 
     let lost_at = elapsed();
     standby.state().is_cut_off = true;
@@ -43,15 +36,13 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
     } else {
         old.count("sites that are cut off");
     }
-    if old.below(2) == 0 {
-        standby.crash(old.below(STANDBYS.len()));
-    }
-    let status =
-        standby::promote(&standby.network(), STANDBYS[0], true).await.expect("it has a point");
-    let kept_until = Duration::from_millis(status.complete_until_ms.unwrap_or(0) as u64);
+    let kept_until = promote(old, &standby, down).await;
     assert!(lost_at - kept_until <= LOSS_MAX, "the point is from {kept_until:?}, not {lost_at:?}");
+
     let new = old.successor(seed);
-    let disks = std::mem::take(&mut standby.state().disks);
+    let founders = standby.state().founders.clone();
+    assert_eq!(founders.len(), 1, "exactly one node founds the new cluster");
+    let disks = std::mem::take(&mut standby.state().machines[founders[0]].disks);
     for (shard, disk) in disks {
         new.state().machines[usize::from(shard)].replicas[ShardId(shard)].disk = Some(disk);
     }
@@ -82,6 +73,73 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
     state.failures.extend(failures);
 }
 
+/// Injects faults into both clusters, and waits until the standby follows. Returns the standby node
+/// that stays down, if there is one.
+async fn follow_through_faults(old: &World, standby: &StandbyCluster) -> Option<usize> {
+    // No snapshot fits into one connection, so each must be resumed.
+    if old.below(2) == 0 {
+        standby.state().frames_max = Some(4);
+        sleep(old.millis(3_000..6_000)).await;
+        standby.state().frames_max = None;
+        old.count("first copies over a failing link");
+    }
+
+    let mut down = None;
+    for _ in 0..3 {
+        sleep(old.millis(0..2_000)).await;
+        if let Some(node) = down.take() {
+            standby.start_node(node);
+        }
+        let node = old.below(STANDBYS.len());
+        if old.below(2) == 0 {
+            standby.crash(node);
+        } else {
+            standby.cut_power(node);
+            down = Some(node);
+        }
+        faults::inject_random(old).await;
+    }
+
+    old.state().is_healed = true;
+    assert!(wait_until(STEP_LIMIT, || operator::is_complete(old)).await, "the cluster recovers");
+    await_following(standby).await;
+    sleep(old.millis(0..2_000)).await;
+    down
+}
+
+/// Promotes the standby without one node, and waits until all nodes belong to the new cluster.
+/// Returns the time up to which that has all writes.
+async fn promote(old: &World, standby: &StandbyCluster, was_down: Option<usize>) -> Duration {
+    // A node with an old copy can return, while one with the newest copy fails.
+    if let Some(node) = was_down {
+        standby.start_node(node);
+    }
+    let down = old.below(STANDBYS.len());
+    let second = (down + 1) % STANDBYS.len();
+    standby.cut_power(down);
+
+    let network = standby.network();
+    let addresses = STANDBYS.map(str::to_owned);
+    let command = || standby::promote(&network, &addresses, true);
+    if old.below(2) == 0 {
+        standby.cut_power(second);
+        assert!(command().await.is_err(), "a minority has been promoted");
+        standby.start_node(second);
+    }
+    let status = command().await.expect("a majority runs");
+
+    // The founder fails, possibly before any node has seen its cluster. The other two are a majority.
+    let founder = standby.state().founders[0];
+    standby.cut_power(founder);
+    standby.start_node(down);
+    assert!(command().await.is_err(), "a second node has been promoted");
+    standby.start_node(founder);
+
+    let have_joined = || standby.state().machines.iter().all(|machine| machine.promotion.is_some());
+    assert!(wait_until(STEP_LIMIT, have_joined).await, "all nodes join the new cluster");
+    Duration::from_millis(status.complete_until_ms().expect("the founder has a point") as u64)
+}
+
 async fn found(world: &World) {
     operator::publish_topology(world);
     (0..NODES).for_each(|node| node::start(world, node));
@@ -92,12 +150,16 @@ async fn found(world: &World) {
     assert!(wait_until(STEP_LIMIT, || operator::is_complete(world)).await, "the cluster forms");
 }
 
-/// Waits until the standby has completed a round that has begun after this call.
+/// Waits until a majority has completed a round that has begun after this call.
 async fn await_following(standby: &StandbyCluster) {
     let began = elapsed();
     loop {
-        let status = standby::status(&standby.network(), STANDBYS[0]).await.expect("the node runs");
-        if status.complete_until_ms > Some(began.as_millis() as i64) {
+        let status = standby::status(&standby.network(), &STANDBYS.map(str::to_owned))
+            .await
+            .expect("a node runs");
+        let complete_until_ms = status.majority_copy().and_then(|node| node.complete_until_ms());
+        if status.state() == State::Following && complete_until_ms > Some(began.as_millis() as i64)
+        {
             // The stored point is applied in this time.
             return sleep(Duration::from_millis(200)).await;
         }
@@ -138,10 +200,14 @@ async fn finish(old: &World, new: &World, kept_until: Duration) -> (Vec<Duration
     joint()
 }
 
-/// Returns `true` if the standby has the state of a shard's leader.
+/// Returns `true` if every standby node has the state of a shard's leader.
 fn is_copied(world: &World, standby: &StandbyCluster, shard: ShardId) -> bool {
     let leader = world.leader(shard).and_then(|node| world.process(node));
     let original = leader.and_then(|process| process.replica(shard, |it| it.journal.clone()));
-    let copy = standby.state().journals.get(&shard.0).cloned();
-    original.zip(copy).is_some_and(|(original, copy)| original.digest() == copy.digest())
+    let Some(digest) = original.map(|original| original.digest()) else { return false };
+    let state = standby.state();
+    state
+        .machines
+        .iter()
+        .all(|machine| machine.journals.get(&shard.0).is_some_and(|copy| copy.digest() == digest))
 }

@@ -11,7 +11,7 @@ use storage::replica::Replica;
 
 use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, World};
-use crate::{clients, disk, faults, node, operator, promotion, random};
+use crate::{clients, disk, faults, handovers, node, operator, promotion, random, slow_nodes};
 
 /// New faults begin for this long.
 const FAULT_PHASE: Duration = Duration::from_secs(8);
@@ -19,6 +19,8 @@ const FAULT_PHASE: Duration = Duration::from_secs(8);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// In one of this many seeds, the last fault is a follower that forgets entries.
 const FORGETTING_INTERVAL: u64 = 9;
+/// One of this many seeds has clients with clean sessions and exclusive queues.
+const FEED_INTERVAL: u64 = 3;
 
 /// The result of a run. Two runs with the same arguments have equal reports.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,14 +49,31 @@ impl Report {
 /// Simulates a cluster on the calling thread.
 pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     let world = World::new(seed, planted);
-    report(&world, || simulation::run(seed, scenario(&world, seed)))
+    report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
 }
 
 /// Like [`run`], with mailboxes, edge sync and their clients.
 pub fn run_services(seed: u64, planted: Option<PlantedFault>) -> Report {
     random::assert_replaced();
     let world = World::new(seed, planted).with_services();
-    report(&world, || simulation::run(seed, scenario(&world, seed)))
+    report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
+}
+
+/// Like [`run`], with disks or links that stay slow instead of the random faults.
+pub fn run_slow_nodes(seed: u64) -> Report {
+    let world = World::new(seed, None);
+    let faults = async {
+        if let Err(failure) = slow_nodes::inject(&world, seed).await {
+            world.fail(failure);
+        }
+    };
+    report(&world, || simulation::run(seed, scenario(&world, faults)))
+}
+
+/// Like [`run`], with planned handovers instead of the random faults.
+pub fn run_handovers(seed: u64) -> Report {
+    let world = World::new(seed, None);
+    report(&world, || simulation::run(seed, scenario(&world, handovers::perform(&world))))
 }
 
 /// Simulates the loss of a cluster and the promotion of its standby cluster on the calling thread.
@@ -101,7 +120,22 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     }
 }
 
-async fn scenario(world: &World, seed: u64) {
+async fn random_faults(world: &World, seed: u64) {
+    if seed % FEED_INTERVAL == 2 && world.planted.is_none() && !world.has_services {
+        clients::start_feed(world);
+    }
+
+    let end = elapsed() + FAULT_PHASE;
+    while elapsed() < end {
+        sleep(world.millis(0..1_200)).await;
+        faults::inject_random(world).await;
+    }
+    if seed % FORGETTING_INTERVAL == 1 && world.planted.is_none() {
+        faults::forget_entries(world).await;
+    }
+}
+
+async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     let before = Reading::new(0).enter();
     sleep(Duration::from_millis(1)).await;
     let passed = Reading::new(0).enter().instant - before.instant;
@@ -122,14 +156,9 @@ async fn scenario(world: &World, seed: u64) {
     if !wait_until(RECOVERY_LIMIT, || operator::is_complete(world)).await {
         return world.fail("the cluster has not formed".to_owned());
     }
-    let end = elapsed() + FAULT_PHASE;
-    while elapsed() < end {
-        sleep(world.millis(0..1_200)).await;
-        faults::inject_random(world).await;
-    }
-    if seed % FORGETTING_INTERVAL == 1 && world.planted.is_none() {
-        faults::forget_entries(world).await;
-    }
+
+    fault_phase.await;
+
     world.record(Event::Healed);
     world.state().is_healed = true;
     world.activity.notify_waiters();

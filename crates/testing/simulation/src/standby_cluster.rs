@@ -1,4 +1,4 @@
-//! A standby cluster of two nodes, and its connections to the simulated cluster that it follows.
+//! A standby cluster of three nodes, and its connections to the simulated cluster that it follows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,19 +24,34 @@ use crate::node::{self, journal_options};
 use crate::world::{NODES, Process, Sender, World, node_name};
 
 /// The names and addresses of the standby nodes.
-pub(crate) const STANDBYS: [&str; 2] = ["s0", "s1"];
+pub(crate) const STANDBYS: [&str; 3] = ["s0", "s1", "s2"];
 
 /// The time that a frame takes between the clusters.
 const DISTANCE: Duration = Duration::from_millis(50);
+
+/// One standby node.
+pub(crate) struct StandbyMachine {
+    files: SimFs,
+    pub(crate) disks: BTreeMap<u16, SimFs>,
+    pub(crate) journals: BTreeMap<u16, Arc<JournalReplica>>,
+    /// `None` while the machine is down.
+    process: Option<Arc<Standby>>,
+    tasks: Vec<Task>,
+    /// Present once the node has founded or joined the new cluster.
+    pub(crate) promotion: Option<Promotion>,
+}
 
 #[derive(Default)]
 pub(crate) struct StandbyState {
     /// `true` while nothing arrives between the clusters.
     pub(crate) is_cut_off: bool,
-    pub(crate) disks: BTreeMap<u16, SimFs>,
-    pub(crate) journals: BTreeMap<u16, Arc<JournalReplica>>,
-    /// The directory, the process and the tasks of each node.
-    nodes: BTreeMap<usize, (SimFs, Arc<Standby>, Vec<Task>)>,
+    /// The number of frames after which a new connection between the clusters fails.
+    pub(crate) frames_max: Option<usize>,
+    pub(crate) machines: Vec<StandbyMachine>,
+    /// The nodes that have founded a cluster.
+    pub(crate) founders: Vec<usize>,
+    /// The last process of each node of the primary, and its part that deals with this cluster.
+    primaries: BTreeMap<usize, (Process, Arc<Primary>)>,
 }
 
 #[derive(Clone)]
@@ -54,7 +69,17 @@ impl fmt::Debug for StandbyCluster {
 impl StandbyCluster {
     pub(crate) fn start(primary: &World) -> Self {
         let standby = Self { primary: primary.clone(), state: Arc::default() };
-        (0..STANDBYS.len()).for_each(|node| standby.start_node(node, SimFs::new(primary.random())));
+        for node in 0..STANDBYS.len() {
+            standby.state().machines.push(StandbyMachine {
+                files: SimFs::new(primary.random()),
+                disks: BTreeMap::new(),
+                journals: BTreeMap::new(),
+                process: None,
+                tasks: Vec::new(),
+                promotion: None,
+            });
+            standby.start_node(node);
+        }
         standby
     }
 
@@ -68,74 +93,117 @@ impl StandbyCluster {
     }
 
     /// Returns the part of a process of the primary that deals with this cluster.
-    pub(crate) fn primary_on(&self, process: &Process) -> Primary {
+    pub(crate) fn primary_on(&self, process: &Process) -> Arc<Primary> {
+        if let Some((known, primary)) = self.state().primaries.get(&process.node)
+            && known.is_alive()
+        {
+            return primary.clone();
+        }
+
         let network = Endpoint { standby: self.clone(), process: Some(process.clone()) };
-        Primary::new(Arc::new(process.clone()), Arc::new(network))
+        let primary = Arc::new(Primary::new(Arc::new(process.clone()), Arc::new(network)));
+        self.state().primaries.insert(process.node, (process.clone(), primary.clone()));
+        primary
     }
 
-    fn start_node(&self, node: usize, files: SimFs) {
+    pub(crate) fn start_node(&self, node: usize) {
+        let files = self.state().machines[node].files.clone();
         let standby = Standby::open(StandbyOptions {
             name: STANDBYS[node].to_owned(),
             standby_nodes: STANDBYS.map(str::to_owned).into(),
             primary: (0..NODES).map(node_name).collect(),
-            files: Arc::new(files.clone()),
-            node: Arc::new(self.clone()),
+            files: Arc::new(files),
+            node: Arc::new(Node { cluster: self.clone(), node }),
             network: self.network(),
         });
         let standby = Arc::new(standby.expect("the state of a standby node survives a crash"));
-        let follower = standby.clone();
-        let task = spawn(async move { follower.follow().await });
-        self.state().nodes.insert(node, (files, standby, vec![task]));
+
+        let machine = &mut self.state().machines[node];
+        machine.process = Some(standby.clone());
+        if machine.promotion.is_none() {
+            machine.tasks.push(spawn(async move { standby.follow().await }));
+        }
+    }
+
+    pub(crate) fn cut_power(&self, node: usize) {
+        let machine = &mut self.state().machines[node];
+        machine.files = machine.files.crash(CrashModel::Power);
+        for disk in machine.disks.values_mut() {
+            *disk = disk.crash(CrashModel::Power);
+        }
+        machine.tasks.drain(..).for_each(|task| task.abort());
+        machine.process = None;
     }
 
     /// Cuts the power of a node, and starts it again.
     pub(crate) fn crash(&self, node: usize) {
-        let mut state = self.state();
-        let (files, _, tasks) = state.nodes.remove(&node).expect("the node runs");
-        tasks.iter().for_each(Task::abort);
-        for (shard, disk) in &mut state.disks {
-            if usize::from(*shard) % STANDBYS.len() == node {
-                *disk = disk.crash(CrashModel::Power);
-            }
-        }
-        drop(state);
-        self.start_node(node, files.crash(CrashModel::Power));
+        self.cut_power(node);
+        self.start_node(node);
     }
 
     /// Ends the tasks, and frees the nodes, which refer to the cluster.
     pub(crate) fn stop(&self) {
-        let nodes = std::mem::take(&mut self.state().nodes);
-        nodes.values().flat_map(|(.., tasks)| tasks).for_each(Task::abort);
+        let state = std::mem::take(&mut *self.state());
+        state.machines.iter().flat_map(|machine| &machine.tasks).for_each(Task::abort);
     }
 }
 
-impl StandbyNode for StandbyCluster {
+/// Gives the code of one standby node access to its machine.
+#[derive(Debug)]
+struct Node {
+    cluster: StandbyCluster,
+    node: usize,
+}
+
+impl Node {
+    fn with_machine<T>(&self, access: impl FnOnce(&mut StandbyMachine) -> T) -> T {
+        access(&mut self.cluster.state().machines[self.node])
+    }
+}
+
+impl StandbyNode for Node {
+    /// The task starts late, as on a slow disk or link, so that rounds and faults overlap with it.
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let world = &self.cluster.primary;
+        let is_healed = world.state().is_healed;
+        let delay = if is_healed { world.millis(0..100) } else { world.millis(0..2_500) };
+        let task = spawn(async move {
+            sleep(delay).await;
+            Reading::new(0).enter();
+            task.await;
+        });
+        self.with_machine(|machine| machine.tasks.push(task));
+    }
+
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
-        let new_disk = SimFs::new(self.primary.random());
-        let disk = self.state().disks.entry(shard).or_insert(new_disk).clone();
-        let journal = JournalReplica::open_inline(Arc::new(disk), journal_options(&self.primary));
+        let world = &self.cluster.primary;
+        let new_disk = SimFs::new(world.random());
+        let disk =
+            self.with_machine(|machine| machine.disks.entry(shard).or_insert(new_disk).clone());
+        let journal = JournalReplica::open_inline(Arc::new(disk), journal_options(world));
         let journal = Arc::new(journal.expect("the replica of a standby opens"));
-        self.state().journals.insert(shard, journal.clone());
+        self.with_machine(|machine| machine.journals.insert(shard, journal.clone()));
         Box::pin(async move { Ok(journal as Arc<dyn Replica>) })
     }
 
     /// No shard is ever removed, so the end of a round only runs the maintenance.
     fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
         for shard in shards {
-            let journal = self.state().journals[&shard].clone();
+            let journal = self.with_machine(|machine| machine.journals[&shard].clone());
             (0..8).take_while(|_| journal.maintain()).for_each(drop);
         }
         Box::pin(async { Ok(()) })
     }
 
-    fn check(&self, _: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+    fn check(&self, _: ClusterInfo) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
 
     fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>> {
         let mut moved = Vec::new();
         for shard in shards {
-            let engine: Arc<dyn Engine> = self.state().journals[&shard].reader();
+            let engine: Arc<dyn Engine> =
+                self.with_machine(|machine| machine.journals[&shard].reader());
             moved.extend(
                 broker::completed_moves(&engine, ShardId(shard)).expect("the rows are intact"),
             );
@@ -143,10 +211,10 @@ impl StandbyNode for StandbyCluster {
         Box::pin(async { Ok(moved) })
     }
 
-    fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
-        for shard in shards {
-            let disk = Arc::new(self.state().disks[&shard].clone());
-            let options = || journal_options(&self.primary);
+    fn found(&self, promotion: Promotion) -> BoxFuture<'static, io::Result<()>> {
+        for &shard in &promotion.cluster().shards {
+            let disk = Arc::new(self.with_machine(|machine| machine.disks[&shard].clone()));
+            let options = || journal_options(&self.cluster.primary);
             storage_journal::detach_without_downtime(disk.clone(), options())
                 .expect("the replica is closed");
             let engine: Arc<dyn Engine> =
@@ -154,7 +222,7 @@ impl StandbyNode for StandbyCluster {
             broker::promote_shard(
                 &engine,
                 ShardId(shard),
-                &promotion.cluster.shards,
+                &promotion.cluster().shards,
                 true,
                 &promotion.moved,
             )
@@ -167,7 +235,53 @@ impl StandbyNode for StandbyCluster {
             .expect("the disk works");
             engine.close();
         }
+
+        self.cluster.state().founders.push(self.node);
+        self.with_machine(|machine| machine.promotion = Some(promotion));
         Box::pin(async { Ok(()) })
+    }
+
+    fn join(&self, promotion: Promotion, _: bool) -> BoxFuture<'static, io::Result<()>> {
+        self.with_machine(|machine| {
+            machine.disks.clear();
+            machine.promotion = Some(promotion);
+        });
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// A promoted node only describes itself here. The new cluster runs in another [`World`].
+impl PrimaryNode for Node {
+    fn name(&self) -> String {
+        STANDBYS[self.node].to_owned()
+    }
+
+    fn cluster_id(&self) -> Option<String> {
+        None
+    }
+
+    fn cluster(&self) -> Option<ClusterInfo> {
+        None
+    }
+
+    fn shard(&self, _: u16) -> Option<Shard> {
+        None
+    }
+
+    fn leader_address(&self, _: u16) -> Option<String> {
+        None
+    }
+
+    fn promotion(&self) -> Option<Promotion> {
+        self.with_machine(|machine| machine.promotion.clone())
+    }
+
+    fn is_stopped(&self) -> bool {
+        false
+    }
+
+    fn stop(&self) -> io::Result<bool> {
+        unreachable!("only a node with a cluster id is stopped")
     }
 }
 
@@ -182,7 +296,13 @@ impl PrimaryNode for Process {
 
     fn cluster(&self) -> Option<ClusterInfo> {
         let shards = self.world.shards().map(|shard| shard.0).collect();
-        Some(ClusterInfo { id: self.cluster_id()?, nodes: Vec::new(), shards, terms: 0 })
+        Some(ClusterInfo {
+            id: self.cluster_id()?,
+            nodes: Vec::new(),
+            shards,
+            terms: 0,
+            tier_namespace: None,
+        })
     }
 
     fn shard(&self, id: u16) -> Option<Shard> {
@@ -193,7 +313,11 @@ impl PrimaryNode for Process {
         self.world.leader(ShardId(shard)).map(node_name)
     }
 
-    fn replaced(&self) -> Option<String> {
+    fn is_stopped(&self) -> bool {
+        false
+    }
+
+    fn promotion(&self) -> Option<Promotion> {
         None
     }
 
@@ -222,6 +346,7 @@ impl Endpoint {
 
         // Different delays within a cluster let its shards reach a step at different times.
         let delay = if is_remote { DISTANCE } else { world.millis(0..60) };
+        let frames_left = if is_remote { standby.state().frames_max } else { None };
         let (to_server, requests) = unbounded_channel();
         let (to_client, answers) = unbounded_channel();
         let end = |sender, queue| Connection {
@@ -229,6 +354,7 @@ impl Endpoint {
             receiver: Box::new(Delayed {
                 queue,
                 delay,
+                frames_left,
                 standby: is_remote.then(|| standby.clone()),
             }),
         };
@@ -236,9 +362,15 @@ impl Endpoint {
         let accepted = end(to_client, requests);
         if let Some(node) = standby_node {
             let mut state = standby.state();
-            let (_, standby, tasks) = state.nodes.get_mut(&node)?;
-            let standby = standby.clone();
-            tasks.push(spawn(async move { standby.serve(accepted).await }));
+            let machine = state.machines.get_mut(node)?;
+            let process = machine.process.clone()?;
+            machine.tasks.push(if machine.promotion.is_some() {
+                let node = Node { cluster: standby.clone(), node };
+                let promoted = Primary::new(Arc::new(node), standby.network());
+                spawn(async move { promoted.serve(accepted).await })
+            } else {
+                spawn(async move { process.serve(accepted).await })
+            });
         } else {
             let process = world.process((0..NODES).find(|node| node_name(*node) == address)?)?;
             let primary = standby.primary_on(&process);
@@ -267,6 +399,8 @@ impl Network for Endpoint {
 struct Delayed {
     queue: UnboundedReceiver<(Duration, Bytes)>,
     delay: Duration,
+    /// Present if the connection fails after this many frames.
+    frames_left: Option<usize>,
     /// Present on a connection between the clusters.
     standby: Option<StandbyCluster>,
 }
@@ -280,6 +414,12 @@ impl FrameReceiver for Delayed {
                 sleep(DISTANCE).await;
             }
             Reading::new(0).enter();
+            // An old connection no longer fails once the link is repaired.
+            if let Some(left) = &mut self.frames_left
+                && self.standby.as_ref().is_some_and(|standby| standby.state().frames_max.is_some())
+            {
+                *left = left.checked_sub(1).ok_or(io::ErrorKind::ConnectionReset)?;
+            }
             Ok(frame)
         })
     }

@@ -217,6 +217,7 @@ impl Worker {
         let peer = Peer {
             remote: client.address,
             local: client.address,
+            listener_port: 0,
             seed: kernel::random_seed(&self.process.world),
             conn,
             auth_required: false,

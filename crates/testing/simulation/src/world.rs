@@ -278,6 +278,8 @@ pub(crate) struct State {
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// The only node whose clock can step forward. The clocks of a majority must not overstate a downtime.
     pub(crate) fast_node: usize,
+    /// `true` while leaders change only by planned handovers.
+    pub(crate) has_only_handovers: bool,
     pub(crate) is_healed: bool,
     pub(crate) is_writing: bool,
     random: Random,
@@ -318,6 +320,7 @@ impl World {
             failures: Vec::new(),
             counts: BTreeMap::new(),
             fast_node: 0,
+            has_only_handovers: false,
             is_healed: false,
             is_writing: true,
             random: Random::new(seed.into()),

@@ -1,10 +1,10 @@
 //! A short run of the simulation, and proof that it detects breaches of the rules.
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
-use simulation::{PlantedFault, run, run_promotion, run_services};
+use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 21] = [
+const COVERAGE: [&str; 22] = [
     "complete handovers",
     "AMQP deliveries",
     "telemetry messages",
@@ -22,6 +22,7 @@ const COVERAGE: [&str; 21] = [
     "moved replicas",
     "bursts during moves",
     "complete copies of partitions",
+    "moves from the home with open transactions",
     "relay steps to partitions",
     "relay steps to the home",
     "transactions aborted across shards",
@@ -68,6 +69,12 @@ fn services_keep_their_guarantees_under_faults() {
 #[test]
 fn promotion_keeps_the_writes_up_to_its_point() {
     assert_eq!(run_promotion(1).findings(), [""; 0]);
+}
+
+/// `make simulate` runs more seeds.
+#[test]
+fn planned_handovers_disconnect_nobody() {
+    assert_eq!(run_handovers(0).findings(), [""; 0]);
 }
 
 #[test]

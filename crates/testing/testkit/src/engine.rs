@@ -8,9 +8,9 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 use storage::{
-    Bounds, CommitCallback, Engine, EngineStats, IndexMemory, LogId, Offset, ReadError, ReadLimits,
-    Reference, RetentionPolicy, StoredBatch, StoredBytes, StoredCursor, SubjectSpan, SubmitError,
-    Table, WriteBatch,
+    Bounds, CommitCallback, Damage, Engine, EngineStats, IndexMemory, LogId, Offset, ReadError,
+    ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredBytes, StoredCursor, SubjectSpan,
+    SubmitError, Table, WriteBatch,
 };
 
 use crate::scheduler::run_until_idle;
@@ -28,6 +28,7 @@ struct Faults {
     /// `None` while writes complete at once.
     held: Option<VecDeque<(WriteBatch, CommitCallback)>>,
     error: Option<SubmitError>,
+    damage: Vec<Damage>,
 }
 
 impl FaultyEngine {
@@ -74,6 +75,11 @@ impl FaultyEngine {
         self.faults().error = None;
     }
 
+    /// Adds an entry to the list of damage, without changing the stored data.
+    pub fn report_damage(&self, damage: Damage) {
+        self.faults().damage.push(damage);
+    }
+
     fn complete_held(&self) {
         let held = self.faults().held.take();
         for (write, done) in held.unwrap_or_default() {
@@ -113,6 +119,10 @@ impl Engine for FaultyEngine {
         self.complete(write, done);
     }
 
+    fn damage(&self) -> Vec<Damage> {
+        self.faults().damage.clone()
+    }
+
     /// Loses the held writes, and leaves the stored data open for the next run.
     fn close(&self) {
         self.fail_writes(SubmitError::Poisoned);
@@ -128,6 +138,10 @@ impl Engine for FaultyEngine {
         fn export(log: LogId, request: &storage::PartRequest) -> Result<storage::LogPart, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
+        fn watch_removals(log: LogId, from: Offset);
+        fn forget_removals(log: LogId, below: Offset);
+        fn removed_range(log: LogId, filter: &Filter, from: Offset) -> Option<Range<Offset>>;
+        fn is_partly_trimmed(log: LogId, subject: &Subject) -> bool;
         fn bounds(log: LogId) -> Option<Bounds>;
         fn seek_isolated(log: LogId, timestamp_ms: i64, isolation: storage::Isolation)
             -> Result<Option<(Offset, i64)>, ReadError>;

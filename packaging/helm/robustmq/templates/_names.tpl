@@ -255,10 +255,14 @@ spec:
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 env:
-  {{- range $name, $port := include "robustmq.ports" . | fromYaml }}
+  {{- range $name, $port := omit (include "robustmq.ports" . | fromYaml) "kafka-internal" }}
+  {{- $addresses := list }}
+  {{- range list $port (and (eq $name "kafka") (index $.Values.ports "kafka-internal")) | compact }}
+  {{- $addresses = append $addresses (printf "0.0.0.0:%d" (int .)) }}
+  {{- end }}
   {{- /* The name of a port has at most 15 characters, so that of rocketmq_remoting is shortened. */}}
   - name: ROBUST_SERVER_{{ $name | replace "remoting" "rocketmq-remoting" | upper | replace "-" "_" }}_LISTEN
-    value: {{ if $port }}{{ printf "0.0.0.0:%d" (int $port) | quote }}{{ else }}"[]"{{ end }}
+    value: {{ join "," $addresses | default "[]" | quote }}
   {{- end }}
   {{- if .Values.tls.secretName }}
   - name: ROBUST_SERVER_TLS_CERTIFICATES

@@ -9,7 +9,7 @@ from harness.amqp10_clients import JMS_RESULTS, run, run_jms
 
 PROTOCOL = "amqp"
 # The uses that RobustMQ refuses, each with a word of its error.
-REFUSED = {"selector": "selector", "browser": "brows", "no-local": "no-local"}
+REFUSED = {"no-local": "no-local"}
 
 
 def new_queue(server):

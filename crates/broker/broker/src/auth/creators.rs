@@ -172,6 +172,24 @@ impl Creators {
         Ok(creators)
     }
 
+    /// Returns the rows that the routes without one would have, in the order of their keys.
+    pub(crate) fn unstored_rows(&self) -> Vec<(Bytes, Bytes)> {
+        let unstored = self.by_key.iter().filter(|(_, (_, is_stored))| !is_stored);
+        let mut rows: Vec<_> =
+            unstored.map(|(key, (creator, _))| (key.clone(), creator.row.clone())).collect();
+        rows.sort_unstable();
+        rows
+    }
+
+    /// Records that these rows, which a handover has stored, are removed again.
+    pub(crate) fn forget_rows(&mut self, keys: &[Bytes]) {
+        for key in keys {
+            if let Some((_, is_stored)) = self.by_key.get_mut(key) {
+                *is_stored = false;
+            }
+        }
+    }
+
     /// Records the client of a connection as the creator of a new route, and adds the operation
     /// that stores the entry if the route is durable. Returns `None` if nothing is recorded.
     pub(crate) fn record(

@@ -37,6 +37,7 @@ use crate::retained::RetainedEvent;
 use crate::sessions::{SessionEvent, has_will};
 use crate::sharding::shards::HAS_SHARDS;
 use crate::streams::registry::is_stream_queue;
+use crate::streams::view_sweep::write_histories;
 use crate::streams::{StreamEvent, StreamTimer};
 
 /// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
@@ -358,10 +359,15 @@ impl TenantHandle {
             AccessRequest::Authenticate(request) => self.authenticate(cx, reply_to, request),
             // The tenant dispatcher handles this.
             AccessRequest::SelectTenant(_) => cx.reject(reply_to, RequestError::NotFound),
-            AccessRequest::DescribePolicy => cx.reply(
-                reply_to,
-                Reply::Policy(cx.shared.authorizer.policy().visible_in(&cx.shared.tenant)),
-            ),
+            AccessRequest::DescribePolicy => {
+                // In a protocol's tenant, the user's own tenant is usually the default one.
+                let policy = cx.shared.authorizer.policy();
+                let own_tenant = policy.tenant(&cx.actor(reply_to.conn).identity).to_owned();
+                let is_of_protocol = security::is_protocol_tenant(&cx.shared.tenant);
+                let tenant: &str = if is_of_protocol { &own_tenant } else { &cx.shared.tenant };
+                let visible = policy.visible_in(tenant);
+                cx.reply(reply_to, Reply::Policy(visible));
+            }
             AccessRequest::ChangePolicy(changes) => self.change_policy(cx, reply_to, changes),
         }
     }
@@ -653,6 +659,10 @@ impl TenantHandle {
                 TimerEvent::Queue(QueueTimer::RestoreDeadLetters) => {
                     broker.lock().queue_handler().restore_dead_letters(cx)
                 }
+                TimerEvent::Queue(QueueTimer::Placeholders(since)) => {
+                    let since = since.unwrap_or(cx.now.instant);
+                    broker.lock().check_placeholders(cx, since)
+                }
                 TimerEvent::Queue(QueueTimer::RetryDeletions) => {
                     broker.lock().queue_handler().finish_deletions(cx)
                 }
@@ -751,6 +761,11 @@ impl TenantHandle {
                 self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted)
             }
             StreamEvent::Measure(measurement) => self.continue_measurement(cx, measurement),
+            StreamEvent::ViewExamined(ops) => write_histories(cx, ops),
+            StreamEvent::ViewsSwept(sweep, ops) => {
+                write_histories(cx, ops);
+                self.broker.lock().view_sweep = Some(*sweep);
+            }
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
             StreamEvent::Release(log) => self.release(cx, log),
             StreamEvent::ReleaseLoaded(log, step) => self.on_release_read(cx, log, step),
@@ -829,7 +844,9 @@ impl TopologyHandler<'_> {
 
             QueueRequest::Consume(consume) => {
                 let number = consume.number;
-                match self.admission().admit(cx, Lifetime::Connection, CONSUMER_BYTES) {
+                let bytes =
+                    CONSUMER_BYTES + consume.selector.as_deref().map_or(0, selector::memory);
+                match self.admission().admit(cx, Lifetime::Connection, bytes) {
                     Ok(()) => self.queue_handler().consume(cx, reply_to, consume),
                     Err(error) => cx.reject(reply_to, error),
                 }
@@ -856,6 +873,7 @@ impl TopologyHandler<'_> {
                 number,
                 change,
             ),
+            QueueRequest::Browse(browse) => self.queues.start_browse(cx, reply_to, browse),
             QueueRequest::Pull(pull) => self.queue_handler().pull(cx, reply_to, &pull),
         }
     }
@@ -876,6 +894,9 @@ impl QueueHandler<'_> {
                     self.queues.after_requeue(cx, self.timers, self.connections, id);
                     self.queues.trim_cache(id);
                 }
+            }
+            QueueEvent::BrowseLoaded(reply_to, browse, loaded) => {
+                self.resume_browse(cx, reply_to, &browse, &loaded)
             }
             QueueEvent::Drained(reply_to, number) => {
                 self.queues.revoke_credit(cx, self.timers, reply_to, number)

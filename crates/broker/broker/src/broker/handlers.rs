@@ -13,6 +13,7 @@ pub(crate) mod cleanup;
 pub(crate) mod client_events;
 pub(crate) mod consumer;
 pub(crate) mod deadline;
+pub(crate) mod handover;
 pub(crate) mod id_archive;
 pub(crate) mod maintenance;
 pub(crate) mod publish;

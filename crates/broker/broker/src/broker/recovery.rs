@@ -29,6 +29,7 @@ use crate::context::tables::{
     DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, table, write_blocking,
 };
 use crate::event::TimerEvent;
+use crate::handover::HandoverMark;
 use crate::queues::QueueTimer;
 use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
@@ -42,6 +43,7 @@ use crate::streams::bookmarks;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
+use crate::streams::view_sweep::ViewSweep;
 
 /// The row of the node table with the limits that the configuration last gave the default stream.
 const DEFAULT_LIMITS_KEY: &[u8] = b"default_stream";
@@ -72,6 +74,7 @@ impl TenantState {
         &mut self,
         shared: &Arc<SharedState>,
         builtins: Vec<Declare>,
+        handover: Option<&HandoverMark>,
         now: Now,
     ) -> Result<(), OpenError> {
         let engine = &shared.engine;
@@ -82,18 +85,19 @@ impl TenantState {
             shared.scopes.add_partitions(&stream.logs);
         }
         self.add_builtin_exchanges(builtins);
+        ViewSweep::restore_watches(&**engine);
 
         let clean_shutdown = CleanShutdown::take(&**engine);
         self.note_sync_gap(shared, clean_shutdown.as_ref());
 
         self.policies = ResourcePolicies::restore(&**engine)?;
         self.settings = crate::tenant_settings::restore(&**engine)?;
-        let limited_streams = self.restore_queues(cx, clean_shutdown.as_ref());
+        let limited_streams = self.restore_queues(cx, clean_shutdown.as_ref(), handover);
 
         let mut orphan_removals = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
-            self.restore_sessions(cx, router, &mut orphan_removals)
+            self.restore_sessions(cx, router, handover.is_some(), &mut orphan_removals)
         })?;
         orphan_removals.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphan_removals.extend(bookmarks::remove_volatile(&**engine, &self.catalog));
@@ -107,6 +111,9 @@ impl TenantState {
 
         self.delete_unused_shared_queues(shared, now);
         self.restore_authorization(cx)?;
+        if let Some(mark) = handover {
+            self.make_transient(cx, mark)?;
+        }
         self.restore_deadlines(cx);
         if shared.shards.is_home() {
             self.moves.restore(&self.catalog);
@@ -182,6 +189,7 @@ impl TenantState {
         &mut self,
         cx: &RequestContext<'_>,
         shutdown: Option<&CleanShutdown>,
+        handover: Option<&HandoverMark>,
     ) -> Vec<QueueDeclaration> {
         let shared = cx.shared;
         let queues: Vec<_> = self
@@ -192,6 +200,7 @@ impl TenantState {
         let limits =
             |options: &QueueOptions| (options.is_stream, options.max_age_ms, options.max_bytes);
 
+        let mut carried = handover.map(|mark| mark.read_messages(cx)).unwrap_or_default();
         let mut limited_streams = Vec::new();
         for (id, declared) in queues {
             let effective = self.policies.queue(&shared.protocols.0, &declared);
@@ -209,10 +218,16 @@ impl TenantState {
                 id,
                 effective,
                 shutdown,
+                &mut carried,
             );
             if has_policy {
                 self.queues.set_declared(id, declared.options);
             }
+        }
+
+        if let Some(mark) = handover {
+            self.queues.restore_placeholders(&mark.queues);
+            self.timers.add(cx.now().instant, TimerEvent::Queue(QueueTimer::Placeholders(None)));
         }
 
         // Queues that have overflowed or were deleted can still owe dead letters. Leave those to a
@@ -261,11 +276,12 @@ impl TenantState {
     }
 
     /// Deletes the queues of shared subscriptions that had only non-durable members before the
-    /// restart.
+    /// restart, unless a handover has carried these.
     fn delete_unused_shared_queues(&mut self, shared: &Arc<SharedState>, now: Now) {
         let unused: Vec<Bytes> = self
-            .catalog
-            .queues()
+            .queues
+            .after(b"")
+            .filter(|queue| queue.consumers() == 0 && !queue.has_revoked_consumers())
             .map(|queue| queue.declaration.name.clone())
             .filter(|name| is_deleted_when_unused(name) && !self.groups.has_durable(name))
             .collect();
@@ -456,13 +472,14 @@ impl TenantState {
         &mut self,
         cx: &RequestContext<'_>,
         router: &mut SubjectRouter,
+        is_handover: bool,
         orphans: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
         let shared = cx.shared;
         let engine = &*shared.engine;
         let Self { sessions, queues, deadlines, scheduler, timers, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
-        sessions.restore_claims(cx)?;
+        sessions.restore_claims(cx, is_handover)?;
 
         let mut rows = Vec::new();
         sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
@@ -666,7 +683,9 @@ pub(super) fn replace_lost_logs(engine: &dyn Engine, catalog: &Catalog) -> Resul
     let streams = catalog.streams().flat_map(|stream| {
         stream.logs.iter().map(move |log| (LogId(*log), durability_of(stream.durability)))
     });
-    let queues = catalog.queues().map(|queue| (LogId(queue.log), WriteMode::Durable));
+    // The transient queues that a handover has stored have no logs.
+    let queues = catalog.queues().filter(|queue| QueueId(queue.log).is_durable());
+    let queues = queues.map(|queue| (LogId(queue.log), WriteMode::Durable));
     let lost = streams.chain(queues).filter(|(log, _)| engine.bounds(*log).is_none());
     let ops: Vec<_> =
         lost.map(|(log, mode)| Op::CreateLog { log, mode, first: REPLACEMENT_OFFSET }).collect();

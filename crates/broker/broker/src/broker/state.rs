@@ -50,6 +50,7 @@ use crate::streams::producer_ids::ProducerIds;
 use crate::streams::retention::AgeRetention;
 use crate::streams::tail::TailReaders;
 use crate::streams::transactions::OpenTransactions;
+use crate::streams::view_sweep::ViewSweep;
 
 /// The mutable state of a broker, protected by one lock.
 pub(crate) struct TenantState {
@@ -78,6 +79,8 @@ pub(crate) struct TenantState {
     /// The events that complete requests once the direct routes up to a revocation are closed.
     pub(super) after_revocations: VecDeque<EventAfterRevocation>,
     pub(super) retention: AgeRetention,
+    /// `None` while the sweep is on a reader thread.
+    pub(super) view_sweep: Option<ViewSweep>,
     pub(super) expiry: RecordExpiry,
     pub(super) compactor: Compactor,
     pub(super) pins: PinLimiter,
@@ -138,6 +141,7 @@ impl TenantState {
             confirmations: Confirmations::default(),
             after_revocations: VecDeque::new(),
             retention: AgeRetention::default(),
+            view_sweep: Some(ViewSweep::default()),
             expiry: RecordExpiry::new(partitions.clone()),
             compactor: Compactor::default(),
             pins: PinLimiter::default(),

@@ -20,7 +20,9 @@ pub(crate) const DELAYED: LogId = LogId((1 << 40) - 1);
 pub(crate) const BOOKMARK_VALUES: LogId = LogId((1 << 40) - 2);
 /// The pages of archived transactional ids (ADR 103).
 pub(crate) const ID_PAGES: LogId = LogId((1 << 40) - 3);
-/// The logs of a tenant that belong to no stream or queue.
+/// The references of the transient messages that a handover carries (ADR 118). It has no records.
+pub(crate) const HANDOVER: LogId = LogId((1 << 40) - 4);
+/// The logs with records of a tenant that belong to no stream or queue.
 pub const RESERVED_LOGS: [LogId; 3] = [DELAYED, BOOKMARK_VALUES, ID_PAGES];
 
 /// Returns the operation that creates a log, unless it exists.

@@ -40,6 +40,9 @@ macro_rules! tables {
             $($(#[$doc])* pub(crate) const $table: storage::Table = $name;)*
         }
 
+        /// The names of all declared tables.
+        pub(crate) const ALL_TABLES: &[storage::Table] = &[$(table::$table),*];
+
         /// Returns the secrets in a table, or `None` if it is not declared.
         pub(crate) fn secrets_of(name: &str) -> Option<Secrets> {
             match name {
@@ -79,6 +82,8 @@ tables! {
     BOOKMARK_ENDS = "checkpoint_ends", None;
     /// The cleaner states of compaction: key = log id.
     COMPACTION = "compaction", None;
+    /// The offsets at which views have had records: key = log id, filter.
+    VIEW_HISTORIES = "view_histories", None;
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
     RELAY = "relay", None;
     /// The logs that a host must drop if a move makes them obsolete: key = log id of the partition.
@@ -238,6 +243,11 @@ impl StartedWrite {
 pub(crate) fn start_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     // Only recovery and administration block, and both may change the catalog.
     assert_scope(&ops, Some(CrossScopeWrite::Catalog), |_| true);
+    start_tenant_write(engine, ops)
+}
+
+/// Like [`start_write`], for a write that changes no partition of a declared stream.
+pub(crate) fn start_tenant_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     let (sender, receiver) = std::sync::mpsc::channel();
     engine.submit(
         WriteBatch { ops, mode: WriteMode::Durable },

@@ -22,6 +22,8 @@ pub(crate) struct Timers<T> {
     flush_scheduled: bool,
     /// No timer fires, because the due ones continue in a later event-loop iteration.
     is_paused: bool,
+    /// The pause never ends, because the broker is being handed over.
+    is_stopped: bool,
 }
 
 impl<T> Timers<T> {
@@ -32,6 +34,7 @@ impl<T> Timers<T> {
             flush_timer,
             flush_scheduled: false,
             is_paused: false,
+            is_stopped: false,
         }
     }
 
@@ -87,7 +90,18 @@ impl<T> Timers<T> {
 
     /// Stops or continues the firing of timers.
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
-        self.is_paused = is_paused;
+        self.is_paused = is_paused || self.is_stopped;
+    }
+
+    /// Leaves all timers to the next leader.
+    pub(crate) fn stop(&mut self) {
+        self.is_stopped = true;
+        self.is_paused = true;
+    }
+
+    /// Returns `true` after [`Self::stop`].
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped
     }
 
     /// Removes and returns the next timer that has expired at `now`.

@@ -1,4 +1,4 @@
-//! Limits the permission checks of one turn, such as a page of a list or of a backlog.
+//! Limits the permission checks and selectors of one turn, such as a page of a list or of a backlog.
 //!
 //! A loop handles at least one item, and leaves the others for its next turn once the steps are spent.
 

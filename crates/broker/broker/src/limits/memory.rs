@@ -88,9 +88,10 @@ pub(crate) fn set_quota(account: &MemoryAccount, tenant: &str, configured: Optio
 }
 
 /// Returns the memory quota of a tenant in bytes. Without a configured quota, the default tenant, whose
-/// name is empty, gets the whole budget.
+/// name is empty, and the tenants of protocols get the whole budget.
 pub(crate) fn quota_of(budget: u64, tenant: &str, configured: Option<u64>) -> u64 {
-    let default = if tenant.is_empty() { budget } else { budget / 100 * TENANT_SHARE };
+    let has_whole_budget = tenant.is_empty() || security::is_protocol_tenant(tenant);
+    let default = if has_whole_budget { budget } else { budget / 100 * TENANT_SHARE };
     configured.unwrap_or(default)
 }
 

@@ -68,6 +68,25 @@ impl ResourceOwners {
         Ok(owners)
     }
 
+    /// Returns the rows that the resources without one would have, in the order of their keys.
+    pub(crate) fn unstored_rows(&self) -> Vec<(Bytes, Bytes)> {
+        let unstored = self.by_key.iter().filter(|(_, (_, is_stored))| !is_stored);
+        let mut rows: Vec<_> = unstored
+            .map(|(key, (user, _))| (key.clone(), Bytes::copy_from_slice(user.as_bytes())))
+            .collect();
+        rows.sort_unstable();
+        rows
+    }
+
+    /// Records that these rows, which a handover has stored, are removed again.
+    pub(crate) fn forget_rows(&mut self, keys: &[Bytes]) {
+        for key in keys {
+            if let Some((_, is_stored)) = self.by_key.get_mut(key) {
+                *is_stored = false;
+            }
+        }
+    }
+
     fn add(&mut self, kind: OwnedKind, key: Bytes, user: Arc<str>, stored: bool) {
         *self.counts.entry((kind, user.clone())).or_default() += 1;
         self.tenant_counts[kind as usize] += 1;

@@ -1,14 +1,16 @@
 //! Settles deliveries (acknowledge, reject, requeue) and purges queues.
 
-use broker_api::{MessageEvent, Settlement};
+use broker_api::{ConnId, MessageEvent, Settlement};
 use model::record::DeadLetterReason;
 
 use super::clients::UnackedDelivery;
+use super::entry::load_entry;
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::EventContext;
 use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
+use crate::streams::single_records::LoadResult;
 
 impl Queues {
     /// Applies the outcome of a delivery. The caller must dispatch the queue after a requeue.
@@ -27,6 +29,11 @@ impl Queues {
         if let Some(queue) = self.count_event(cx, id, MessageEvent::Ack, acks) {
             debug_assert!(queue.unacked > 0, "every unacknowledged delivery was counted");
             queue.unacked = queue.unacked.saturating_sub(1);
+            debug_assert!(queue.unacked_bytes >= entry.bytes(), "its size was counted too");
+            queue.unacked_bytes = queue.unacked_bytes.saturating_sub(entry.bytes());
+            if let Some(selection) = &mut queue.selection {
+                selection.on_settled(entry.position());
+            }
         }
 
         match outcome {
@@ -35,7 +42,16 @@ impl Queues {
                 timers.flush_soon(cx);
             }
             Settlement::Reject => {
-                self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
+                // Qpid JMS rejects the messages that expire in its prefetch buffer. They have not
+                // failed, so they must not fill the fallback queue.
+                let options = self.get(id).map(|queue| queue.declaration.options());
+                let uses_fallback = options
+                    .is_some_and(|it| it.fallback_queue.is_some() && it.dead_letter.is_none());
+                let is_expired = uses_fallback
+                    && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
+                let reason =
+                    if is_expired { DeadLetterReason::Expired } else { DeadLetterReason::Rejected };
+                self.dead_letter(cx, timers, id, entry, reason);
             }
             Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
                 // This attempt does not count towards the delivery limit.
@@ -63,13 +79,16 @@ impl Queues {
     }
 
     /// Acknowledges or rejects a message that has returned to its queue since its delivery, as all do
-    /// when the leader changes (ADR 118). Returns `false` for other outcomes, or if no such message waits.
+    /// at a failover (ADR 88). Returns `false` for other outcomes, or if no such message waits.
+    ///
+    /// `restricted` is the settling connection, if a deny can keep single messages from it.
     pub(crate) fn settle_waiting(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         tag: broker_api::DeliveryTag,
         outcome: Settlement,
+        restricted: Option<ConnId>,
     ) -> bool {
         let is_final = matches!(outcome, Settlement::Ack | Settlement::Reject);
         if !is_final || !tag.is_stable() {
@@ -80,6 +99,18 @@ impl Queues {
         let Some(queue) = self.get_mut(id) else { return false };
         let Some(entry) = queue.backlog.take_redelivered(tag.offset) else { return false };
 
+        if let Some(conn) = restricted {
+            // A message that cannot be checked now is delivered again, which loses nothing.
+            let is_allowed = match load_entry(cx, &entry) {
+                LoadResult::Found(message) => cx.authorize_queued(conn, &message),
+                LoadResult::Missing | LoadResult::NotResident => false,
+            };
+            if !is_allowed {
+                self.put_back(id, entry);
+                return false;
+            }
+        }
+
         if outcome == Settlement::Reject {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
         } else {
@@ -87,8 +118,6 @@ impl Queues {
             self.acknowledge(id, &entry);
             timers.flush_soon(cx);
         }
-
-        self.stop_awaiting(cx, timers, id, tag.offset);
         true
     }
 
@@ -117,7 +146,6 @@ impl Queues {
 
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
-        queue.awaited.clear();
         for entry in queue.backlog.take_all() {
             self.acknowledge(id, &entry);
         }

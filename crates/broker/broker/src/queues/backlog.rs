@@ -63,6 +63,15 @@ impl PriorityLevel {
     }
 }
 
+/// A change of the ready messages, which are named by their [`position`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change {
+    Ready(u64),
+    Taken(u64),
+    /// All messages were taken.
+    Cleared,
+}
+
 /// The waiting messages of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
@@ -73,8 +82,6 @@ pub(crate) struct Backlog {
     next_order: u64,
     /// The number of ready and requeued messages.
     count: usize,
-    /// The number of those messages that are not stored.
-    transient: usize,
     /// The payload bytes of those messages.
     bytes: u64,
     pub(super) cached: CacheShare,
@@ -82,17 +89,14 @@ pub(crate) struct Backlog {
     is_active: bool,
     /// The position in the cycle of [`Self::take_fairly`].
     turn: u8,
+    /// The changes that the queue's selection has yet to apply, if the queue has one.
+    pub(super) changes: Option<Vec<Change>>,
 }
 
 impl Backlog {
     /// Returns the number of messages that are ready for delivery.
     pub(crate) fn ready(&self) -> usize {
         self.count
-    }
-
-    /// Returns the number of ready messages that are not stored.
-    pub(super) fn transient(&self) -> usize {
-        self.transient
     }
 
     /// Returns the payload bytes of the ready messages.
@@ -107,14 +111,38 @@ impl Backlog {
 
     /// Appends a new message to its priority level.
     pub(super) fn push(&mut self, mut entry: QueueEntry) {
-        entry.order = self.next_order;
-        self.next_order += 1;
+        entry.order = self.take_order();
         // An entry that will be packed is far from the head, so its message is not worth caching.
         if !self.level(entry.priority).ready.is_short() {
             entry.evict();
         }
         self.admit(&mut entry);
         self.level(entry.priority).ready.push(entry);
+    }
+
+    /// Returns the order of a new message.
+    #[inline]
+    pub(super) fn take_order(&mut self) -> u64 {
+        let order = self.next_order;
+        self.next_order += 1;
+        order
+    }
+
+    /// Makes `order` that of the next new message.
+    pub(super) fn skip_to(&mut self, order: u64) {
+        debug_assert!(self.next_order <= order, "each earlier message has had a lower order");
+        self.next_order = order;
+    }
+
+    /// Returns the number of orders that were taken or skipped.
+    pub(super) fn used_orders(&self) -> u64 {
+        self.next_order
+    }
+
+    /// Returns copies of all entries, in no particular order.
+    pub(super) fn entries(&self) -> impl Iterator<Item = QueueEntry> {
+        self.levels()
+            .flat_map(|level| level.returned.values().cloned().chain(level.ready.starting_at(0)))
     }
 
     /// Requeues a message at its original position.
@@ -129,10 +157,10 @@ impl Backlog {
             bytes @ ..=RESIDENT_BYTES => self.cached.set(bytes),
             _ => entry.evict(),
         }
-        self.count += 1;
-        if entry.queue_offset().is_none() {
-            self.transient += 1;
+        if let Some(changes) = &mut self.changes {
+            changes.push(Change::Ready(entry.position()));
         }
+        self.count += 1;
         self.bytes += entry.bytes();
     }
 
@@ -171,6 +199,11 @@ impl Backlog {
         entries.sort_by_key(QueueEntry::position);
         entries.truncate(limit);
         entries
+    }
+
+    /// Returns a copy of the first entry from a [`position`] on.
+    pub(super) fn first_from(&self, from: u64) -> Option<QueueEntry> {
+        self.starting_at(from, 1).pop()
     }
 
     /// Estimates how many of its first messages the queue has never given out.
@@ -250,10 +283,10 @@ impl Backlog {
     /// Accounts for a message that is no longer ready.
     fn on_taken(&mut self, entry: &QueueEntry) {
         debug_assert!(self.bytes >= entry.bytes(), "the total includes every ready message");
-        self.count -= 1;
-        if entry.queue_offset().is_none() {
-            self.transient -= 1;
+        if let Some(changes) = &mut self.changes {
+            changes.push(Change::Taken(entry.position()));
         }
+        self.count -= 1;
         self.bytes -= entry.bytes();
         self.is_active = true;
         self.cached.set(match self.count {
@@ -265,9 +298,13 @@ impl Backlog {
     /// Takes all messages.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = QueueEntry> + use<> {
         let cached = CacheShare::of(&self.cached.cache);
+        let mut changes = self.changes.take();
+        if let Some(changes) = &mut changes {
+            changes.push(Change::Cleared);
+        }
         let mut all = std::mem::replace(
             self,
-            Self { next_order: self.next_order, cached, ..Self::default() },
+            Self { next_order: self.next_order, cached, changes, ..Self::default() },
         );
         std::iter::from_fn(move || all.take())
     }

@@ -49,6 +49,14 @@ impl ConsumerState {
         }
     }
 
+    /// Returns `true` if the connection has more than prefetch limits.
+    pub(super) fn uses_queues(&self) -> bool {
+        !self.consumers.is_empty()
+            || !self.revoked.is_empty()
+            || !self.exclusive.is_empty()
+            || !self.unsettled.is_empty()
+    }
+
     fn memory(&self) -> usize {
         2 * size_of::<Self>()
             + (self.consumers.len() + self.revoked.len()) * CONSUMER_BYTES
@@ -104,6 +112,12 @@ impl QueueClients {
     /// Returns the unacknowledged deliveries of all connections.
     pub(super) fn unsettled(&self) -> impl Iterator<Item = &UnackedDelivery> {
         self.0.values().flat_map(|client| client.unsettled.values())
+    }
+
+    /// Moves the state of one connection to another, and returns it.
+    pub(super) fn rename(&mut self, from: ConnId, to: ConnId) -> &ConsumerState {
+        let client = self.0.remove(&from).unwrap_or_default();
+        self.0.entry(to).insert(client).into_mut()
     }
 
     pub(super) fn entry(&mut self, conn: ConnId) -> &mut ConsumerState {

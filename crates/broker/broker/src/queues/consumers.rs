@@ -1,16 +1,20 @@
 //! Adds and removes queue consumers, and chooses the consumer for each message.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::{
     ConnId, Consume, Delivery, DeliveryTag, Limit, Matched, Notice, Reply, RequestError, Settlement,
 };
 use hashbrown::HashMap;
+use selector::Selector;
 use storage::Op;
 
+use super::carried::CarriedConsumer;
 use super::clients::{CONSUMER_BYTES, QueueClients};
 use super::entry::load_entry;
+use super::selection::matching::compile;
 use super::{Queue, QueueEvent, QueueTimer, Queues, settle_op};
 use crate::connections::ConnectionStates;
 use crate::context::ids::{QueueId, SessionId};
@@ -26,6 +30,17 @@ const CONSUMERS_MAX: usize = 65_536;
 /// can visit all of them. It allows one for each of the 2,047 channels of an AMQP connection.
 const CONSUMERS_PER_QUEUE_MAX: usize = 2_048;
 
+/// Identifies a consumer within its queue, and sorts like the list of consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub(super) priority: Reverse<i32>,
+    arrival: u64,
+}
+
+impl Rank {
+    pub(super) const FIRST: Self = Self { priority: Reverse(i32::MAX), arrival: 0 };
+}
+
 #[derive(Debug)]
 pub(super) struct QueueConsumer {
     pub(super) conn: ConnId,
@@ -36,9 +51,23 @@ pub(super) struct QueueConsumer {
     pub(super) windows: Arc<[u32]>,
     /// The number of messages that it can still get, if it needs credit.
     pub(super) credit: Option<u32>,
+    pub(super) selector: Option<Box<Selector>>,
+    /// The number of consumers that the queue had got before this one. The queue assigns it.
+    arrival: u64,
+    /// The turn in which it has got its latest message. Only a queue with a selection counts turns.
+    pub(super) last_turn: u64,
 }
 
 impl QueueConsumer {
+    pub(super) fn rank(&self) -> Rank {
+        Rank { priority: Reverse(self.priority), arrival: self.arrival }
+    }
+
+    /// Returns the memory of its selector in bytes.
+    pub(super) fn selector_memory(&self) -> usize {
+        self.selector.as_ref().map_or(0, |compiled| selector::memory(compiled.text()))
+    }
+
     fn is(&self, conn: ConnId, number: u32) -> bool {
         self.conn == conn && self.number == number
     }
@@ -58,6 +87,9 @@ pub(super) struct QueueConsumers {
     active: Option<(ConnId, u32)>,
     exclusive: bool,
     had_one: bool,
+    arrivals: u64,
+    /// The number of calls of [`Self::take_turn`].
+    turns: u64,
 }
 
 impl QueueConsumers {
@@ -69,15 +101,104 @@ impl QueueConsumers {
         &self.all[index]
     }
 
-    pub(super) fn credit_mut(&mut self, conn: ConnId, number: u32) -> Option<&mut u32> {
-        self.all.iter_mut().find(|consumer| consumer.is(conn, number))?.credit.as_mut()
+    pub(super) fn find_mut(&mut self, conn: ConnId, number: u32) -> Option<&mut QueueConsumer> {
+        self.all.iter_mut().find(|consumer| consumer.is(conn, number))
     }
 
-    fn add(&mut self, consumer: QueueConsumer, exclusive: bool) {
+    fn index_of(&self, rank: Rank) -> usize {
+        let index = self.all.binary_search_by_key(&rank, QueueConsumer::rank);
+        index.expect("a selection has only the consumers of its queue")
+    }
+
+    pub(super) fn by_rank(&self, rank: Rank) -> &QueueConsumer {
+        &self.all[self.index_of(rank)]
+    }
+
+    /// Like [`Self::advance`], for a queue with a selection.
+    pub(super) fn take_turn(&mut self, rank: Rank) -> &QueueConsumer {
+        let index = self.index_of(rank);
+        self.advance(index);
+        self.turns += 1;
+        self.all[index].last_turn = self.turns;
+        &self.all[index]
+    }
+
+    fn add(&mut self, mut consumer: QueueConsumer, exclusive: bool) -> Rank {
+        consumer.arrival = self.arrivals;
+        self.arrivals += 1;
         self.exclusive = exclusive;
         self.had_one = true;
         let at = self.all.partition_point(|other| other.priority >= consumer.priority);
         self.all.insert(at, consumer);
+        self.all[at].rank()
+    }
+
+    /// Replaces the consumer with the same connection and number, and returns it. The rank stays.
+    fn replace(&mut self, consumer: QueueConsumer) -> QueueConsumer {
+        let old = self.find_mut(consumer.conn, consumer.number);
+        let old = old.expect("a queue has each consumer that its client has");
+        let consumer = QueueConsumer { priority: old.priority, arrival: old.arrival, ..consumer };
+        std::mem::replace(old, consumer)
+    }
+
+    /// Returns the stored form of the consumers whose connections have an index in `clients`.
+    pub(super) fn carried(
+        &self,
+        id: QueueId,
+        clients: &BTreeMap<ConnId, u32>,
+        mut groups: BTreeMap<Rank, Vec<u64>>,
+    ) -> impl Iterator<Item = CarriedConsumer> {
+        self.all.iter().filter_map(move |consumer| {
+            Some(CarriedConsumer {
+                queue: id.0,
+                client: *clients.get(&consumer.conn)?,
+                number: consumer.number,
+                priority: consumer.priority,
+                is_exclusive: self.exclusive,
+                is_active: self.active == Some((consumer.conn, consumer.number)),
+                groups: groups.remove(&consumer.rank()).unwrap_or_default(),
+            })
+        })
+    }
+
+    /// Adds a carried consumer. It has no credit, so it gets no messages until it is replaced.
+    pub(super) fn restore(&mut self, conn: ConnId, carried: &CarriedConsumer) -> Rank {
+        let CarriedConsumer { number, priority, is_exclusive, is_active, .. } = *carried;
+        let windows = Arc::default();
+        let consumer = QueueConsumer {
+            conn,
+            number,
+            no_ack: false,
+            priority,
+            windows,
+            credit: Some(0),
+            selector: None,
+            arrival: 0,
+            last_turn: 0,
+        };
+        if is_active {
+            self.active = Some((conn, number));
+        }
+        self.add(consumer, is_exclusive)
+    }
+
+    /// Adds a carried consumer that has lost its permission.
+    pub(super) fn restore_revoked(&mut self, conn: ConnId) {
+        self.had_one = true;
+        self.revoked.insert(conn);
+    }
+
+    /// Moves the consumers of one connection to another.
+    pub(super) fn rename(&mut self, from: ConnId, to: ConnId) {
+        let active = self.active.iter_mut().map(|(conn, _)| conn);
+        for conn in self.all.iter_mut().map(|consumer| &mut consumer.conn).chain(active) {
+            if *conn == from {
+                *conn = to;
+            }
+        }
+        if self.revoked.remove(&from) {
+            self.revoked.insert(to);
+        }
     }
 
     /// Returns the next consumer for a message, among the highest-priority consumers that have
@@ -119,7 +240,7 @@ impl QueueConsumers {
     }
 
     /// Returns the active consumer if it has capacity. If it has left, the next one becomes active.
-    fn next_active(
+    pub(super) fn next_active(
         &mut self,
         connections: &ConnectionStates,
         clients: &QueueClients,
@@ -143,12 +264,20 @@ impl Queues {
         consume: Consume,
     ) {
         let conn = reply_to.conn;
-        let id = match self.check_new_consumer(conn, &consume) {
+        // After a handover, a connection repeats the requests of the consumers that it has reclaimed.
+        let existing = self.clients.get(conn).and_then(|it| it.consumers.get(&consume.number));
+        let reclaimed = existing.copied().filter(|id| self.id(&consume.queue) == Some(*id));
+        let id = match reclaimed.map_or_else(|| self.check_new_consumer(conn, &consume), Ok) {
             Ok(id) => id,
             Err(error) => {
                 cx.reject(reply_to, error);
                 return;
             }
+        };
+
+        let selector = match compile(consume.selector.as_deref()) {
+            Ok(selector) => selector,
+            Err(error) => return cx.reject(reply_to, error),
         };
 
         let consumer = QueueConsumer {
@@ -159,10 +288,22 @@ impl Queues {
             windows: consume.prefetch_ids.into(),
             // A consumer that uses credit starts with none. `None` means that it needs no credit.
             credit: if consume.needs_credit { Some(0) } else { None },
+            selector,
+            arrival: 0,
+            last_turn: 0,
         };
         let queue = self.get_mut(id).expect("the name index has only live ids");
-        queue.consumers.add(consumer, consume.exclusive);
-        self.client_bytes += CONSUMER_BYTES;
+        if reclaimed.is_some() {
+            let replaced = queue.consumers.replace(consumer);
+            if let Some(selection) = &mut queue.selection {
+                selection.remove_selector(&replaced);
+            }
+            queue.select_for(replaced.rank());
+        } else {
+            let rank = queue.consumers.add(consumer, consume.exclusive);
+            queue.select_for(rank);
+            self.client_bytes += CONSUMER_BYTES;
+        }
         self.clients.entry(conn).consumers.insert(consume.number, id);
         self.forget_revoked(conn, id);
 
@@ -333,7 +474,11 @@ impl Queues {
         let Some(queue) = self.map.get_mut(&id) else { return };
 
         let before = queue.consumers.len();
-        queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
+        for consumer in queue.consumers.all.extract_if(.., |it| is_leaving(it.conn, it.number)) {
+            if let Some(selection) = &mut queue.selection {
+                selection.remove_consumer(&consumer);
+            }
+        }
         let freed = (before - queue.consumers.len()) * CONSUMER_BYTES;
         // The estimate can be too low until the next measurement, because a closing connection also
         // subtracts prefetch windows that were not counted yet.
@@ -383,6 +528,8 @@ pub struct ConsumedQueue {
     pub name: bytes::Bytes,
     /// `false` while another consumer is the single active consumer.
     pub is_active: bool,
+    /// `true` if the queue has only one active consumer at a time.
+    pub is_single_active: bool,
     /// `true` if the queue can have no other consumer.
     pub is_exclusive: bool,
 }
@@ -391,10 +538,11 @@ impl Queue {
     /// Describes the queue for one of its consumers.
     pub(crate) fn consumed_by(&self, conn: ConnId, number: u32) -> ConsumedQueue {
         let is_selected = |consumer: &QueueConsumer| consumer.is(conn, number);
-        let is_active = !self.declaration.options().single_active
+        let is_single_active = self.declaration.options().single_active;
+        let is_active = !is_single_active
             || self.consumers.all.get(self.consumers.active_index()).is_some_and(is_selected);
         let name = self.declaration.name.clone();
-        ConsumedQueue { name, is_active, is_exclusive: self.consumers.exclusive }
+        ConsumedQueue { name, is_active, is_single_active, is_exclusive: self.consumers.exclusive }
     }
 
     /// Returns the index of the consumer for the next message, if there is a ready message and a
@@ -421,11 +569,17 @@ impl Queue {
         number: u32,
         clients: &QueueClients,
     ) -> bool {
+        let has_candidates = |consumer: &QueueConsumer| match &self.selection {
+            Some(selection) => selection.has_candidates(consumer.rank(), &self.backlog),
+            None => true,
+        };
         let mut consumers = self.consumers.all.iter();
         self.backlog.ready() > 0
             && !self.declaration.options().is_stream
             && consumers.any(|consumer| {
-                consumer.is(conn, number) && used_capacity(consumer, clients).is_some()
+                consumer.is(conn, number)
+                    && used_capacity(consumer, clients).is_some()
+                    && has_candidates(consumer)
             })
             && self.consumed_by(conn, number).is_active
     }
@@ -442,7 +596,7 @@ impl Queue {
 }
 
 /// Like [`used_capacity`], but also returns `None` if the connection is paused.
-fn in_flight(
+pub(super) fn in_flight(
     consumer: &QueueConsumer,
     connections: &ConnectionStates,
     clients: &QueueClients,

@@ -105,6 +105,11 @@ impl Queues {
     /// Returns the queue and the credit of a consumer that needs credit.
     pub(super) fn credit_of(&mut self, conn: ConnId, number: u32) -> Option<(QueueId, &mut u32)> {
         let id = *self.clients.get(conn)?.consumers.get(&number)?;
-        Some((id, self.get_mut(id)?.consumers.credit_mut(conn, number)?))
+        let queue = self.get_mut(id)?;
+        let consumer = queue.consumers.find_mut(conn, number)?;
+        if let Some(selection) = &mut queue.selection {
+            selection.on_credit(consumer.rank());
+        }
+        Some((id, consumer.credit.as_mut()?))
     }
 }

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use broker_api::DeadLetter;
 use bytes::Bytes;
 use catalog::Catalog;
-use model::record::DeadLetterReason;
+use model::log_throttle::KeyedLogThrottle;
+use model::record::{Address, DeadLetterReason};
 use storage::SubmitError;
 
 use super::backlog::LOAD_ENTRIES_MAX;
@@ -67,6 +68,8 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) is_kept: bool,
     /// The queue is a stream queue, and the message goes to its stream instead of `to`.
     pub(crate) is_for_stream: bool,
+    /// `to` is the fallback queue, which is created if it is missing.
+    pub(crate) is_for_fallback: bool,
     /// The sequence number that orders dead letters.
     pub(super) number: u64,
 }
@@ -279,6 +282,30 @@ pub(crate) fn count_lost_dead_letter(cx: &impl Context, dead: &PendingDeadLetter
     count_drops(cx, DropKind::DeadLetterLost, 1, DropLocation::Queue(&dead.name), &reason);
 }
 
+/// Counts and logs a message that is dead-lettered at the delivery limit.
+fn count_delivery_limited(cx: &impl Context, queue: &Queue, entry: &QueueEntry, to: &DeadLetter) {
+    static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
+    add(&cx.counters().queue_delivery_limited, 1);
+    let name = &queue.declaration.name;
+    if THROTTLE.admit((cx.tenant(), name), cx.now().unix_ms).is_none() {
+        return;
+    }
+
+    let destination = match to {
+        DeadLetter::To(Address::Queue(name)) => format!("queue {}", name.escape_ascii()),
+        DeadLetter::To(_) | DeadLetter::Within { .. } | DeadLetter::ByName => {
+            "its dead-letter exchange".to_owned()
+        }
+    };
+    tracing::warn!(
+        tenant = cx.tenant(),
+        "dead-lettering a message of queue {} to {destination}: it has reached the delivery limit \
+         after {} failed attempts; find the cause in the log of the consumer",
+        name.escape_ascii(),
+        entry.deliveries
+    );
+}
+
 /// Counts and logs a message that leaves a queue without a dead-letter destination.
 fn count_discarded(cx: &impl Context, queue: &[u8], reason: DeadLetterReason) {
     let (kind, text) = match reason {
@@ -334,8 +361,13 @@ impl Queues {
         let options = queue.declaration.options();
         let is_for_stream = options.is_stream;
         let is_kept = is_for_stream || options.keep_dead_letters;
-        let destination =
-            if is_for_stream { Some(DeadLetter::ByName) } else { options.dead_letter.clone() };
+        let destination = match reason {
+            _ if is_for_stream => Some(DeadLetter::ByName),
+            DeadLetterReason::Rejected | DeadLetterReason::DeliveryLimit => {
+                options.failure_destination()
+            }
+            DeadLetterReason::Expired | DeadLetterReason::MaxLength => options.dead_letter.clone(),
+        };
         let Some(to) = destination else {
             self.discard_unconsumed(cx, timers, id, &entry, reason);
             return;
@@ -346,7 +378,7 @@ impl Queues {
             match reason {
                 DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
                 DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
-                DeadLetterReason::DeliveryLimit => add(&cx.counters().queue_delivery_limited, 1),
+                DeadLetterReason::DeliveryLimit => count_delivery_limited(cx, queue, &entry, &to),
             }
         }
 
@@ -359,6 +391,7 @@ impl Queues {
             reason,
             is_kept,
             is_for_stream,
+            is_for_fallback: !is_for_stream && options.dead_letter.is_none(),
             // The buffer assigns the number.
             number: 0,
         };

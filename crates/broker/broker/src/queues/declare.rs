@@ -9,6 +9,7 @@ use hashbrown::HashMap;
 use storage::{Engine, LogId, ReadLimits, allow_blocking, batch};
 
 use super::entry::{OVERFLOW_MARK, QueueEntry};
+use super::placeholders::CarriedEntries;
 use super::shutdown::CleanShutdown;
 use super::ttl_history::TtlHistory;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
@@ -94,12 +95,8 @@ fn needs_timer_after_restore(queue: &Queue) -> bool {
     let has_queue_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
     // Even without a TTL of the queue, a message can have its own, and be owed a dead letter.
     let must_check_expiry = !queue.is_empty() && (has_queue_ttl || options.dead_letter.is_some());
-    let has_messages_held_by_clients = !queue.awaited.is_empty();
 
-    must_check_expiry
-        || queue.must_drop_head()
-        || has_messages_held_by_clients
-        || options.unused_ms.is_some()
+    must_check_expiry || queue.must_drop_head() || options.unused_ms.is_some()
 }
 
 impl Queues {
@@ -180,16 +177,17 @@ impl Queues {
         id: QueueId,
         declaration: QueueDeclaration,
         shutdown: Option<&CleanShutdown>,
+        carried: &mut CarriedEntries,
     ) {
         let engine = cx.engine();
         let clock = engine.clock_ms();
         let owner = None;
         let mut queue = Queue::new(declaration, owner, clock, config);
-        self.restore_entries(engine, id, &mut queue, shutdown);
-        queue.restored = queue.len() as u64;
+        self.restore_entries(engine, id, &mut queue, shutdown, carried);
+        queue.restored = queue.backlog.used_orders();
         // Assume that restored messages can expire, because their own TTLs are unknown until they
         // are read.
-        queue.may_have_ttls |= !queue.is_empty();
+        queue.may_have_ttls |= queue.backlog.was_used();
         queue.past_ttls = TtlHistory::read(engine, id);
 
         // A timer that is due at once enforces the limits even if no client uses the queue.
@@ -201,24 +199,25 @@ impl Queues {
         self.insert(id, queue);
     }
 
-    /// Fills the backlog of a queue from its stored references.
+    /// Fills the backlog of a queue from its stored references, and from the transient messages
+    /// that a handover has carried.
     fn restore_entries(
         &mut self,
         engine: &dyn Engine,
         id: QueueId,
         queue: &mut Queue,
         shutdown: Option<&CleanShutdown>,
+        carried: &mut CarriedEntries,
     ) {
         // Sizes cost a read of every record, so only a queue with a limit in bytes gets them.
         let needs_sizes = queue.declaration.options().max_bytes.is_some();
         let mut sizes = PayloadSizes::default();
-        // If the previous broker has handed its clients over, they still hold the delivered
-        // messages below this queue offset. After a crash, no message counts as held.
-        let unacked_below = shutdown.map(|clean| clean.unacked_below(id));
+        let mut transient = carried.take(id);
+        let mut stored_count = 0;
 
         let mut from = 0;
         loop {
-            let page = engine.refs(id.log(), from, PAGE);
+            let page = if id.is_durable() { engine.refs(id.log(), from, PAGE) } else { Vec::new() };
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
             // Below this offset, a message may have been delivered although its stored count is 0,
@@ -242,17 +241,20 @@ impl Queues {
                 if needs_sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }
-                let is_held_by_client = reference.deliveries > 0
-                    && unacked_below.is_some_and(|end| reference.queue_offset < end);
-                if is_held_by_client {
-                    // The queue suspends expiry while it awaits the redelivery (ADR 118).
-                    queue.awaited.insert(reference.queue_offset, entry.bytes());
+                while let Some(earlier) =
+                    transient.pop_front_if(|message| message.stored_before <= stored_count)
+                {
+                    self.restore_transient(id, queue, earlier.entry, carried);
                 }
-                queue.backlog.push(entry);
+                self.restore_entry(id, queue, entry, carried);
+                stored_count += 1;
             }
         }
 
-        queue.lacks_sizes = !needs_sizes && !queue.is_empty();
+        for message in transient {
+            self.restore_transient(id, queue, message.entry, carried);
+        }
+        queue.lacks_sizes = !needs_sizes && stored_count > 0;
     }
 
     /// Adds an empty queue. `owner` is the connection of an exclusive queue.

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! key = [queue id: u64, big-endian]
-//! row = [name][destination][creators]([reason][first queue offset][end queue offset])*
+//! row = [name][destination][flags: fallback][creators]([reason][first queue offset][end queue offset])*
 //! ```
 
 use std::ops::Range;
@@ -32,6 +32,7 @@ type DeadLetterRun = (DeadLetterReason, Range<u64>);
 struct DeletedQueue {
     name: Bytes,
     to: DeadLetter,
+    is_for_fallback: bool,
     creators: Arc<DeadLetterCreators>,
     runs: Vec<DeadLetterRun>,
 }
@@ -41,6 +42,7 @@ impl DeletedQueue {
         let mut row = Reader::new(row).ok()?;
         let name = row.bytes().ok()?;
         let to = row.value::<Option<DeadLetter>>().ok()??;
+        let [is_for_fallback] = row.flags().ok()?;
         let creators = DeadLetterCreators::read(&mut row)?.into();
 
         let mut runs = Vec::new();
@@ -48,7 +50,7 @@ impl DeletedQueue {
             let reason = DeadLetterReason::from_byte(*row.bytes().ok()?.first()?)?;
             runs.push((reason, row.number().ok()?..row.number().ok()?));
         }
-        Some(Self { name, to, creators, runs })
+        Some(Self { name, to, is_for_fallback, creators, runs })
     }
 }
 
@@ -109,7 +111,9 @@ impl Queues {
 
         let declaration = &queue.declaration;
         let row = Writer::default().bytes(&declaration.name);
-        let row = row.value(&declaration.options().dead_letter);
+        let row = row.value(&declaration.options().failure_destination());
+        let is_for_fallback = declaration.options().dead_letter.is_none();
+        let row = row.flags(&[is_for_fallback]);
         let mut row = queue.creators.clone().unwrap_or_default().write(row);
         for (reason, run) in runs {
             row = row.bytes(&[reason as u8]).number(run.start).number(run.end);
@@ -126,7 +130,9 @@ impl Queues {
         id: QueueId,
         row: Bytes,
     ) -> u64 {
-        let Some(DeletedQueue { name, to, creators, runs }) = DeletedQueue::decode(row) else {
+        let Some(DeletedQueue { name, to, is_for_fallback, creators, runs }) =
+            DeletedQueue::decode(row)
+        else {
             tracing::warn!(
                 log = id.0,
                 "dropped the remaining dead letters of a deleted queue: their destination is not stored"
@@ -157,6 +163,7 @@ impl Queues {
                         reason,
                         is_kept: false,
                         is_for_stream: false,
+                        is_for_fallback,
                         // `push` assigns the number.
                         number: 0,
                     };

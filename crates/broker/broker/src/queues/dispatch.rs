@@ -19,6 +19,7 @@ use super::clients::UnackedDelivery;
 use super::entry::QueueEntry;
 use super::expiry::EXPIRE_MAX;
 use super::room::Reservation;
+use super::selection::matching::SelectorInput;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
@@ -31,8 +32,8 @@ use crate::routing::groups::is_shared_queue;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
 /// a connection with a full socket can be paused.
-const DISPATCH_MAX: usize = 256;
-const DISPATCH_BYTES: usize = 256 * 1024;
+pub(super) const DISPATCH_MAX: usize = 256;
+pub(super) const DISPATCH_BYTES: usize = 256 * 1024;
 
 /// The memory of a durable queue's transient messages above which it stores further ones, in bytes.
 const SPILL_BYTES: usize = 8 << 20;
@@ -89,7 +90,7 @@ pub(crate) enum PushResult {
 
 /// Whether the next message of a queue has waited there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Head {
+pub(super) enum Head {
     /// It has just entered an empty queue, so it is delivered even with a TTL of zero.
     JustArrived,
     Waited,
@@ -99,7 +100,7 @@ impl Queue {
     /// Fills in the size and the expiry time, which an entry can lack after a restart. The backlog
     /// needs the size if the entry is requeued.
     #[inline]
-    fn complete_entry(&self, entry: &mut QueueEntry, message: &Message) {
+    pub(super) fn complete_entry(&self, entry: &mut QueueEntry, message: &Message) {
         entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
         if !entry.is_expiry_known() {
             self.restore_expiry(entry, message);
@@ -108,18 +109,12 @@ impl Queue {
 
     /// Returns the reason why an entry must be dead-lettered instead of delivered, if any.
     #[inline]
-    fn undeliverable_reason(
+    pub(super) fn undeliverable_reason(
         &self,
         cx: &impl Context,
         entry: &QueueEntry,
         head: Head,
     ) -> Option<DeadLetterReason> {
-        // No limit applies to an `awaited` message: a client held it unacknowledged when the
-        // previous broker handed over (ADR 118).
-        if entry.queue_offset().is_some_and(|offset| self.awaited.contains(offset)) {
-            return None;
-        }
-
         let is_expired = head == Head::Waited
             && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
         let delivery_limit = self.declaration.options().delivery_limit;
@@ -144,7 +139,7 @@ impl Queue {
     /// Returns the assigned bytes that another worker can have before a dispatch waits. A new
     /// message gets more if waiting would expose it to the queue's TTL or length limit.
     #[inline]
-    fn assigned_bytes_limit(&self, head: Head) -> usize {
+    pub(super) fn assigned_bytes_limit(&self, head: Head) -> usize {
         let is_urgent = head == Head::JustArrived && self.has_limits();
         if is_urgent { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES }
     }
@@ -154,6 +149,7 @@ impl Queues {
     /// Determines which of the queues accept a message, and its priority level in each.
     pub(crate) fn select_targets(
         &self,
+        cx: &impl Context,
         queues: &[QueueId],
         message: &Message,
     ) -> Result<QueueTargets, RequestError> {
@@ -168,9 +164,13 @@ impl Queues {
 
         let accepted = Vec::with_capacity(queues.len());
         let mut targets = QueueTargets { accepted, has_ttl, ..QueueTargets::default() };
+        let mut input = SelectorInput::new(message);
         for id in queues {
             // The queue can have been deleted since the message was routed.
             let Some(queue) = self.get(*id) else { continue };
+            if queue.excludes(cx, &mut input) {
+                continue;
+            }
             let options = queue.declaration.options();
             if queue.would_reject_and_discard(bytes) {
                 targets.rejected = true;
@@ -232,12 +232,17 @@ impl Queues {
     /// Returns the durable queues that accept a batch. Full queues that would drop its records are
     /// left out.
     pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueTarget> {
-        let takes =
-            |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_reject_and_discard(0));
-        let accepting = queues.iter().copied().filter(|id| id.is_durable() && takes(id));
-        accepting
-            .map(|queue| QueueTarget { queue, priority: 0, store_all: false, offset: None })
-            .collect()
+        let target = |id: &QueueId| {
+            let queue = self.get(*id).filter(|queue| !queue.would_reject_and_discard(0))?;
+            let priority = queue.priority_level(None);
+            Some(QueueTarget { queue: *id, priority, store_all: false, offset: None })
+        };
+        queues.iter().filter(|id| id.is_durable()).filter_map(target).collect()
+    }
+
+    /// Settles the reference that a batch has stored for a record which its queue excludes.
+    pub(crate) fn settle_excluded(&mut self, id: QueueId, queue_offset: u64) {
+        self.settled.entry(id).or_default().push(queue_offset);
     }
 
     /// Appends a message to a queue and dispatches it.
@@ -399,6 +404,9 @@ impl Queues {
 
             // A delivery can outlive its queue, so its settlement can dispatch a deleted one.
             let Some(queue) = self.map.get_mut(&id) else { return };
+            if queue.selection.is_some() {
+                return self.dispatch_selected(cx, timers, connections, id, head);
+            }
             // Stop when no consumer can take a message.
             let Some(index) = queue.next_consumer(connections, &self.clients) else { return };
             let consumer = queue.consumers.get(index);
@@ -423,6 +431,12 @@ impl Queues {
                 debug_assert!(false, "taking a message does not delete its queue");
                 return;
             };
+            // Only the consumers that use credit know message groups, so no others pay for this test.
+            if uses_credit && cx.message_group(&message).is_some() {
+                queue.backlog.put_back(entry);
+                queue.start_selection();
+                return self.dispatch_selected(cx, timers, connections, id, head);
+            }
             queue.consumers.advance(index);
             let is_last = queue.backlog.ready() == 0;
             if !cx.authorize_queued(conn, &message) {
@@ -480,6 +494,7 @@ impl Queues {
         if let Some(queue) = self.count_event(cx, id, event, 1) {
             if needs_ack {
                 queue.unacked += 1;
+                queue.unacked_bytes += entry.bytes();
             }
             if uses_credit || queue.declaration.options().report_delivery_count {
                 reported_deliveries = Some(entry.deliveries);
@@ -490,11 +505,6 @@ impl Queues {
         let redelivered = entry.redelivered;
         if redelivered {
             self.count_event(cx, id, MessageEvent::Redeliver, 1);
-            if let Some(queue_offset) = entry.queue_offset() {
-                // If a client held this message when the previous broker handed over, the queue has
-                // suspended expiry while waiting for this redelivery (ADR 118).
-                self.stop_awaiting(cx, timers, id, queue_offset);
-            }
         }
 
         // Schedule a flush, which stores the delivery count or the settlement recorded below.
@@ -575,7 +585,7 @@ impl Queues {
     }
 
     /// Removes an entry whose record cannot be read, and counts the drop.
-    fn drop_lost_entry(
+    pub(super) fn drop_lost_entry(
         &mut self,
         cx: &impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_api::{DeliveryTag, Message};
-use storage::{LogId, Reference};
+use storage::{LogId, RefState, Reference};
 
 use crate::context::Context;
 use crate::context::ids::QueueId;
@@ -119,6 +119,28 @@ impl QueueEntry {
             redelivered: reference.deliveries > 0 || reference.queue_offset < uncounted_below,
             is_admitted: false,
         }
+    }
+
+    /// Creates the entry of a transient message from the reference that a handover has given it.
+    pub(crate) fn carried(reference: &Reference, message: Arc<Message>, order: u64) -> Self {
+        Self {
+            order,
+            expires_ms: if reference.expires_ms == 0 { NEVER } else { reference.expires_ms },
+            deliveries: reference.deliveries,
+            redelivered: reference.deliveries > 0,
+            ..Self::new(message, reference.priority)
+        }
+    }
+
+    /// Returns the state of that reference, unless it is that of a new one.
+    pub(crate) fn carried_state(&self, queue_offset: u64) -> Option<RefState> {
+        let expires_ms = self.expires_ms().unwrap_or(0);
+        let has_state = self.deliveries > 0 || self.expires_ms().is_some();
+        has_state.then_some(RefState { queue_offset, deliveries: self.deliveries, expires_ms })
+    }
+
+    pub(crate) fn priority(&self) -> u8 {
+        self.priority
     }
 
     /// Splits the entry into its fields and its message.

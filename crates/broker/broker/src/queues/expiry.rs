@@ -19,9 +19,6 @@ use crate::context::{Context, EventContext};
 pub(super) const EXPIRE_MAX: usize = 256;
 /// Delay before expiry or a deletion resumes while dead letters wait.
 pub(crate) const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
-/// The time after a handover for which a queue awaits the clients that hold its messages. Their nodes
-/// wait as long for a leader.
-const HANDOVER_GRACE_MS: u64 = 15_000;
 /// Maximum duration of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
@@ -45,10 +42,6 @@ impl Queue {
 
     /// Returns the time of the earliest event that needs the queue's timer.
     fn next_deadline_ms(&self) -> Option<i64> {
-        // Nothing expires while the queue awaits clients after a handover.
-        if !self.awaited.is_empty() {
-            return Some(add_ms(self.opened_ms, HANDOVER_GRACE_MS));
-        }
         let expiry = if self.may_have_ttls { self.backlog.next_expiry() } else { None };
         expiry.into_iter().chain(self.unused_deadline_ms()).min()
     }
@@ -102,6 +95,7 @@ impl Queues {
         {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
         }
+        self.resume_selection(cx, id);
 
         if progress == ExpiryProgress::Partial {
             self.continue_expiry(cx, timers, id);
@@ -128,22 +122,6 @@ impl Queues {
         }
     }
 
-    /// Notes that a message has been delivered or acknowledged. The limits of its queue apply again if
-    /// it was the last one that a client held at a handover.
-    pub(super) fn stop_awaiting(
-        &mut self,
-        cx: &impl Context,
-        timers: &mut Timers<impl From<QueueTimer>>,
-        id: QueueId,
-        queue_offset: u64,
-    ) {
-        let Some(queue) = self.get_mut(id) else { return };
-        let was_awaited = queue.awaited.remove(queue_offset);
-        if was_awaited && queue.awaited.is_empty() {
-            self.continue_expiry(cx, timers, id);
-        }
-    }
-
     /// Dead-letters the expired messages of a queue.
     fn expire_in_queue(
         &mut self,
@@ -156,9 +134,7 @@ impl Queues {
                 return ExpiryProgress::Blocked;
             }
             let Some(queue) = self.map.get_mut(&id) else { return ExpiryProgress::Complete };
-            // Stop if no message has a TTL. Also stop while messages that clients held at a
-            // handover are in the queue, because expiry is suspended until they are gone (ADR 118).
-            if !queue.may_have_ttls || !queue.awaited.is_empty() {
+            if !queue.may_have_ttls {
                 return ExpiryProgress::Complete;
             }
 
@@ -227,14 +203,11 @@ impl Queues {
             queue.timer = None;
         }
         let clock = cx.engine().clock_ms();
-        if add_ms(queue.opened_ms, HANDOVER_GRACE_MS) <= clock {
-            queue.awaited.clear();
-        }
 
         let is_expiring = queue.may_have_ttls
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
         let is_unused = queue.unused_deadline_ms().is_some_and(|deadline| deadline <= clock);
-        Some(is_unused && !is_expiring && queue.awaited.is_empty())
+        Some(is_unused && !is_expiring)
     }
 }

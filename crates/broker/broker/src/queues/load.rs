@@ -9,7 +9,7 @@ use broker_api::{ConnId, Pull, RequestError};
 use hashbrown::HashSet;
 
 use super::backlog::Backlog;
-use super::entry::load_entry;
+use super::entry::{QueueEntry, load_entry};
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
@@ -58,10 +58,20 @@ impl QueueLoads {
     ) {
         if self.loading.insert(id) {
             let (wanted, bytes_max) = backlog.wanted(first);
-            let bytes = LOAD_BYTES.max(usize::try_from(first_bytes).unwrap_or(0));
-            cx.load(bytes, move |engine, batches| {
-                QueueEvent::Loaded(id, LoadedRecords::read(engine, batches, &wanted, bytes_max))
-            });
+            load(cx, id, wanted, first_bytes, bytes_max);
+        }
+    }
+
+    /// Like [`Self::start`], for entries at any depth.
+    pub(super) fn start_for(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        id: QueueId,
+        entries: &[QueueEntry],
+    ) {
+        if self.loading.insert(id) {
+            let wanted = entries.iter().filter_map(QueueEntry::unloaded).collect();
+            load(cx, id, wanted, entries.first().map_or(0, QueueEntry::bytes), LOAD_BYTES);
         }
     }
 
@@ -83,6 +93,20 @@ impl QueueLoads {
     pub(super) fn remove_connection(&mut self, conn: ConnId) {
         self.pulls.retain(|pull| pull.reply_to.conn != conn);
     }
+}
+
+/// Reads the first wanted record on a reader thread, and as many more as fit into `bytes_max`.
+fn load(
+    cx: &impl EventContext<QueueEvent>,
+    id: QueueId,
+    wanted: Vec<RecordId>,
+    first_bytes: u64,
+    bytes_max: usize,
+) {
+    let bytes = LOAD_BYTES.max(usize::try_from(first_bytes).unwrap_or(0));
+    cx.load(bytes, move |engine, batches| {
+        QueueEvent::Loaded(id, LoadedRecords::read(engine, batches, &wanted, bytes_max))
+    });
 }
 
 impl Queues {
@@ -107,6 +131,9 @@ impl Queues {
 
         if let Some(queue) = self.get_mut(id) {
             queue.backlog.supply(loaded);
+            if let Some(selection) = &mut queue.selection {
+                selection.on_loaded(loaded);
+            }
         }
         // Wake the workers of the waiting pull requests instead of answering here, because only a
         // connection's own worker delivers to it.

@@ -75,6 +75,15 @@ impl Queues {
                 number: Some(consumer.number),
                 prefetch: prefetch_limit(client, consumer),
                 unacked: if is_counted { unacked } else { None },
+                selector: consumer
+                    .selector
+                    .as_ref()
+                    .or(queue.selector.as_ref())
+                    .map(|it| format!("{:.200}", it.text())),
+                is_blocked: queue
+                    .selection
+                    .as_ref()
+                    .is_some_and(|it| it.is_blocked(consumer.rank(), &queue.backlog)),
                 ..Member::default()
             });
         }

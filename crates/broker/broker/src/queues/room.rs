@@ -90,7 +90,7 @@ impl Queue {
             added += self.reserved();
         }
         let messages = self.len() as u64 + added.messages;
-        self.is_over_without_awaited(messages, self.ready_bytes() + added.payload_bytes)
+        self.is_over(messages, self.ready_bytes() + added.payload_bytes)
     }
 }
 

@@ -60,7 +60,7 @@ impl Queues {
         entry.count_delivery();
         entry.evict();
         queue.unacked += 1;
-        queue.awaited.remove(tag.offset);
+        queue.unacked_bytes += entry.bytes();
         let unacked = UnackedDelivery { queue: id, entry, windows: Arc::default() };
         self.clients.entry(conn).unsettled.insert(tag, unacked);
         Some(())

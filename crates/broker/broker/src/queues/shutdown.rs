@@ -4,26 +4,21 @@
 //! Delivery counts are written lazily, so after a crash every stored message may have been
 //! delivered. A clean shutdown stops all deliveries, and writes all counts and then a row, which the
 //! next start removes. The row lists the queues that still have messages from before an earlier crash.
-//! After a handover, it also lists the queues with limits whose messages clients still hold (ADR 118).
 //!
 //! ```text
 //! row: ([queue id: u64][queue offset below which counts may be lost: u64])*
-//!      ([!queue id: u64][queue offset below which messages are unacknowledged: u64])*
 //! ```
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use broker_api::ConnId;
 use bytes::{BufMut, Bytes, BytesMut};
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use storage::{Engine, Op, WriteBatch, WriteMode};
 
 use super::Queues;
 use crate::context::ids::QueueId;
 use crate::context::tables::{start_write, table};
-use crate::routing::groups::is_shared_queue;
 
 /// The key of the row in the node table.
 const KEY: Bytes = Bytes::from_static(b"clean-shutdown");
@@ -88,12 +83,6 @@ impl CleanShutdown {
     pub(super) fn uncounted_below(&self, queue: QueueId) -> u64 {
         self.0.get(&queue).copied().unwrap_or(0)
     }
-
-    /// Returns the queue offset below which connected clients can still hold the delivered messages.
-    pub(super) fn unacked_below(&self, queue: QueueId) -> u64 {
-        // No stored queue has the inverted id, so it can be the key of these entries.
-        self.0.get(&QueueId(!queue.0)).copied().unwrap_or(0)
-    }
 }
 
 impl Queues {
@@ -108,23 +97,6 @@ impl Queues {
         self.transient_entries
     }
 
-    /// Returns the connections of a worker that consume a queue which is not stored, in which
-    /// non-persistent messages wait, or which is named in `transiently_bound`. The messages of a shared
-    /// subscription are delivered at most once anyway.
-    pub(crate) fn consumers_of_transient_state(
-        &self,
-        worker: u16,
-        transiently_bound: &HashSet<&Bytes>,
-    ) -> Vec<ConnId> {
-        let affected = self.map.iter().filter(|(id, queue)| {
-            let name = &queue.declaration.name;
-            (!id.is_durable() || queue.backlog.transient() > 0 || transiently_bound.contains(name))
-                && !is_shared_queue(name)
-        });
-        let consumers = affected.flat_map(|(id, _)| self.members_of(*id));
-        consumers.map(|(conn, _)| conn).filter(|conn| conn.worker == worker).collect()
-    }
-
     /// Returns `true` if no settlement or delivery count awaits a flush or has failed in one.
     pub(crate) fn is_flushed(&self) -> bool {
         self.failed_flushes.load(Ordering::Acquire) == 0
@@ -136,11 +108,7 @@ impl Queues {
     }
 
     /// Returns the row of a clean shutdown, or `None` if no queue has stored messages.
-    pub(crate) fn clean_shutdown_row(
-        &self,
-        engine: &dyn Engine,
-        is_handover: bool,
-    ) -> Option<Bytes> {
+    pub(crate) fn clean_shutdown_row(&self, engine: &dyn Engine) -> Option<Bytes> {
         let mut row = BytesMut::new();
         let mut has_messages = false;
         for (id, queue) in self.map.iter().filter(|(id, _)| id.is_durable()) {
@@ -152,37 +120,6 @@ impl Queues {
                 row.put_u64(queue.uncounted_below);
             }
         }
-
-        if is_handover {
-            for (id, below) in self.unacked_ends() {
-                // The inverted id tells these entries from those above.
-                row.put_u64(!id.0);
-                row.put_u64(below);
-            }
-        }
         has_messages.then(|| row.freeze())
-    }
-
-    /// Returns the queue offset after the last stored message that a client holds, for each queue that
-    /// could dead-letter such a message once it is restored.
-    fn unacked_ends(&self) -> BTreeMap<QueueId, u64> {
-        let delivered = self
-            .clients
-            .unsettled()
-            .filter_map(|delivery| Some((delivery.queue, delivery.queue_offset()?)));
-        let awaited = self.map.iter().filter_map(|(id, queue)| Some((*id, queue.awaited.last()?)));
-        let mut ends = BTreeMap::new();
-        for (id, offset) in delivered.chain(awaited) {
-            let end = ends.entry(id).or_insert(0);
-            *end = u64::max(*end, offset + 1);
-        }
-
-        ends.retain(|id, _| {
-            self.get(*id).is_some_and(|queue| {
-                (queue.has_limits() || queue.declaration.options().delivery_limit.is_some())
-                    && !is_shared_queue(&queue.declaration.name)
-            })
-        });
-        ends
     }
 }

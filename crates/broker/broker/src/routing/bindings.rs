@@ -3,7 +3,7 @@
 use broker_api::{BindTarget, Binding, DeadLetter};
 use bytes::Bytes;
 use catalog::Catalog;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use model::record::{Address, Exchange};
 
 /// The prefix that distinguishes declared (AMQP) exchanges from other private exchanges.
@@ -48,28 +48,6 @@ pub(crate) fn destination_exists(catalog: &Catalog, to: &DeadLetter) -> bool {
     };
     // Exchanges that are not declared by clients always exist.
     declared_name(exchange).is_none_or(|name| catalog.exchange(name).is_some())
-}
-
-/// Returns the names of the queues that get messages through a binding that is not stored, directly
-/// or through other exchanges.
-pub(crate) fn transiently_bound_queues(catalog: &Catalog) -> HashSet<&Bytes> {
-    let mut queues = HashSet::new();
-    let mut exchanges = HashSet::new();
-    let mut pending: Vec<_> = catalog.bindings().filter(|binding| !binding.durable).collect();
-    while let Some(binding) = pending.pop() {
-        match &binding.target {
-            BindTarget::Queue(name) => {
-                queues.insert(name);
-            }
-            BindTarget::Exchange(name) => {
-                let is_unvisited = exchanges.insert(name);
-                if is_unvisited {
-                    pending.extend(catalog.bindings_from(exchange_named(name)));
-                }
-            }
-        }
-    }
-    queues
 }
 
 /// Returns the catalog name of an exchange, or `None` for the shared exchange and for the private

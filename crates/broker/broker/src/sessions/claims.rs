@@ -25,7 +25,7 @@ use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, table};
 use crate::context::{Context, EventContext};
 
 /// The shortest time after a failover for which a claimed session and its will wait for their connection.
-pub(super) const CLAIM_GRACE_MS: u64 = 30_000;
+pub(crate) const CLAIM_GRACE_MS: u64 = 30_000;
 
 /// The time in which the earlier connections of sessions can send their last requests before new ones
 /// take over. It begins with the first attach, because opening all tenants can take longer.
@@ -49,6 +49,8 @@ pub(super) enum ClaimState {
 pub(super) struct RestoredClaims {
     by_name: BTreeMap<Box<[u8]>, u64>,
     expires_at: Option<Instant>,
+    /// That broker has ended with a planned handover.
+    pub(super) is_handover: bool,
     /// The end of the [`TAKEOVER_DELAY`].
     takeovers_from: Option<Instant>,
     /// The connections whose attaches wait for that time, by session and in the order of their arrival.
@@ -63,7 +65,12 @@ impl RestoredClaims {
 
 impl Sessions {
     /// Restores the claims. This must precede the wills and the expiries, which depend on them.
-    pub(crate) fn restore_claims(&mut self, cx: &impl Context) -> Result<(), OpenError> {
+    pub(crate) fn restore_claims(
+        &mut self,
+        cx: &impl Context,
+        is_handover: bool,
+    ) -> Result<(), OpenError> {
+        self.claims.is_handover = is_handover;
         self.claims.expires_at = Some(cx.now().instant + Duration::from_millis(CLAIM_GRACE_MS));
         each_row(cx.engine(), table::CLAIMS, |key, value| {
             // A row that is not a number matches no connection, and expires like the others.

@@ -1,11 +1,14 @@
 //! The session lifecycle: attach, takeover, detach and expiry.
 
+use std::num::NonZero;
+
 use broker_api::{
     AttachSession, ConnId, DurableSubscription, Expiry, Handover, Notice, SessionAttached,
 };
 use bytes::Bytes;
 use storage::{Op, WriteMode};
 
+use super::claims::ClaimState;
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
@@ -24,9 +27,14 @@ const STATE_PAGE_GROWTH: usize = 16;
 const LIMITED_PER_TICK: usize = 2_048;
 
 impl Session {
-    /// Returns whether the session has ever been durable, so that it may have rows.
+    /// Returns whether the session may have rows.
     pub(crate) fn is_persisted(&self) -> bool {
         self.persisted
+    }
+
+    /// Returns `true` for a session that ends with its connection, and that a handover has stored.
+    pub(crate) fn is_carried(&self) -> bool {
+        self.persisted && !self.expiry.is_durable() && self.claim == ClaimState::Replayed
     }
 }
 
@@ -177,7 +185,21 @@ impl Sessions {
         true
     }
 
-    /// Starts the expiry of a durable session that has lost its owner, and writes its row, will and
+    /// Adds the rows of a connected session that is not durable, for a handover. They include that
+    /// of its will, which can still name the session's id on an earlier leader.
+    pub(crate) fn store_connected(
+        &mut self,
+        authorizer: &Authorizer,
+        id: SessionId,
+        ops: &mut Vec<Op>,
+    ) {
+        let session = self.map.get_mut(&id).expect("an attached session exists");
+        session.persisted = true;
+        ops.push(session.row(id));
+        ops.extend(session.will_row(id, authorizer));
+    }
+
+    /// Starts the expiry of a session that has lost its owner, and writes its row, will and
     /// deadlines.
     pub(crate) fn store_offline(
         &mut self,
@@ -187,10 +209,18 @@ impl Sessions {
         clock_ms: i64,
     ) {
         let Some(session) = self.map.get_mut(&id) else {
-            debug_assert!(false, "the caller has found the session to be durable");
+            debug_assert!(false, "the caller has found the session");
             return;
         };
+        session.persisted = true;
         session.start_expiry(clock_ms, self.max_expiry_ms);
+        // The end of the session would publish a will that waits for the client's return.
+        if let Some(will_ms) = session.return_deadline_ms()
+            && session.expires_ms().is_some_and(|end_ms| end_ms < will_ms)
+        {
+            session.expires_ms = NonZero::new(will_ms);
+        }
+
         let rows =
             std::iter::once(session.row(id)).chain(session.will_row(id, authorizer)).collect();
         store_deadlines(cx, rows, session.deadlines(id).collect());

@@ -42,6 +42,11 @@ impl Session {
         Some(due_will(*self.will.take()?, Some(client)))
     }
 
+    /// Returns the time until which the will waits for a client that maintenance has disconnected.
+    pub(crate) fn return_deadline_ms(&self) -> Option<i64> {
+        self.will.as_ref().filter(|will| will.awaits_return)?.timer_ms()
+    }
+
     /// Limits a will delay to the session's expiry interval [MQTT-3.1.2-8].
     pub(crate) fn cap_will_delay(&self, delay_ms: u64) -> u64 {
         match self.expiry {
@@ -104,7 +109,8 @@ impl Sessions {
         if let Some(at_ms) = will.timer_ms() {
             ops.push(will_deadline(id, at_ms).remove());
         }
-        if matches!(will.state, WillState::Scheduled { due_ms } if due_ms <= clock_ms) {
+        let is_due = matches!(will.state, WillState::Scheduled { due_ms } if due_ms <= clock_ms);
+        if is_due && !will.awaits_return {
             self.make_will_due(id);
             return;
         }
@@ -216,6 +222,8 @@ impl Sessions {
         let delay_ms = session.cap_will_delay(requested_delay_ms);
         let timer_ms = delay_ms.max(grace_ms);
         will.schedule(engine.clock_ms(), cx.now().unix_ms, delay_ms, timer_ms);
+        // The client's node can have stopped before it has reached this leader.
+        will.awaits_return = is_claimed && self.claims.is_handover;
 
         // Store a delay that exceeds the grace period, so that a further crash does not restart it.
         let must_store = delay_ms > grace_ms && !is_claimed;

@@ -28,8 +28,14 @@ use crate::sharding::shards::move_message::{MoveId, StepResult};
 pub(crate) const RUNNING_MAX: usize = 4;
 
 /// The tables whose rows move with their partition.
-pub(crate) const MOVED_TABLES: [Table; 5] =
-    [table::CONSUMERS, table::CONSUMER_STATE, table::BOOKMARKS, table::COMPACTION, table::RELAY];
+pub(crate) const MOVED_TABLES: [Table; 6] = [
+    table::CONSUMERS,
+    table::CONSUMER_STATE,
+    table::BOOKMARKS,
+    table::COMPACTION,
+    table::RELAY,
+    table::VIEW_HISTORIES,
+];
 
 /// The moves of one tenant in one kernel.
 #[derive(Debug, Default)]
@@ -152,8 +158,6 @@ pub(crate) enum ParkedRequest {
 /// Events that continue moves.
 #[derive(Debug)]
 pub(crate) enum MoveEvent {
-    /// At home, a move may be able to take its next step.
-    Advance(LogId),
     /// At home, a write of the catalog has completed.
     Saved { ticket: Ticket, reply_to: ReplyTo, is_stored: bool },
     /// A step has ended.

@@ -57,9 +57,13 @@ impl OffsetSearch {
         }
 
         let offset = match self.position {
-            Position::Earliest => self.source.bounds(engine).map(|(start, _)| start)?,
-            Position::Latest => self.source.bounds(engine).map(|(_, end)| end)?,
+            Position::Earliest => self.source.start_offset(engine)?,
+            Position::Latest => self.source.topic_bounds(engine)?.end,
             Position::HighWatermark => {
+                let end = self.source.topic_bounds(engine)?.end;
+                self.source.high_watermark(engine, end)
+            }
+            Position::LogEnd => {
                 let (_, end) = self.source.bounds(engine)?;
                 self.source.high_watermark(engine, end)
             }

@@ -18,6 +18,7 @@ use storage::{Engine, LogId, Op, RemovalReason, WriteMode, ranges};
 use super::StreamEvent;
 use super::registry::StreamOrView;
 use super::source::{OPTIONAL_READ_WAIT, PartitionSource, PredecessorPart, read_error};
+use super::view_sweep::write_histories;
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -32,6 +33,8 @@ const PAGE: usize = 4_096;
 pub(crate) struct PendingPurge {
     reply_to: ReplyTo,
     then: AfterPurge,
+    /// The writes that precede the purge of a view, so that its start offset passes the records.
+    histories: Vec<Op>,
     steps: VecDeque<PurgeStep>,
     removed: u64,
     /// The page that is being deleted, if it has a single subject, for [`Engine::note_purged`].
@@ -87,6 +90,7 @@ impl PendingPurge {
         Self {
             reply_to,
             then: AfterPurge::Delete(id, subjects),
+            histories: Vec::new(),
             steps,
             removed: 0,
             last_page: None,
@@ -106,6 +110,7 @@ impl PendingPurge {
         Self {
             reply_to,
             then: AfterPurge::Send(Box::new(reply)),
+            histories: Vec::new(),
             steps,
             removed: 0,
             last_page: None,
@@ -192,9 +197,12 @@ impl PendingPurge {
         selector: PurgeSelector,
     ) -> Result<Self, RequestError> {
         let steps = plan_purge(engine, &source, selector)?;
+        // A purge must also work on a log with unreadable records, so an error is ignored.
+        let histories = source.view_parts().filter_map(|part| part.update(engine).ok()).collect();
         Ok(Self {
             reply_to,
             then: AfterPurge::Reply(source),
+            histories,
             steps,
             removed: 0,
             last_page: None,
@@ -209,6 +217,8 @@ impl PendingPurge {
         mut self,
         cx: &mut impl EventContext<StreamEvent>,
     ) -> Option<PurgedStream> {
+        write_histories(cx, std::mem::take(&mut self.histories));
+
         let reply_to = self.reply_to;
         match self.planned.take() {
             // No page is planned yet, so search for the next one.
@@ -291,7 +301,7 @@ impl PendingPurge {
         }
 
         let first = match &self.then {
-            AfterPurge::Reply(source) => source.bounds(engine).map_or(0, |(first, _)| first),
+            AfterPurge::Reply(source) => source.start_offset(engine).unwrap_or(0),
             AfterPurge::Send(_) => 0,
             AfterPurge::Delete(_, subjects) => {
                 // The engine remembers that these subjects are empty. Otherwise the name could

@@ -7,6 +7,7 @@ use model::filter::Filter;
 use storage::{LogId, Op, WriteMode};
 
 use super::retention::log_policy;
+use super::source::PartitionSource;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 use crate::sharding::shards::Shards;
 
@@ -55,11 +56,22 @@ impl StreamOrView {
 
 /// Returns `true` if newer records of a stream supersede older ones, so that a reader below the
 /// start offset has missed nothing. Records that expired in such a stream cannot be told apart.
-pub(crate) fn is_compacted(catalog: &Catalog, stream: &StreamRef) -> bool {
-    let stream = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
-    stream.is_some_and(|stream| {
+/// For a view, the stream that stores its records decides.
+pub(crate) fn is_compacted(
+    catalog: &Catalog,
+    stream: &StreamRef,
+    source: &PartitionSource,
+) -> bool {
+    let supersedes = |stream: &Stream| {
         stream.retention.max_per_subject.is_some() || stream.retention.cleanup.compacts()
-    })
+    };
+    if let Some(stream) = stream_name(catalog, stream).and_then(|name| catalog.stream(name)) {
+        return supersedes(stream);
+    }
+
+    let capturing = source.view_parts().flat_map(|part| catalog.streams_overlapping(&part.filter));
+    let mut streams = capturing.chain(catalog.stream(DEFAULT_STREAM));
+    streams.any(|stream| stream.logs.contains(&source.log().0) && supersedes(stream))
 }
 
 /// Updates a stream in the catalog, and adds the operations that store its row and its logs'

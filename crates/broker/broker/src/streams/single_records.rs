@@ -33,7 +33,7 @@ pub(crate) enum LoadResult {
 }
 
 /// The records that a load has read. A record without a message no longer exists.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LoadedRecords(HashMap<RecordId, Option<Arc<Message>>>);
 
 impl LoadedRecords {
@@ -127,6 +127,11 @@ impl LoadedRecords {
     #[cfg(test)]
     pub(crate) fn of(records: &[RecordId], message: &Arc<Message>) -> Self {
         Self(records.iter().map(|id| (*id, Some(message.clone()))).collect())
+    }
+
+    /// Returns the approximate memory of the messages in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.0.values().flatten().map(|message| message.memory()).sum()
     }
 
     /// Returns `true` if nothing could be read.

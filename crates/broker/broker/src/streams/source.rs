@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{Durability, RequestError};
+use broker_api::{Durability, Position, RequestError};
 use bytes::Bytes;
 use catalog::PredecessorLog;
 use catalog::{Stream, View};
@@ -11,12 +11,28 @@ use model::subject::Subject;
 use storage::{Engine, LogId, NonBlocking, ReadError, ReadLimits, StoredBatch};
 
 use super::retention::max_age;
+use super::view_history::ViewPart;
 use crate::context::loader::{Loader, Lookup};
 use crate::routing::shared_router::SharedRouter;
 use crate::streams::{filter_views, views};
 
 /// The time for which a reply waits for the object store, if it can do without the result.
 pub(crate) const OPTIONAL_READ_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Returns the end of a log before a forced promotion, if that has moved it to `end` and nothing
+/// has been written since.
+#[cold]
+pub(crate) fn end_before_promotion(engine: &dyn Engine, log: LogId, end: u64) -> Option<u64> {
+    let bounds = engine.bounds(log)?;
+    let ends_with_record = bounds.contiguous_from.max(bounds.first) < bounds.end;
+    if ends_with_record || bounds.unstable > 0 {
+        return None;
+    }
+
+    let skipped = engine.skipped_offsets(log).pop()?;
+    let is_of_promotion = skipped.end - skipped.start >= Position::SKIPPED_IN_PROMOTION;
+    (is_of_promotion && skipped.end == end).then_some(skipped.start)
+}
 
 /// The location of a partition's records.
 #[derive(Clone, Debug)]
@@ -45,6 +61,16 @@ pub(crate) struct PredecessorPart<'a> {
     /// The offset below which that log is read.
     pub(crate) until: u64,
     pub(crate) subject: &'a Subject,
+}
+
+/// The offsets of a partition, as its consumers are told them.
+pub(crate) struct TopicBounds {
+    /// The start offset. A consumer below it has lost a record.
+    pub(crate) start: u64,
+    /// The offset at which reads begin. In a view, other subjects can separate it from `start`.
+    pub(crate) first: u64,
+    /// The offset after the last committed record, even if that has been removed.
+    pub(crate) end: u64,
 }
 
 impl PartitionSource {
@@ -106,7 +132,83 @@ impl PartitionSource {
         older.map_or_else(|| self.log(), |older| older.log)
     }
 
-    /// Returns the start offset and the end offset.
+    /// Returns the parts of the partition that share a log with other subjects.
+    pub(crate) fn view_parts(&self) -> impl Iterator<Item = ViewPart> + use<> {
+        let of_subject =
+            |log, subject: &Subject| ViewPart { log, filter: Filter::literal(subject) };
+        let older = self.older().map(|older| of_subject(older.log, older.subject));
+        let newer = match self {
+            Self::Log(_) | Self::Promoted { .. } => None,
+            Self::View { log, subject, .. } => Some(of_subject(*log, subject)),
+            Self::Filtered(log, filter) => Some(ViewPart { log: *log, filter: filter.clone() }),
+        };
+        older.into_iter().chain(newer)
+    }
+
+    /// Returns the offsets for consumers. The start of a view can be below [`Self::start_offset`].
+    #[inline]
+    pub(crate) fn topic_bounds(&self, engine: &dyn Engine) -> Result<TopicBounds, ReadError> {
+        if let Self::Log(_) = self {
+            let (first, end) = self.reported_bounds(engine)?;
+            return Ok(TopicBounds { start: first, first, end });
+        }
+        self.view_bounds(engine, || self.reported_bounds(engine))
+    }
+
+    /// Returns the start offset for consumers. It can search the log for the first record of a view.
+    pub(crate) fn start_offset(&self, engine: &dyn Engine) -> Result<u64, ReadError> {
+        let TopicBounds { start, first, end } = self.topic_bounds(engine)?;
+        let log = self.log_at(first);
+        let Some(part) = self.view_parts().find(|part| part.log == log) else { return Ok(start) };
+
+        // `first` is only a lower bound. It ignores deletes, and it moves with the log start. A start
+        // offset that moved with it would be out of range before the consumer could use it.
+        let has_deletes = engine.bounds(log).is_some_and(|all| all.contiguous_from > first);
+        let follows_log_start = start == first && start > 0;
+        if first == end || !(has_deletes || follows_log_start) {
+            return Ok(start);
+        }
+
+        let exact_bounds = || match engine.next(log, &part.filter, first)? {
+            Some(first) => Ok((first, end.max(first + 1))),
+            None => self.reported_bounds(engine),
+        };
+        Ok(self.view_bounds(engine, exact_bounds)?.start)
+    }
+
+    /// Combines the bounds of the remaining records of a view with its history.
+    fn view_bounds(
+        &self,
+        engine: &dyn Engine,
+        record_bounds: impl FnOnce() -> Result<(u64, u64), ReadError>,
+    ) -> Result<TopicBounds, ReadError> {
+        // The histories are read first. A newer one could have a record that the bounds lack, which
+        // would look like a removed record.
+        let histories: Vec<_> = self.view_parts().map(|part| (part.stored(engine), part)).collect();
+        let (first, records_end) = record_bounds()?;
+        if matches!(self, Self::Promoted { until, .. } if first > *until) {
+            // The stream has removed records of its own log.
+            return Ok(TopicBounds { start: first, first, end: records_end });
+        }
+
+        let mut start = 0;
+        let mut end = 0;
+        for (stored, part) in histories {
+            let history = part.with_removed(engine, stored);
+            let older = self.older().filter(|older| older.log == part.log);
+            let until = older.map_or(u64::MAX, |older| older.until);
+            start = history.end_below(first.min(until)).max(start);
+            end = history.end_below(until).max(end);
+        }
+
+        if first < records_end {
+            Ok(TopicBounds { start, first, end: end.max(records_end) })
+        } else {
+            Ok(TopicBounds { start: end, first: end, end })
+        }
+    }
+
+    /// Returns the offsets between which the remaining records are.
     pub(crate) fn bounds(&self, engine: &dyn Engine) -> Result<(u64, u64), ReadError> {
         match self {
             Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog),
@@ -138,6 +240,17 @@ impl PartitionSource {
         }
     }
 
+    /// Like [`Self::bounds`], for clients that compute a lag from offsets.
+    #[inline]
+    pub(crate) fn reported_bounds(&self, engine: &dyn Engine) -> Result<(u64, u64), ReadError> {
+        let (start, end) = self.bounds(engine)?;
+        if end < Position::SKIPPED_IN_PROMOTION {
+            return Ok((start, end));
+        }
+        let end = end_before_promotion(engine, self.log(), end).unwrap_or(end);
+        Ok((start.min(end), end))
+    }
+
     /// Like [`Self::bounds`], for monitoring. If only the disk has the bounds of a view, it returns
     /// `None` and loads them for the next call.
     pub(crate) fn known_bounds(&self, loader: &Arc<Loader>) -> Option<(u64, u64)> {
@@ -151,16 +264,6 @@ impl PartitionSource {
             }
         }
         bounds.ok()
-    }
-
-    /// Returns `true` if the offsets below `start` are a gap and not expired records. A view starts
-    /// at the first record of its subject, however many other records precede it in the log.
-    pub(crate) fn begins_in_gap(&self, start: u64) -> bool {
-        match self {
-            Self::Log(_) => false,
-            Self::View { .. } | Self::Filtered(..) => true,
-            Self::Promoted { until, .. } => start <= *until,
-        }
     }
 
     /// Returns `true` if a crash or a promotion has made the log skip all offsets in `from..to`.

@@ -43,6 +43,8 @@ pub struct TenantDispatcher {
     others: HashMap<TenantId, HandleEntry>,
     /// The tenant of each connection that is not in the default tenant.
     tenant_by_conn: HashMap<ConnId, TenantId>,
+    /// The tenant that replaces the default tenant, for each connection whose protocol has one.
+    protocol_tenant_by_conn: HashMap<ConnId, TenantId>,
     /// The next timer of each non-default tenant.
     deadlines: BTreeSet<(Instant, TenantId)>,
     /// The bytes that the non-default tenants hold behind their publishers' writes.
@@ -191,7 +193,10 @@ impl TenantDispatcher {
             request,
             Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
         );
-        if administers_users && !self.is_in_own_tenant(conn) {
+        if administers_users
+            && !self.is_in_own_tenant(conn)
+            && !self.belongs_to_default_tenant(conn)
+        {
             let error = self.deny(now, conn, "administer the users of the server".to_owned());
             reply_if_requested(sink, conn, request_id, Reply::Error(error));
             return;
@@ -231,20 +236,22 @@ impl TenantDispatcher {
 
         let registered = self.tenants.read_others().names.get(name).copied();
         let tenant = registered.ok_or(RequestError::NotFound)?;
-        // Only a connection of the default tenant, which has no entry here, can move.
-        match self.tenant_by_conn.get(&conn) {
-            Some(current) if *current == tenant => return Ok(()),
-            Some(_) => return Err(self.deny(now, conn, "use another tenant".to_owned())),
-            None => {}
+        if self.tenant_of(conn) == tenant {
+            return Ok(());
+        }
+        if !self.belongs_to_default_tenant(conn) {
+            return Err(self.deny(now, conn, "use another tenant".to_owned()));
         }
 
-        let authorizer = &self.tenants.first.shared.authorizer;
+        let authorizer = &self.handle(conn).broker.shared.authorizer;
         let policy = authorizer.policy();
         let principal = authorizer.principal(conn);
         let Some(principal) = principal.filter(|user| can_select_tenant(&policy, user, name))
         else {
             let area = format!("tenants.{name}");
-            return Err(self.first.deny_admin(now, conn, Action::Describe, &area, sink));
+            return Err(self.with_connection(conn, |handle| {
+                handle.deny_admin(now, conn, Action::Describe, &area, sink)
+            }));
         };
         // Only network clients are subject to the tenant's connection limit.
         let is_in_process = conn.worker >= self.tenants.workers;
@@ -259,6 +266,21 @@ impl TenantDispatcher {
         self.notify_publishing_blocked(conn, sink);
         // `entered` is `None` if the tenant is gone, and `Some(false)` if it has refused the user.
         if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
+    }
+
+    /// Returns `true` if a connection is in the default tenant, or in a protocol's tenant in place
+    /// of that.
+    fn belongs_to_default_tenant(&self, conn: ConnId) -> bool {
+        let shared = &self.handle(conn).broker.shared;
+        if !security::is_protocol_tenant(&shared.tenant) {
+            return shared.tenant.is_empty();
+        }
+        // An administrator can also confine a user to this tenant, as to any other.
+        let policy = shared.authorizer.policy();
+        shared
+            .authorizer
+            .principal(conn)
+            .is_none_or(|user| policy.tenant(&user.identity).is_empty())
     }
 
     /// Records a denial in the audit log, and returns its error.
@@ -309,7 +331,7 @@ impl TenantDispatcher {
         if let Some((conn, identity)) = event.authenticated_identity()
             && self.can_login_move(conn, identity)
         {
-            let destination = self.tenants.tenant_of(identity);
+            let destination = self.tenant_after_login(conn, identity);
             if destination != Some(tenant) {
                 self.switch_tenant(now, conn, tenant, destination, event, sink);
                 return;
@@ -317,6 +339,16 @@ impl TenantDispatcher {
         }
 
         self.deliver_event(now, tenant, event, sink);
+    }
+
+    /// Returns the tenant into which a login leads, or `None` if that tenant does not exist.
+    fn tenant_after_login(&self, conn: ConnId, identity: &Identity) -> Option<TenantId> {
+        let own_tenant = self.tenants.tenant_of(identity)?;
+        // The limits and imports of a NATS account apply only in the tenant that it names.
+        if own_tenant != DEFAULT_TENANT_ID || identity.account_user.is_some() {
+            return Some(own_tenant);
+        }
+        Some(self.protocol_tenant_by_conn.get(&conn).copied().unwrap_or(DEFAULT_TENANT_ID))
     }
 
     /// Returns `true` if a login can move a connection to the tenant of its identity.
@@ -513,6 +545,7 @@ impl TenantDispatcher {
             self.end_router_connection(now, conn, sink);
         }
         self.leave_tenant(now, conn, sink);
+        self.protocol_tenant_by_conn.remove(&conn);
         self.tenants.first.shared.peers.remove(conn);
     }
 
@@ -561,18 +594,27 @@ impl TenantDispatcher {
     }
 
     /// Registers a new connection on a listener port. If `needs_login` is set, it must authenticate
-    /// before it is served. Returns `false` if the port's tenant does not exist or has no room.
+    /// before it is served. `protocol` is an index into the server's registry. Returns `false` if
+    /// the tenant of the port or protocol does not exist or has no room.
     pub fn on_connect(
         &mut self,
         conn: ConnId,
         address: IpAddr,
         port: u16,
+        protocol: u8,
         needs_login: bool,
     ) -> bool {
-        let tenant = match self.tenants.ports.iter().find(|(tenant_port, _)| *tenant_port == port) {
-            // A port that is assigned to no tenant serves the default tenant.
+        let id_of = |name: &str| self.tenants.read_others().names.get(name).copied();
+        let tenant_of_protocol = match self.tenants.protocol_tenants.get(&protocol) {
             None => Some(DEFAULT_TENANT_ID),
-            Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
+            Some(name) => id_of(name),
+        };
+        // A data shard lacks a new tenant until shard 0 has sent it.
+        let Some(tenant_of_protocol) = tenant_of_protocol else { return false };
+
+        let tenant = match self.tenants.ports.iter().find(|(tenant_port, _)| *tenant_port == port) {
+            None => Some(tenant_of_protocol),
+            Some((_, name)) => id_of(name),
         };
         let Some(tenant) = tenant else { return false };
 
@@ -594,6 +636,9 @@ impl TenantDispatcher {
         if is_added {
             self.tenants.first.shared.peers.insert(conn, Some(address));
             self.tenants.first.shared.peers.set_tenant(conn, self.tenant_of(conn));
+            if tenant_of_protocol != DEFAULT_TENANT_ID {
+                self.protocol_tenant_by_conn.insert(conn, tenant_of_protocol);
+            }
         }
         is_added
     }
@@ -645,16 +690,15 @@ impl TenantDispatcher {
         self.with_connection(conn, |handle| handle.delete_subscription(now, session, number, sink))
     }
 
-    /// Returns this worker's connections that consume a queue which is not stored, or which has
-    /// such messages or bindings. They would miss messages if they continued with other brokers.
-    pub fn consumers_of_transient_state(&self) -> Vec<ConnId> {
+    /// Returns the tenants, which all workers share.
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
+    }
+
+    /// Returns `true` while this worker delivers a message to very many subscribers.
+    pub fn has_broadcasts(&self) -> bool {
         let others = self.others.values().map(|other| &other.handle);
-        let of_tenant =
-            |handle: &TenantHandle| handle.broker.consumers_of_transient_state(self.worker);
-        let mut conns: Vec<_> = others.chain([&self.first]).flat_map(of_tenant).collect();
-        conns.sort_unstable();
-        conns.dedup();
-        conns
+        others.chain([&self.first]).any(|handle| !handle.broadcasts.is_empty())
     }
 
     /// Returns the tenant of a connection.
@@ -763,6 +807,7 @@ impl Tenants {
             open,
             others: HashMap::new(),
             tenant_by_conn: HashMap::new(),
+            protocol_tenant_by_conn: HashMap::new(),
             deadlines: BTreeSet::new(),
             waiting_bytes: 0,
             batch: None,

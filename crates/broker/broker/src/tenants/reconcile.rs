@@ -18,8 +18,10 @@ use catalog::Catalog;
 use storage::{Engine, LogId, Op, RenamingEngine, TenantEngine};
 
 use super::{DELETING, NEXT, TenantId, epoch_key, next_number_row, read_tenant_row, tenant_row};
+use crate::context::reserved_logs::RESERVED_LOGS;
 use crate::context::tables::{
-    OpenError, SCAN_PAGE_ROWS, TableScanner, catalog_ops, each_row, table, write_blocking,
+    ALL_TABLES, OpenError, SCAN_PAGE_ROWS, TableScanner, catalog_ops, each_row, table,
+    write_blocking,
 };
 use crate::log_owners::{load_catalog, next_log};
 use crate::sharding::relay::rows::{self, RelayRow};
@@ -33,6 +35,31 @@ const COPIED_PAGE_ROWS: usize = 256;
 
 /// The storage of each shard.
 pub type ShardEngines = BTreeMap<ShardId, Arc<dyn Engine>>;
+
+/// Returns `true` if the storage of a single node has only what the server creates by itself: no
+/// message, user, tenant, session or other resource.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the catalog cannot be decoded.
+pub fn is_unused(engine: &dyn Engine) -> Result<bool, OpenError> {
+    let written_by_idle_server = [table::CATALOG, table::NODE, table::USAGE, table::AUDIT];
+    let mut other_tables = ALL_TABLES.iter().filter(|name| !written_by_idle_server.contains(name));
+    if other_tables.any(|name| !engine.scan(name, b"", 1).is_empty()) {
+        return Ok(false);
+    }
+
+    // A new catalog has a row for each internal stream, and one with the next log id.
+    let catalog = load_catalog(engine)?;
+    let initial_rows = catalog.streams().filter(|stream| stream.internal).count() + 1;
+    if TableScanner::new(engine, table::CATALOG).flatten().count() > initial_rows {
+        return Ok(false);
+    }
+
+    let stream_logs = catalog.streams().flat_map(|stream| &stream.logs).copied().map(LogId);
+    let mut all_bounds = stream_logs.chain(RESERVED_LOGS).filter_map(|log| engine.bounds(log));
+    Ok(all_bounds.all(|bounds| bounds.records == 0 && bounds.unstable == 0))
+}
 
 /// Copies what shard 0 stores from the storage of a single node to that of a new shard 0, and then
 /// writes `shard_list` there. It blocks for its writes, and can be repeated after an interruption.

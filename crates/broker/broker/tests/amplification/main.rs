@@ -119,7 +119,8 @@ cases! {
         => describe_exchange_is_accounted: [describe_exchange];
     Request::Queue(QueueRequest::Purge(_)) => purge_queue_is_accounted: [purge_queue];
     Request::Write(WriteRequest::Purge(_)) => purge_stream_is_accounted: [purge_stream];
-    Request::Queue(QueueRequest::Consume(_)) => consume_is_accounted: [consumers];
+    Request::Queue(QueueRequest::Consume(_)) => consume_is_accounted: [consumers, selectors];
+    Request::Queue(QueueRequest::Browse(_)) => browse_is_accounted: [browse];
     Request::Queue(QueueRequest::Cancel(_)) => cancel_is_accounted: [cancel];
     Request::Queue(QueueRequest::SetPrefetch { .. })
         => set_prefetch_is_accounted: [prefetch_windows];

@@ -720,9 +720,24 @@ pub fn consumers(step: &mut Step<'_>) -> Sent {
         priority: 0,
         prefetch_ids,
         needs_credit: false,
+        selector: None,
     };
     // The largest case spreads the consumers over connections, which have a limit per queue.
     (conn(step.pick(0, number / 1_000)), Request::Queue(QueueRequest::Consume(consume)))
+}
+
+pub fn selectors(step: &mut Step<'_>) -> Sent {
+    let (conn, mut request) = consumers(step);
+    let ids: Vec<_> = (0..step.pick(1, 500)).map(|id| format!("'{id}'")).collect();
+    if let Request::Queue(QueueRequest::Consume(consume)) = &mut request {
+        consume.selector = Some(format!("JMSCorrelationID IN ({})", ids.join(",")));
+    }
+    (conn, request)
+}
+
+pub fn browse(_: &mut Step<'_>) -> Sent {
+    let browse = broker_api::Browse { queue: wire(TRANSIENT), limit: 1, ..Default::default() };
+    send(QueueRequest::Browse(Box::new(browse)))
 }
 
 pub fn cancel(step: &mut Step<'_>) -> Sent {

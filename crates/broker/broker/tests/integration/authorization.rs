@@ -271,6 +271,7 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 priority: 0,
                 prefetch_ids: Vec::new(),
                 needs_credit: false,
+                selector: None,
             }))
         }),
         (&["consume queue qu.a"], || {
@@ -489,6 +490,7 @@ fn revocation_cancels_queue_consumer() {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     };
     assert!(matches!(broker.request(ada, QueueRequest::Consume(consume)), Some(Reply::Subscribed)));
     put_user(&broker, "ada", &[]);

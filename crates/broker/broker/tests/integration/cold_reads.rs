@@ -15,7 +15,7 @@ use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 use crate::harness::cold_engine::{COLD_READS, ColdEngine};
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{
-    consume, consume_with_credit, create_queue, credit, drain, send, settle, take,
+    consume, consume_selected, consume_with_credit, create_queue, credit, drain, send, settle, take,
 };
 use crate::harness::{TestBroker, conn, memory};
 use crate::publish::{name, records};
@@ -185,6 +185,27 @@ fn age_limit_applies_in_the_sweep_after_its_lookup() {
     broker.advance(Duration::from_secs(1));
     assert_eq!(earliest(&mut broker), 3);
     engine.resume();
+}
+
+#[test]
+fn selector_and_browser_wait_for_the_disk() {
+    for (selector, expected) in [("a IS NULL", &BACKLOG[..]), ("JMSCorrelationID = 'a'", &[])] {
+        let (engine, mut broker) = with_stalled_disk(Retention::default());
+        consume_selected(&mut broker, 2, 10, Some(selector));
+        let drain = broker.start(conn(2), credit(broker_api::CreditChange::Drain));
+        let browse = broker_api::Browse { queue: "p".into(), limit: 10, ..Default::default() };
+        let browse = broker.start(conn(3), QueueRequest::Browse(Box::new(browse)));
+        broker.run_until_idle();
+        assert!(!broker.sink.replies.contains_key(&drain));
+        assert!(!broker.sink.replies.contains_key(&browse));
+
+        engine.resume();
+        broker.run_until_idle();
+        assert!(broker.sink.replies.contains_key(&drain));
+        assert_eq!(broker.take(conn(2)), expected);
+        let page = &broker.sink.replies[&browse];
+        assert!(matches!(page, Reply::Browsed(page) if page.messages.len() == 3 && page.is_last));
+    }
 }
 
 #[test]

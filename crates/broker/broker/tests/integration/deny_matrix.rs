@@ -119,6 +119,8 @@ matrix! {
         |it| QueueRequest::DescribeExchange(bytes(it));
     Request::Queue(QueueRequest::Purge(_)) => purge queue, |it| QueueRequest::Purge(bytes(it));
     Request::Queue(QueueRequest::Consume(_)) => consume queue, consume;
+    Request::Queue(QueueRequest::Browse(_)) => consume queue,
+        |it| QueueRequest::Browse(Box::new(broker_api::Browse { queue: bytes(it), ..Default::default() }));
     Request::Queue(QueueRequest::Pull(_)) => consume queue,
         |it| QueueRequest::Pull(Pull { queue: bytes(it), no_ack: true });
     Request::Access(AccessRequest::DescribePolicy) => describe admin, |_| AccessRequest::DescribePolicy;
@@ -235,6 +237,7 @@ fn consume(queue: &'static str) -> QueueRequest {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     })
 }
 

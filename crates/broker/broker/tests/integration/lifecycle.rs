@@ -66,7 +66,8 @@ impl Workers {
 
     fn connect(&mut self, conn: ConnId, port: u16) -> bool {
         let dispatcher = self.dispatchers[usize::from(conn.worker)].get_mut();
-        dispatcher.is_some_and(|dispatcher| dispatcher.on_connect(conn, address(conn), port, false))
+        dispatcher
+            .is_some_and(|dispatcher| dispatcher.on_connect(conn, address(conn), port, 0, false))
     }
 
     /// Sends a request, runs until idle and returns the reply if one has arrived.

@@ -165,6 +165,7 @@ fn queue_backlog_takes_turns() {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     };
     broker.start(ada, QueueRequest::Consume(consume));
     assert!(largest_turn(&mut broker, ada) < ITEMS);

@@ -90,6 +90,7 @@ fn messages_assigned_to_a_closed_connection_return_as_undelivered() {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     };
     broker.request(conn(2), QueueRequest::Consume(consume));
     start_burst(&mut broker, &numbers(0..3));
@@ -137,6 +138,7 @@ fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
         priority: 0,
         prefetch_ids: vec![1],
         needs_credit: false,
+        selector: None,
     };
     broker.request(conn(2), QueueRequest::Consume(other));
     broker.start_batch(["q", "other"].into_iter().map(|queue| {

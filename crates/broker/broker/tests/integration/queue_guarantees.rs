@@ -195,6 +195,7 @@ fn nothing_is_delivered_after_a_clean_shutdown_was_recorded() {
         priority: 0,
         prefetch_ids,
         needs_credit: false,
+        selector: None,
     };
     broker.request(conn(2), QueueRequest::Consume(consume));
     assert!(broker.take(conn(2)).is_empty());

@@ -264,6 +264,7 @@ fn single_active_queue_rejects_exclusive_consumer_and_pull() {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     };
     let reply = broker.request(conn(2), QueueRequest::Consume(exclusive));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InUse))), "{reply:?}");

@@ -217,6 +217,7 @@ fn queues_sharing_a_prefetch_window_are_all_served() {
             priority: 0,
             prefetch_ids: vec![1],
             needs_credit: false,
+            selector: None,
         };
         broker.request(conn(2), QueueRequest::Consume(consume));
     }
@@ -480,6 +481,7 @@ fn consume_unacknowledged(broker: &mut TestBroker) {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: false,
+        selector: None,
     };
     broker.request(conn(2), QueueRequest::Consume(consume));
 }

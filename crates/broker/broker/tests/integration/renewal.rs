@@ -50,11 +50,13 @@ impl Authenticator for TokenAuthenticator {
     }
 }
 
+pub fn with_tokens() -> TestConfig {
+    TestConfig { authenticator: Some(Arc::new(TokenAuthenticator)), ..TestConfig::default() }
+}
+
 /// Returns a broker with the tenants `acme` and `beta`.
 pub fn setup() -> TestBroker {
-    let authenticator = Arc::new(TokenAuthenticator);
-    let config = TestConfig { authenticator: Some(authenticator), ..TestConfig::default() };
-    let broker = TestBroker::with(Arc::new(memory()), config);
+    let broker = TestBroker::with(Arc::new(memory()), with_tokens());
     for tenant in ["acme", "beta"] {
         broker.tenants.create(tenant).unwrap();
     }

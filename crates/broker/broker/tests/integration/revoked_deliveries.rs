@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AtomicPublish, Delivery, DetachSession, PutSessionState, QueueDeclaration, QueueOptions,
-    QueueRequest, Reply, RequestError, SessionRequest, Settle, Settlement, Subscribe,
-    SubscriptionGroup, WriteRequest,
+    AtomicPublish, AttachSession, Delivery, DetachSession, Expiry, Notice, PutSessionState,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, RequestError, SessionRequest, Settle,
+    Settlement, ShardNotice, ShardRequest, Subscribe, SubscriptionGroup, WriteRequest,
 };
-use model::record::DeliveryGuarantee;
+use model::filter::Filter;
+use model::record::{DeliveryGuarantee, Exchange};
 
 use crate::authorization::{self, put_user, setup_on};
 use crate::harness::queues::{
-    consume, create_queue, declare, drain, pull, ready, send, settle, take, with,
+    binding, consume, create_queue, declare, drain, pull, ready, send, settle, take, with,
 };
 use crate::harness::{TestBroker, conn, memory, subscription};
-use crate::renewal::{log_in, setup};
+use crate::renewal::{log_in, setup, with_tokens};
 
 const CLIENT: u32 = 3;
 const OTHER: u32 = 4;
@@ -131,6 +132,27 @@ fn write_of_session_state_cannot_settle_a_revoked_delivery() {
 }
 
 #[test]
+fn deny_that_deletes_a_binding_revokes_its_deliveries() {
+    const ALLOWED: [&str; 2] = ["allow all queue **", "allow all subject **"];
+    for outcome in [Settlement::Ack, Settlement::Reject] {
+        let mut broker = setup_on(Arc::new(memory()));
+        create_queue(&mut broker, "q", QueueOptions::default());
+        put_user(&broker, "ada", &ALLOWED);
+        authorization::log_in(&mut broker, conn(CLIENT), "ada", "secret");
+        let own = binding(Exchange::SHARED, "q", Filter::mqtt(&"a".into()).unwrap());
+        broker.request(conn(CLIENT), QueueRequest::Bind(own));
+        broker.publish(conn(8), "a", "job", DeliveryGuarantee::AtLeastOnce);
+        let delivery = consumed(&mut broker);
+
+        put_user(&broker, "ada", &[ALLOWED[0], ALLOWED[1], "deny consume subject a"]);
+        broker.run_until_idle();
+        broker.request(conn(CLIENT), SessionRequest::Settle(settlement(&delivery, outcome)));
+
+        assert_eq!(drain(&mut broker, "q"), ["job"], "{outcome:?}");
+    }
+}
+
+#[test]
 fn session_that_resumes_without_the_permission_loses_its_reserved_deliveries() {
     let join = |broker: &mut TestBroker, number: u32, session: &str| {
         let group = Some(SubscriptionGroup::Share("g".into()));
@@ -226,6 +248,40 @@ fn backlog_of_a_share_waits_for_a_member_with_a_clean_session() {
         assert_eq!(broker.take(conn(CLIENT)), ["delivered"]);
         assert_eq!(broker.stats().queue_discarded, 0);
     }
+}
+
+#[test]
+fn suspended_share_of_a_clean_session_survives_a_handover() {
+    let attach = |broker: &mut TestBroker| {
+        let name = "device".into();
+        let expiry = Expiry::After(0);
+        let attach =
+            AttachSession { name, clean: true, expiry, window: 1, will: None, claim: None };
+        broker.request(conn(CLIENT), SessionRequest::Attach(attach));
+    };
+    let mut broker = setup();
+    assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
+    attach(&mut broker);
+    let group = Some(SubscriptionGroup::Share("g".into()));
+    let subscribe = Subscribe { group, manual_ack: true, ..subscription(1, "a/+", false) };
+    broker.request(conn(CLIENT), SessionRequest::Subscribe(subscribe));
+    assert!(log_in(&mut broker, conn(CLIENT), DENIED_SUBJECT));
+    broker.publish(conn(8), "a/x", "waits", DeliveryGuarantee::AtLeastOnce);
+
+    broker.tenants.freeze(broker.now);
+    broker.tenants.record_handover(broker.now);
+    let notices = broker.tenants.handover_notices(conn(CLIENT).worker).unwrap();
+    let [(_, Notice::Shard(notice))] = &notices[..] else { panic!("{notices:?}") };
+    let ShardNotice::Carried(key) = **notice else { panic!("{notice:?}") };
+
+    let mut broker = TestBroker::open(broker.engine, broker.now, with_tokens());
+    assert!(log_in(&mut broker, conn(CLIENT), DENIED_SUBJECT));
+    broker.request(conn(CLIENT), ShardRequest::Reclaim(key));
+    attach(&mut broker);
+    assert!(broker.take(conn(CLIENT)).is_empty());
+
+    assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
+    assert_eq!(broker.take(conn(CLIENT)), ["waits"]);
 }
 
 #[test]

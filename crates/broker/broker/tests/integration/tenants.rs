@@ -19,7 +19,7 @@ use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{queue, with};
 use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 
-fn put_user(broker: &TestBroker, name: &str, tenant: &str) {
+pub(crate) fn put_user(broker: &TestBroker, name: &str, tenant: &str) {
     let user = User {
         tenant: tenant.to_owned(),
         grants: ["subject", "stream", "queue", "group"]

@@ -58,6 +58,47 @@ fn will_is_published_once_when_connection_ends() {
     }
 }
 
+/// Returns a broker whose client has been disconnected by the planned stop of its node.
+fn after_stop_of_node(expiry: Expiry) -> TestBroker {
+    let mut broker = watched(TestBroker::new());
+    broker.attach_with_will(conn(1), "c", expiry, 0, will(AtLeastOnce));
+    let detach = DetachSession { is_node_stopping: true, ..DetachSession::default() };
+    broker.request(conn(1), SessionRequest::Detach(detach));
+    broker.disconnect(conn(1));
+    broker
+}
+
+#[test]
+fn will_waits_thirty_seconds_after_the_planned_stop_of_a_node() {
+    for expiry in [CLEAN, Expiry::After(1_000), Expiry::Never] {
+        let mut broker = after_stop_of_node(expiry);
+        broker.advance(Duration::from_secs(30) - MS);
+        assert!(broker.take(conn(8)).is_empty());
+
+        broker.advance(MS);
+        assert_eq!(broker.take(conn(8)), ["offline"]);
+        assert_eq!(broker.stats().sessions, u64::from(expiry == Expiry::Never));
+    }
+}
+
+#[test]
+fn client_that_returns_after_the_planned_stop_of_its_node_gets_no_will() {
+    for expiry in [CLEAN, Expiry::Never] {
+        for has_new_leader in [false, true] {
+            let mut broker = after_stop_of_node(expiry);
+            if has_new_leader {
+                broker = watched(broker.restarted());
+            }
+            broker.advance(Duration::from_secs(20));
+            broker.request(conn(2), attach_request(expiry, None));
+
+            broker.advance(Duration::from_secs(60));
+            assert!(broker.take(conn(8)).is_empty());
+            assert_eq!(rows(&broker), 0);
+        }
+    }
+}
+
 #[test]
 fn will_of_connected_client_is_published_once_after_crash() {
     for expiry in [CLEAN, Expiry::Never] {

@@ -1,14 +1,18 @@
 //! Atomic writes of several records, copies at given offsets, and bookmarks.
 
 use broker_api::{
-    Bookmark, Durability, FindPartition, NewRecord, PartitionRef, ReadBookmark, ReadRequest, Reply,
-    Request, RequestError, Retention, StreamDeclaration, StreamOptions, StreamRequest,
-    StreamViolation, WriteRecords, WriteRequest, WriteTarget, Written,
+    Binding, Bookmark, Durability, FindPartition, HeaderMatch, HeaderMatchMode, NewRecord,
+    PartitionRef, QueueRequest, ReadBookmark, ReadRequest, Reply, Request, RequestError, Retention,
+    StreamDeclaration, StreamOptions, StreamRequest, StreamViolation, WriteRecords, WriteRequest,
+    WriteTarget, Written,
 };
 use bytes::Bytes;
+use model::filter::Filter;
 use model::record::DeliveryGuarantee::AtMostOnce;
+use model::record::{Exchange, Header};
 
-use crate::harness::{TestBroker, conn, message};
+use crate::authorization::setup_as_ada;
+use crate::harness::{TestBroker, conn, message, queues};
 use crate::publish::name;
 use crate::retention::{declaration, declare, setup, visible};
 
@@ -167,4 +171,45 @@ fn bookmark_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
     assert!(broker.engine.index_memory(0).rows < 10_000);
     broker.request(conn(9), StreamRequest::Delete(name("copy")));
     assert_eq!(values(&broker), 0);
+}
+
+/// Declares the queue `red`, and returns the request that binds it to the messages of that color.
+pub(crate) fn declare_red_queue(broker: &mut TestBroker) -> QueueRequest {
+    queues::declare(broker, 8, queues::queue("red", true));
+    let headers = vec![("color".into(), Some("red".into()))];
+    QueueRequest::Bind(Binding {
+        headers: Some(HeaderMatch { mode: HeaderMatchMode::All, headers }),
+        ..queues::binding(Exchange::SHARED, "red", Filter::amqp(b"#").unwrap())
+    })
+}
+
+/// Returns a write to the subject `t`, whose record has a color as its header and its value.
+pub(crate) fn colored(color: &'static str) -> Request {
+    let mut new = record("t", color, None);
+    new.record.headers = vec![Header { name: "color".into(), value: Some(color.into()) }];
+    request(WriteTarget::Publish(None), vec![new], None)
+}
+
+#[test]
+fn published_records_follow_header_bindings() {
+    let mut broker = setup();
+    let bind = declare_red_queue(&mut broker);
+    broker.request(conn(8), bind);
+
+    write(&mut broker, colored("red")).unwrap();
+    write(&mut broker, colored("blue")).unwrap();
+
+    assert_eq!(queues::drain(&mut broker, "red"), ["red"]);
+}
+
+#[test]
+fn header_binding_leads_no_record_to_a_denied_queue() {
+    let (mut broker, ada) = setup_as_ada(&["allow publish subject **", "deny publish queue red"]);
+    let bind = declare_red_queue(&mut broker);
+    broker.request(conn(8), bind);
+
+    for (color, is_allowed) in [("blue", true), ("red", false)] {
+        let reply = broker.request(ada, colored(color));
+        assert_eq!(matches!(reply, Some(Reply::Written(_))), is_allowed, "{reply:?}");
+    }
 }

@@ -219,6 +219,7 @@ fn queue_request(request: &QueueRequest) -> String {
         QueueRequest::SetPrefetch { prefetch_id, size } => {
             format!("set prefetch to {size} ({prefetch_id})")
         }
+        QueueRequest::Browse(browse) => format!("browse queue {}", text(&browse.queue)),
         QueueRequest::Pull(pull) => format!("pull a message from queue {}", text(&pull.queue)),
     }
 }

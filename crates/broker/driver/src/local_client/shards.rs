@@ -70,6 +70,14 @@ impl LocalState {
         if !is_clustered {
             return Some(request);
         }
+        // A handover is storing the queues in memory, which would miss this change. The request
+        // fails with the kernel, like any other in flight.
+        let (dispatcher, _) = self.dispatcher_and_sink();
+        let can_change_queues =
+            broker::is_routed_write(&request) || matches!(request, Request::Queue(_));
+        if can_change_queues && dispatcher.tenants().is_frozen() {
+            return None;
+        }
         if can_span_shards(&request) {
             self.forward(conn, id, request);
             return None;

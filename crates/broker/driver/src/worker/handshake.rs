@@ -337,7 +337,8 @@ impl<R: BrokerApi> Worker<R> {
 
         let encrypted = info.encrypted;
         let node = Arc::clone(&settings.node.get());
-        let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
+        let peer =
+            Peer { remote, local, listener_port: port, seed, conn, auth_required, encrypted, node };
         Some(match first_stream_prefix {
             Some(first_stream_prefix) => handler.open_stream(self.now, peer, first_stream_prefix),
             None if info.websocket => handler.open_websocket(self.now, peer),
@@ -359,7 +360,16 @@ impl<R: BrokerApi> Worker<R> {
         let node = Arc::clone(&self.table.shared.settings.node.get());
         let handler = self.table.shared.settings.protocols.get(usize::from(protocol))?;
         let encrypted = outgoing.is_encrypted;
-        let peer = Peer { remote, local, seed, conn, auth_required: false, encrypted, node };
+        let peer = Peer {
+            remote,
+            local,
+            listener_port: local.port(),
+            seed,
+            conn,
+            auth_required: false,
+            encrypted,
+            node,
+        };
 
         let new = NewConnection {
             address: remote,

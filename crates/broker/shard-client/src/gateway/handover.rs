@@ -4,10 +4,10 @@
 //!  leader                                        every worker of every node
 //!  HoldRequests -------------------------------> holds new requests, awaits the replies to the others
 //!               <------------------- confirmed -'
-//!  stops deliveries, stores its state
+//!  stops deliveries and timers, stores its state
 //!  Finish, behind its last output -------------> knows that it has missed nothing
 //!               <------------------- confirmed -'
-//!  ends the epoch                                continues as after a failover
+//!  ends the epoch                                restores its connections on the next leader
 //! ```
 
 use std::time::Duration;
@@ -17,6 +17,7 @@ use broker_api::Now;
 
 use super::Gateway;
 use crate::frame::HandoverStep;
+use crate::worker::WorkerSink;
 
 /// One action of the leader in a planned handover.
 #[derive(Clone, Copy, Debug)]
@@ -26,16 +27,15 @@ pub enum HandoverAction {
     /// Calls a function that waits for no write.
     Call(fn(&Tenants, Now)),
     /// Calls a function that waits for writes.
-    CallBlocking(fn(&Tenants)),
+    CallBlocking(fn(&Tenants, Now)),
 }
 
 impl HandoverAction {
     /// The actions of a handover in order. They leave no request unanswered and no delivery unrecorded.
-    pub const SEQUENCE: [Self; 5] = [
+    pub const SEQUENCE: [Self; 4] = [
         Self::Exchange(HandoverStep::HoldRequests),
-        Self::Call(Tenants::stop_deliveries),
+        Self::Call(Tenants::freeze),
         Self::CallBlocking(Tenants::record_handover),
-        Self::CallBlocking(Tenants::await_writes),
         Self::Exchange(HandoverStep::Finish),
     ];
 
@@ -50,6 +50,10 @@ impl Gateway {
             return;
         }
         match step {
+            // The stored state can lack the requests of a worker that is this late. It takes no
+            // step, so its clients see a failover.
+            HandoverStep::HoldRequests if self.leader.has_handover_snapshot() => {}
+            HandoverStep::Finish if self.resumption.handover_step().is_none() => {}
             HandoverStep::HoldRequests => self.resumption.start_handover_step(step),
             // The output that waits in the gate must precede this step.
             HandoverStep::Finish => self.last_round = Some(self.leader.gate_mut().request_round()),
@@ -60,17 +64,29 @@ impl Gateway {
     pub fn completed_handover_step(&self) -> Option<HandoverStep> {
         let step = self.resumption.completed_handover_step()?;
         let mut open = self.leader.shard_conns().values().filter(|link| link.transport.is_open);
-        let is_complete = self.leader.epoch().is_some()
-            && open.all(|link| link.completed_step == Some(step))
-            && (step == HandoverStep::Finish || !self.leader.has_ready());
+        let dispatcher = self.tenants()?;
+        let is_complete = match step {
+            HandoverStep::HoldRequests => {
+                open.all(|link| link.completed_step == Some(step))
+                    && !self.leader.has_ready()
+                    && !dispatcher.has_broadcasts()
+            }
+            HandoverStep::Finish => {
+                open.all(|link| link.completed_step == Some(step) || !link.holds_in_time)
+            }
+        };
         is_complete.then_some(step)
     }
 
-    /// Begins the last step if the gate has just released the round that it has waited for.
-    pub(super) fn finish_handover_after(&mut self, round: u64) {
-        if self.last_round.take_if(|last| *last <= round).is_some() {
+    /// Begins the last step if the gate has just released the round that it has waited for. If the
+    /// state could not be stored, that step never begins, and all clients see a failover.
+    pub(super) fn finish_handover_after(&mut self, round: u64, worker: &mut dyn WorkerSink) {
+        if self.last_round.take_if(|last| *last <= round).is_none() {
+            return;
+        }
+        let is_stored = self.leader.send_handover_notices(&mut self.resumption.intercept(worker));
+        if is_stored {
             self.resumption.start_handover_step(HandoverStep::Finish);
-            self.leader.close_consumers_of_transient_state();
         }
     }
 

@@ -65,6 +65,7 @@ impl Leader {
         frame: ToLeader,
         worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
+        let has_snapshot = self.has_handover_snapshot();
         let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else {
             debug_assert!(false, "the frame has just been read from this shard connection");
             return Ok(());
@@ -78,6 +79,7 @@ impl Leader {
             }
             ToLeader::Hello { version } => return Err(ShardConnectionError::Version(version)),
             ToLeader::KeepAlive => {}
+            ToLeader::Holding => shard_conn.holds_in_time = !has_snapshot,
             ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
             ToLeader::Pace(publisher) => worker.pace(publisher),
             ToLeader::Described(query, described) => {
@@ -289,6 +291,12 @@ impl Leader {
     /// Executes some requests of the next remote connection, and ends it after its last one.
     pub(crate) fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         let Some(conn) = self.connections.ready.pop_front() else { return };
+        if self.has_handover_snapshot()
+            && let Some(remote) = self.connections.slots.remote(conn)
+        {
+            remote.has_late_request |= remote.has_waiting_changes();
+        }
+
         let mut work_units = 0;
         while work_units < TURN_UNITS {
             let work_done = self

@@ -6,6 +6,7 @@ use broker::{ConnectionSink, TenantId};
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, RequestQueue};
 use security::RateLimit;
 
+use crate::destination::is_report;
 use crate::downlink::{Downlink, UnsentOutput};
 use crate::frame::FromLeader;
 use crate::framing::Target;
@@ -61,6 +62,8 @@ pub(super) struct RemoteConnection {
     pub(super) is_closing: bool,
     /// A frame of the connection was lost, so its later requests must not be executed.
     pub(super) has_failed: bool,
+    /// A request was executed after a handover had copied the state.
+    pub(super) has_late_request: bool,
     /// The tenant and its memory quota, as the connection's node knows them.
     pub(super) tenant: (TenantId, Option<u64>),
     unsent: UnsentOutput,
@@ -80,10 +83,16 @@ impl RemoteConnection {
             is_ready: false,
             is_closing: false,
             has_failed: false,
+            has_late_request: false,
             tenant: (0, None),
             unsent: UnsentOutput::default(),
             overflow_end: 0,
         }
+    }
+
+    /// Returns `true` if a request waits that can change the state of queues.
+    pub(super) fn has_waiting_changes(&self) -> bool {
+        self.requests.iter().any(|(_, request)| !is_report(request))
     }
 }
 

@@ -1,9 +1,9 @@
 //! The state of one connection, and the steps that restore it on the next leader.
 //!
 //! ```text
-//! Active --leader is gone--> Waiting -> LoggingIn -> SelectingTenant -> Attaching
+//! Active --leader is gone--> Waiting -> LoggingIn -> SelectingTenant -> Reclaiming
 //!    ^                                                                      |
-//!    '------ Releasing <- Delayed <- Subscribing <- LimitingPrefetch <------'
+//!    '-- Releasing <- Delayed <- Subscribing <- LimitingPrefetch <- Attaching
 //! ```
 //!
 //! The state consists of the effects that replies have confirmed, and of the requests without a reply. Restoring
@@ -15,7 +15,7 @@ use std::time::Instant;
 use broker_api::{
     AccessRequest, AttachSession, Authenticate, Credentials, DeliveryTag, Notice, Published,
     QueueRequest, Reply, Request, RequestError, RequestId, SendRetained, SessionClaim,
-    SessionRequest, Settle, Settlement, ShardRequest, Subscribe, WriteRequest,
+    SessionRequest, Settle, Settlement, ShardRequest, Subscribe, SubscriptionGroup, WriteRequest,
 };
 use bytes::Bytes;
 
@@ -50,6 +50,10 @@ pub(super) enum Phase {
     SelectingTenant {
         is_sent: bool,
     },
+    /// The connection takes over the queue state that a handover has carried.
+    Reclaiming {
+        is_sent: bool,
+    },
     Attaching {
         is_sent: bool,
     },
@@ -71,7 +75,10 @@ impl Phase {
     pub(super) fn is_restoring(self) -> bool {
         matches!(
             self,
-            Self::LoggingIn { .. } | Self::SelectingTenant { .. } | Self::Attaching { .. }
+            Self::LoggingIn { .. }
+                | Self::SelectingTenant { .. }
+                | Self::Reclaiming { .. }
+                | Self::Attaching { .. }
         )
     }
 }
@@ -86,6 +93,31 @@ enum Attachment {
     /// The leader has stored no claim, so the next one cannot know whose session it is.
     Unclaimed,
     Claimed(EncodedRequest),
+}
+
+/// The form in which the leader keeps the session of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SessionStorage {
+    /// There is no session, or the leader has it only in memory.
+    Memory,
+    /// It is stored, although it ends with its connection. Only a handover keeps it exactly.
+    UntilDisconnect,
+    Durable,
+}
+
+/// A queue consumer, or a subscription that is not durable.
+#[derive(Debug)]
+struct SavedSubscription {
+    request: EncodedRequest,
+    /// It is a subscription with acknowledgements, so its client relies on getting every message.
+    has_acks: bool,
+    is_shared: bool,
+}
+
+impl SavedSubscription {
+    fn memory(&self) -> usize {
+        SUBSCRIPTION_BYTES + self.request.len()
+    }
 }
 
 #[derive(Debug)]
@@ -136,6 +168,8 @@ pub(super) struct ResumableConnection {
     /// The driver has reported the client, so the next leader needs that report too.
     pub(super) has_reported: bool,
     pub(super) tags: Tags,
+    /// The key of the queue state that a handover has carried, until it is reclaimed.
+    pub(super) carried_key: Option<u64>,
     /// A mechanism with several steps has state on the leader.
     is_challenged: bool,
     /// The router has sent [`ShardRequest::PublishDirectly`].
@@ -144,11 +178,10 @@ pub(super) struct ResumableConnection {
     /// The request with which the client has selected a tenant after its login.
     tenant: Option<EncodedRequest>,
     attachment: Attachment,
+    session_storage: SessionStorage,
     /// The size of each prefetch limit, by its id.
     prefetch_limits: BTreeMap<u32, u32>,
-    /// The queue consumers, and the subscriptions that the leader does not store. `None` stands for a
-    /// subscription with acknowledgements, which could miss a message without knowing it.
-    subscriptions: BTreeMap<u32, Option<EncodedRequest>>,
+    subscriptions: BTreeMap<u32, SavedSubscription>,
     /// In ascending order of their numbers.
     sent: VecDeque<SentRequest>,
     held: VecDeque<HeldRequest>,
@@ -172,11 +205,13 @@ impl ResumableConnection {
             has_other_home: false,
             has_reported: false,
             tags: Tags::default(),
+            carried_key: None,
             is_challenged: false,
             publishes_directly: false,
             login: None,
             tenant: None,
             attachment: Attachment::None,
+            session_storage: SessionStorage::Memory,
             prefetch_limits: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             sent: VecDeque::new(),
@@ -297,25 +332,16 @@ impl ResumableConnection {
         self.tenant.is_some() && matches!(self.phase, Phase::LoggingIn { .. })
     }
 
-    /// Returns `true` if a new request requeues a message that has ended with an earlier leader.
-    #[inline]
-    pub(super) fn requeues_lost_message(&self, request: &Request) -> bool {
-        let is_waiting = self.phase == Phase::Waiting;
-        self.client.routing.needs_handover
-            && requeues(request, |tag| tag == DeliveryTag::LOST || (is_waiting && !tag.is_stable()))
-    }
-
-    /// Returns `true` if a held request requeues a message that ends with the current leader.
-    pub(super) fn holds_transient_requeue(&self) -> bool {
-        self.client.routing.needs_handover
-            && self.held.iter().any(|held| requeues(&held.request, |tag| !tag.is_stable()))
+    /// Returns `true` if the protocol has state on this shard that only a handover keeps.
+    pub(super) fn needs_handover(&self) -> bool {
+        self.client.routing.needs_handover && !self.has_other_home
     }
 
     /// Keeps a request of the session until the connection is restored.
     pub(super) fn hold(&mut self, id: Option<RequestId>, mut request: Request) {
         self.forget_cancelled(&request);
         // The session can have made the request before it learned of the interruption.
-        if self.phase == Phase::Waiting {
+        if self.phase == Phase::Waiting && !self.tags.has_carried {
             remove_transient_tags(&mut request);
         }
         let bytes = request_memory(&request);
@@ -377,16 +403,19 @@ impl ResumableConnection {
                 if !matches!(reply, Reply::Done) {
                     return Err(("the leader has refused its tenant", Notice::BrokerClosed));
                 }
+                self.phase = Phase::Reclaiming { is_sent: false };
+            }
+            Recovery::Reclaim => {
+                // A closed connection only has to send its last requests.
+                if !matches!(reply, Reply::Done) && !self.is_closed {
+                    return Err(("the leader no longer has its queues", Notice::BrokerClosed));
+                }
+                self.carried_key = None;
                 self.phase = Phase::Attaching { is_sent: false };
             }
             Recovery::RestoreSession => return self.on_session_restored(&reply, output),
             Recovery::RestoreSubscription(number) => {
-                if matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
-                    self.remove_subscription(number);
-                    output(Output::Notice(Notice::ConsumerCancelled(number)));
-                } else if !matches!(reply, Reply::Subscribed) {
-                    return Err(("the leader has refused a subscription", Notice::BrokerClosed));
-                }
+                return self.on_subscription_restored(number, &reply, output);
             }
         }
 
@@ -414,7 +443,9 @@ impl ResumableConnection {
                 self.tenant = Some(EncodedRequest::new(&request));
             }
             (Request::Queue(QueueRequest::Consume(consume)), Reply::Subscribed) => {
-                self.add_subscription(consume.number, Some(EncodedRequest::new(&request)));
+                let request = EncodedRequest::new(&request);
+                let saved = SavedSubscription { request, has_acks: false, is_shared: false };
+                self.add_subscription(consume.number, saved);
             }
             _ => {}
         }
@@ -433,26 +464,52 @@ impl ResumableConnection {
         if subscribe.durable {
             // The leader stores it with the session.
             self.remove_subscription(number);
-        } else if subscribe.manual_ack {
-            self.add_subscription(number, None);
         } else {
             // The client must not get the retained messages again after a failover.
             subscribe.send_retained = SendRetained::Never;
-            let request = Request::Session(SessionRequest::Subscribe(subscribe));
-            self.add_subscription(number, Some(EncodedRequest::new(&request)));
+            let has_acks = subscribe.manual_ack;
+            let is_shared = matches!(
+                subscribe.group,
+                Some(SubscriptionGroup::Share(_) | SubscriptionGroup::Queue)
+            );
+            let request = EncodedRequest::new(&SessionRequest::Subscribe(subscribe).into());
+            self.add_subscription(number, SavedSubscription { request, has_acks, is_shared });
         }
     }
 
-    fn add_subscription(&mut self, number: u32, encoded: Option<EncodedRequest>) {
+    fn add_subscription(&mut self, number: u32, saved: SavedSubscription) {
         self.remove_subscription(number);
-        self.saved_bytes += subscription_memory(encoded.as_ref());
-        self.subscriptions.insert(number, encoded);
+        self.saved_bytes += saved.memory();
+        self.subscriptions.insert(number, saved);
     }
 
     pub(super) fn remove_subscription(&mut self, number: u32) {
-        if let Some(encoded) = self.subscriptions.remove(&number) {
-            self.saved_bytes -= subscription_memory(encoded.as_ref());
+        if let Some(saved) = self.subscriptions.remove(&number) {
+            self.saved_bytes -= saved.memory();
         }
+    }
+
+    /// Handles the new leader's reply to the request that restores a subscription or a consumer.
+    fn on_subscription_restored(
+        &mut self,
+        number: u32,
+        reply: &Reply,
+        output: &mut impl FnMut(Output),
+    ) -> Result<(), Failure> {
+        let is_denied = matches!(reply, Reply::Error(RequestError::PermissionDenied));
+        let is_queue_deleted = matches!(reply, Reply::Error(RequestError::NotFound));
+        let is_shared = self.subscriptions.get(&number).is_some_and(|saved| saved.is_shared);
+
+        if is_denied && is_shared && self.tags.has_carried {
+            // The leader continues a carried shared subscription when its permission returns.
+            output(Output::Notice(Notice::ShareSuspended));
+        } else if is_denied || (is_queue_deleted && self.tags.has_carried) {
+            self.remove_subscription(number);
+            output(Output::Notice(Notice::ConsumerCancelled(number)));
+        } else if !matches!(reply, Reply::Subscribed) {
+            return Err(("the leader has refused a subscription", Notice::BrokerClosed));
+        }
+        Ok(())
     }
 
     fn on_login(&mut self, client: Bytes, reply: &Reply) {
@@ -474,6 +531,11 @@ impl ResumableConnection {
             return;
         };
 
+        self.session_storage = match (attach.expiry.is_durable(), attached.present) {
+            (true, _) => SessionStorage::Durable,
+            (false, true) => SessionStorage::UntilDisconnect,
+            (false, false) => SessionStorage::Memory,
+        };
         let claim = Some(SessionClaim::Replay(number));
         let attach = AttachSession { clean: false, claim, ..attach };
         let request = Request::Session(SessionRequest::Attach(attach));
@@ -509,6 +571,15 @@ impl ResumableConnection {
             return Err(("the leader has refused the claim of its session", Notice::BrokerClosed));
         };
 
+        // Without its stored session, such a subscription can have missed messages.
+        let needs_cursors = self.subscriptions.values().any(|it| it.has_acks && !it.is_shared);
+        if needs_cursors && !attached.present {
+            return Err(("the leader does not have its clean session", Notice::BrokerClosed));
+        }
+        if attached.present && self.session_storage == SessionStorage::Memory {
+            self.session_storage = SessionStorage::UntilDisconnect;
+        }
+
         // Do not repeat a publish that an earlier leader has executed: answer it here instead. Its
         // receipt, the row that it writes to the session's state, shows whether that has happened.
         let rows: BTreeMap<_, _> = attached.state.iter().map(|(key, value)| (key, value)).collect();
@@ -531,15 +602,17 @@ impl ResumableConnection {
     fn check_resumable(&self, is_planned: bool) -> Result<(), Failure> {
         let is_handshake =
             |sent: &SentRequest| matches!(sent.recovery, Recovery::Login(_) | Recovery::Attach(_));
+        let has_clean_subscriptions = self.session_storage == SessionStorage::UntilDisconnect
+            || self.subscriptions.values().any(|saved| saved.has_acks);
         let reason = if self.is_challenged || self.sent.iter().any(is_handshake) {
             "its handshake was not complete"
-        } else if self.client.routing.needs_handover && !is_planned && !self.has_other_home {
+        } else if self.needs_handover() && !is_planned {
             "its protocol continues only after a planned handover"
         } else if self.sent.iter().any(|sent| matches!(sent.recovery, Recovery::Close)) {
             "a message in flight could be neither acknowledged nor repeated"
         } else if matches!(self.attachment, Attachment::Unclaimed) {
             "its session has no stored claim"
-        } else if self.subscriptions.values().any(Option::is_none) {
+        } else if has_clean_subscriptions && !is_planned {
             "it has a QoS 1 or 2 subscription without a durable session"
         } else {
             return Ok(());
@@ -559,9 +632,14 @@ impl ResumableConnection {
         output(Output::Notice(Notice::Interrupted));
 
         self.hold_or_fail_sent(output);
-        // Transient messages are lost with the leader, and the next one reuses their tags.
-        for held in &mut self.held {
-            remove_transient_tags(&mut held.request);
+        // A durable session gets its deliveries again instead, as on a new connection.
+        self.tags.has_carried = is_planned && self.session_storage != SessionStorage::Durable;
+        if !self.tags.has_carried {
+            self.carried_key = None;
+            // Transient messages are lost with the leader, and the next one reuses their tags.
+            for held in &mut self.held {
+                remove_transient_tags(&mut held.request);
+            }
         }
 
         // Repeat the acknowledgements that may not be durable. Put them ahead of the other held
@@ -598,20 +676,28 @@ impl ResumableConnection {
     }
 
     /// Returns the tags that the held requests acknowledge. Removes the held settlements, except
-    /// for rejections and for those whose reply the session awaits.
+    /// for those of carried deliveries, for rejections and for those whose reply the session awaits.
     fn take_acks_in_doubt(&mut self) -> Vec<DeliveryTag> {
         let mut in_doubt = Vec::new();
-        self.retain_held(|held| {
+        for held in &mut self.held {
             if let Request::Session(SessionRequest::PutState(put)) = &held.request {
                 in_doubt.extend(&put.settled);
             }
+            if let Request::Session(SessionRequest::Settle(settle)) = &mut held.request {
+                if settle.outcome == Settlement::Ack {
+                    in_doubt.extend(&settle.tags);
+                }
+                if held.id.is_none() && settle.outcome != Settlement::Reject {
+                    settle.tags.retain(|tag| self.tags.is_carried(tag));
+                }
+            }
+        }
+
+        self.retain_held(|held| {
             let Request::Session(SessionRequest::Settle(settle)) = &held.request else {
                 return true;
             };
-            if settle.outcome == Settlement::Ack {
-                in_doubt.extend(&settle.tags);
-            }
-            held.id.is_some() || settle.outcome == Settlement::Reject
+            held.id.is_some() || !settle.tags.is_empty()
         });
         in_doubt
     }
@@ -632,11 +718,19 @@ impl ResumableConnection {
                 }
                 Phase::SelectingTenant { is_sent: false } => {
                     let Some(tenant) = &self.tenant else {
-                        self.phase = Phase::Attaching { is_sent: false };
+                        self.phase = Phase::Reclaiming { is_sent: false };
                         continue;
                     };
                     self.phase = Phase::SelectingTenant { is_sent: true };
                     (tenant.decode(), Recovery::RestoreTenant)
+                }
+                Phase::Reclaiming { is_sent: false } => {
+                    let Some(key) = self.carried_key else {
+                        self.phase = Phase::Attaching { is_sent: false };
+                        continue;
+                    };
+                    self.phase = Phase::Reclaiming { is_sent: true };
+                    (Some(ShardRequest::Reclaim(key).into()), Recovery::Reclaim)
                 }
                 Phase::Attaching { is_sent: false } => {
                     let Attachment::Claimed(attach) = &self.attachment else {
@@ -659,19 +753,19 @@ impl ResumableConnection {
                     return Ok(Some((None, request.into())));
                 }
                 Phase::Subscribing(from) => {
-                    let Some((&number, encoded)) = self.subscriptions.range(from..).next() else {
+                    let Some((&number, saved)) = self.subscriptions.range(from..).next() else {
                         self.phase = Phase::Delayed;
                         continue;
                     };
                     self.phase = number.checked_add(1).map_or(Phase::Delayed, Phase::Subscribing);
-                    let request = encoded.as_ref().and_then(EncodedRequest::decode);
-                    (request, Recovery::RestoreSubscription(number))
+                    (saved.request.decode(), Recovery::RestoreSubscription(number))
                 }
                 Phase::Releasing => return Ok(self.release()),
                 Phase::Active
                 | Phase::Waiting
                 | Phase::LoggingIn { is_sent: true }
                 | Phase::SelectingTenant { is_sent: true }
+                | Phase::Reclaiming { is_sent: true }
                 | Phase::Attaching { is_sent: true }
                 | Phase::Delayed
                 | Phase::Failed => return Ok(None),
@@ -698,7 +792,7 @@ impl ResumableConnection {
         self.queued_bytes -= bytes;
 
         // Ask for a reply to an unconfirmed message of a closed connection, so that the node can
-        // report its loss. Its exchange can have ended with the previous leader.
+        // report its loss. Its queue can have ended with the connection or the previous leader.
         let routing = &self.client.routing;
         if self.is_closed && routing.needs_handover && is_unconfirmed(&request, routing) {
             return Some(self.track_until_reply(None, Recovery::LastMessage, request));
@@ -749,7 +843,9 @@ impl ResumableConnection {
         }
         let routing = self.client.routing;
         self.retain_held(|held| outlives_connection(&held.request, held.id.is_some(), &routing));
-        !self.held.is_empty() || matches!(self.attachment, Attachment::Claimed(_))
+        !self.held.is_empty()
+            || self.carried_key.is_some()
+            || matches!(self.attachment, Attachment::Claimed(_))
     }
 
     /// Takes the held requests.
@@ -774,19 +870,6 @@ impl ResumableConnection {
     }
 }
 
-/// Returns `true` if a request returns a message with such a tag to its queue after the client has
-/// seen it.
-#[inline]
-fn requeues(request: &Request, matches: impl Fn(DeliveryTag) -> bool) -> bool {
-    let is_match = |settle: &Settle| {
-        settle.outcome == Settlement::Requeue && settle.tags.iter().any(|tag| matches(*tag))
-    };
-    if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
-        return atomic.settlements.iter().any(is_match);
-    }
-    matches!(request, Request::Session(SessionRequest::Settle(settle)) if is_match(settle))
-}
-
 /// Removes the transient messages of a lost leader from a request. Their tags will name others.
 fn remove_transient_tags(request: &mut Request) {
     if let Request::Session(SessionRequest::Settle(settle)) = request {
@@ -798,10 +881,6 @@ fn remove_transient_tags(request: &mut Request) {
     }
 }
 
-fn subscription_memory(encoded: Option<&EncodedRequest>) -> usize {
-    SUBSCRIPTION_BYTES + encoded.map_or(0, EncodedRequest::len)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -810,7 +889,7 @@ mod tests {
     fn transient_message_of_a_lost_leader_is_not_settled_with_the_next_one() {
         let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
         let mut connection = ResumableConnection::new(client, 0);
-        assert!(connection.interrupt(true, &mut |_: Output| {}).is_ok());
+        assert!(connection.interrupt(false, &mut |_: Output| {}).is_ok());
         let [stored, transient] = [0, u64::MAX].map(|offset| DeliveryTag { source: 1, offset });
         let settle = Settle { tags: vec![stored, transient], outcome: Settlement::Ack };
         connection.hold(None, Request::Session(SessionRequest::Settle(settle)));

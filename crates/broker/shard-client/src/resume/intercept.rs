@@ -50,7 +50,9 @@ impl InterceptingSink<'_> {
             && let Some(connection) = self.resumption.connections.get(&conn)
             && connection.phase == Phase::Active
         {
-            return Some("it consumes through a queue, a binding or messages that are not stored");
+            return Some(
+                "the handover cannot carry its state, which is too large or was still changing",
+            );
         }
 
         let ends_connection = if *notice == Notice::SessionTakenOver {
@@ -111,6 +113,13 @@ impl ConnectionSink for InterceptingSink<'_> {
     /// Records what a notice says about a resumable connection, and passes it on. A notice that
     /// ends the connection during a handover or a restoration fails the connection instead.
     fn notice(&mut self, conn: ConnId, notice: Notice) {
+        if let Notice::Shard(inner) = &notice
+            && let ShardNotice::Carried(key) = **inner
+        {
+            let conn = self.resumption.renamed.get(&conn).copied().unwrap_or(conn);
+            self.resumption.update(conn, |connection| connection.carried_key = Some(key));
+            return;
+        }
         if let Notice::ConsumerCancelled(number) = notice {
             self.resumption.update(conn, |connection| connection.remove_subscription(number));
         }

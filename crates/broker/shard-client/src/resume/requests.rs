@@ -28,6 +28,8 @@ pub(super) enum Recovery {
     RestoreLogin,
     /// The node's own request that restores the choice of the tenant.
     RestoreTenant,
+    /// The node's own request that reclaims the queue state which a handover has carried.
+    Reclaim,
     /// The node's own request that restores the session.
     RestoreSession,
     /// The node's own request that restores the subscription or the consumer with this number.
@@ -65,6 +67,7 @@ impl Recovery {
                 let detach = DetachSession {
                     expiry: detach.expiry,
                     discard_will: detach.discard_will,
+                    is_node_stopping: detach.is_node_stopping,
                     keep: detach.keep.clone(),
                     handover: None,
                 };
@@ -86,6 +89,7 @@ impl Recovery {
             }
             Request::Session(SessionRequest::Subscribe(_) | SessionRequest::Unsubscribe(_))
             | Request::Read(ReadRequest::Tail(_) | ReadRequest::ListOffset(..))
+            | Request::Read(ReadRequest::Reread(_))
             | Request::Stream(StreamRequest::Describe { .. })
             | Request::Read(ReadRequest::Inspect(_) | ReadRequest::Records(_))
             | Request::Write(WriteRequest::FindPartition(_) | WriteRequest::FindQueues(_))
@@ -159,7 +163,8 @@ pub(super) fn is_answered_promptly(request: &Request) -> bool {
             command.operation,
             ConsumerOperation::Acquire(_) | ConsumerOperation::AwaitAvailable(_)
         ),
-        Request::Read(_) | Request::Service(_) | Request::Shard(_) => false,
+        Request::Shard(request) => matches!(**request, ShardRequest::Reclaim(_)),
+        Request::Read(_) | Request::Service(_) => false,
     }
 }
 

@@ -37,6 +37,8 @@ pub(super) struct Tags {
     /// The offset after the last record that the session has got from each log.
     received_below: HashMap<u64, u64>,
     was_interrupted: bool,
+    /// The last interruption was a handover that has carried the deliveries of queues.
+    pub(super) has_carried: bool,
 }
 
 impl Tags {
@@ -108,15 +110,27 @@ impl Tags {
         }
     }
 
+    /// Returns `true` if the next leader knows that the connection has this delivery.
+    pub(super) fn is_carried(&self, tag: &DeliveryTag) -> bool {
+        let is_from_log = self.received_below.contains_key(&tag.source);
+        self.has_carried && !is_from_log
+    }
+
     /// Records that the leader is gone. `in_doubt` has the acknowledgements that are not known to be
     /// durable. Returns the acknowledgements that the next leader must get.
     pub(super) fn interrupt(&mut self, mut in_doubt: Vec<DeliveryTag>) -> Vec<DeliveryTag> {
         self.was_interrupted = true;
-        self.states.retain(|_, state| *state != TagState::Acknowledged);
-        self.states.values_mut().for_each(|state| *state = TagState::Earlier);
+        let mut states = std::mem::take(&mut self.states);
+        states.retain(|_, state| *state != TagState::Acknowledged);
+        for (tag, state) in &mut states {
+            if !self.is_carried(tag) {
+                *state = TagState::Earlier;
+            }
+        }
+        self.states = states;
 
         in_doubt.extend(&self.last_acknowledged);
-        in_doubt.retain(|tag| tag.is_stable());
+        in_doubt.retain(|tag| tag.is_stable() && !self.is_carried(tag));
         in_doubt.sort_unstable();
         in_doubt.dedup();
         self.states.extend(in_doubt.iter().map(|tag| (*tag, TagState::Acknowledged)));

@@ -303,6 +303,8 @@ impl ShardRouter {
                 connection.returned.push_back(Returned::Move);
                 self.release_returned(cx, conn);
             }
+            // The gateway takes this notice, unless the connection ends with its leader anyway.
+            ShardNotice::Carried(_) => {}
             // These concern only the router's own connections: shard channels and watchers.
             ShardNotice::Pipe(_) | ShardNotice::Placement { .. } => {}
         }

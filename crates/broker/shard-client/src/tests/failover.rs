@@ -7,14 +7,14 @@ use crate::HandoverStep;
 
 impl Cluster {
     /// Ends the shard connection, as a crash of the leader does.
-    fn lose_leader(&mut self) {
+    pub(super) fn lose_leader(&mut self) {
         self.is_connected = false;
         self.broker.gateway.close_shard_conn(self.broker.shard_conn, ShardConnectionError::Ended);
         self.run();
     }
 
     /// Opens new brokers on the same storage, and connects the broker node to them.
-    fn elect(&mut self) {
+    pub(super) fn elect(&mut self) {
         let now = self.now;
         self.events = Arc::default();
         let slot = KernelSlot::new(self.events.clone(), 1, broker_api::ShardId::META);
@@ -26,7 +26,7 @@ impl Cluster {
         self.is_connected = true;
     }
 
-    fn resumable(&mut self) -> ConnId {
+    pub(super) fn resumable(&mut self) -> ConnId {
         let conn = self.broker.worker.new_id();
         let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
         assert!(self.broker.gateway.connect_resumable(self.now, conn, client));
@@ -69,7 +69,7 @@ impl Cluster {
         self.broker.request(self.now, conn, Some(number.into()), Request::Publish(publish));
     }
 
-    fn delivered_sizes(&self) -> Vec<usize> {
+    pub(super) fn delivered_sizes(&self) -> Vec<usize> {
         let deliveries = self.broker.worker.deliveries();
         deliveries.iter().map(|one| one.message.record.payload().len()).collect()
     }
@@ -245,8 +245,19 @@ fn live_messages_in_flight_on_an_ended_shard_conn_are_counted_at_both_ends() {
 }
 
 impl Cluster {
+    /// Performs the actions between the two steps of a handover.
+    pub(super) fn store_state(&mut self) {
+        let tenants = self.leader.gateway.tenants().unwrap().tenants().clone();
+        tenants.freeze(self.now);
+        self.run();
+        tenants.record_handover(self.now);
+    }
+
     /// Starts a step of a handover, and returns the step that all workers then have completed.
-    fn hand_over(&mut self, step: HandoverStep) -> Option<HandoverStep> {
+    pub(super) fn hand_over(&mut self, step: HandoverStep) -> Option<HandoverStep> {
+        if step == HandoverStep::Finish {
+            self.store_state();
+        }
         self.leader.gateway.start_handover_step(step);
         self.run();
         self.leader.gateway.completed_handover_step()
@@ -390,29 +401,6 @@ fn persistent_message_without_a_confirm_is_counted_when_its_connection_has_faile
 }
 
 #[test]
-fn connection_closes_when_a_transient_message_is_requeued_too_late_for_its_leader() {
-    for is_held in [true, false] {
-        let mut cluster = Cluster::new();
-        let conn = cluster.broker.worker.new_id();
-        let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
-        client.routing.needs_handover = true;
-        assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
-        cluster.hand_over(HandoverStep::HoldRequests);
-        cluster.hand_over(HandoverStep::Finish);
-        if !is_held {
-            cluster.lose_leader();
-        }
-        let tags = vec![DeliveryTag { source: 1, offset: u64::MAX }];
-        let settle = Settle { tags, outcome: Settlement::Requeue };
-        cluster.broker.request(cluster.now, conn, None, SessionRequest::Settle(settle).into());
-        if is_held {
-            cluster.lose_leader();
-        }
-        assert_eq!(cluster.broker.worker.take(), ["Interrupted", "BrokerClosed"]);
-    }
-}
-
-#[test]
 fn delivery_whose_acknowledgement_a_failed_leader_has_lost_is_marked() {
     let mut cluster = Cluster::new();
     let conn = cluster.durable();
@@ -448,6 +436,7 @@ fn redelivery_that_the_session_does_not_get_uses_no_credit() {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: true,
+        selector: None,
     };
     let grant = || QueueRequest::Credit { number: 1, change: CreditChange::Add(1) };
     let setup =

@@ -88,6 +88,11 @@ pub(super) struct Delegated(pub(super) Identity);
 #[derive(Clone, Debug)]
 pub(super) struct Authenticated(pub(super) Arc<std::sync::Mutex<Option<ApiResult<ApiContext>>>>);
 
+/// An extension that names the protocol whose data a route serves.
+#[cfg(feature = "standard")]
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RouteProtocol(pub(super) &'static str);
+
 /// The authenticated caller of one request.
 #[derive(Debug)]
 pub(super) struct ApiContext {
@@ -148,7 +153,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         if let Some(Delegated(identity)) = parts.extensions.remove() {
             return Self::connect(status, peer, identity)?
                 .note_caller_for_audit(parts)
-                .in_tenant_of(&parts.headers)
+                .in_tenant_of(parts)
                 .await?
                 .admit_request(parts);
         }
@@ -180,7 +185,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         let mut cx = Self::connect(status, peer, identity)?;
         cx.has_token |= is_bearer;
         cx.session = session;
-        cx.note_caller_for_audit(parts).in_tenant_of(&parts.headers).await?.admit_request(parts)
+        cx.note_caller_for_audit(parts).in_tenant_of(parts).await?.admit_request(parts)
     }
 }
 
@@ -270,14 +275,31 @@ impl ApiContext {
         Ok(())
     }
 
-    /// Switches to the tenant that the `Tenant` header names.
-    async fn in_tenant_of(mut self, headers: &HeaderMap) -> ApiResult<Self> {
-        if let Some(name) = header(headers, &TENANT)? {
+    /// Switches to the tenant that the `Tenant` header names, or else to that of the route's protocol.
+    async fn in_tenant_of(mut self, parts: &Parts) -> ApiResult<Self> {
+        let named = header(&parts.headers, &TENANT)?;
+        #[cfg(feature = "standard")]
+        if named.is_none()
+            && let Some(RouteProtocol(protocol)) = parts.extensions.get().copied()
+            && let Some(tenant) = self.tenant_of_protocol(protocol)?
+        {
+            self.select_tenant(&tenant).await?;
+        }
+        if let Some(name) = named {
             self.select_tenant(&percent_encoding::percent_decode_str(name).decode_utf8_lossy())
                 .await?;
         }
         crate::shards::refresh(&self.broker).await;
         Ok(self)
+    }
+
+    /// Returns the tenant that a client of a protocol would get in place of the caller's own one.
+    #[cfg(feature = "standard")]
+    pub(super) fn tenant_of_protocol(&self, protocol: &str) -> ApiResult<Option<String>> {
+        if self.confined_to().is_some() {
+            return Ok(None);
+        }
+        Ok(self.services()?.config.node().tenant_of_protocol(protocol).map(str::to_owned))
     }
 
     /// Returns the address and the identity of the caller.
@@ -363,6 +385,7 @@ impl ApiContext {
         Ok(broker_api::Peer {
             remote: self.peer.address,
             local: self.peer.address,
+            listener_port: 0,
             seed,
             conn: self.with_handle(|_, conn| conn),
             auth_required: false,

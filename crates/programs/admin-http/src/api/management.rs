@@ -15,8 +15,8 @@ use broker_api::{Node, RequestExecutor};
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rabbitmq_management::{ApiError, Backend, BoxFuture, ServerState};
-use security::{Grant, Identity, LoginMethods};
+use rabbitmq_management::{ApiError, Backend, BoxFuture, PROTOCOL, ServerState};
+use security::{DEFAULT_TENANT, Grant, Identity, LoginMethods};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tower_service::Service as _;
@@ -67,7 +67,10 @@ async fn execute(
     if is_guest {
         parts.headers.remove(header::AUTHORIZATION);
     }
-    let (peer, mut identity) = ApiContext::from_request_parts(&mut parts, &status).await?.caller();
+    let cx = ApiContext::from_request_parts(&mut parts, &status).await?;
+    let protocol_tenant = cx.tenant_of_protocol(PROTOCOL)?;
+    let (peer, mut identity) = cx.caller();
+    drop(cx);
     if is_guest {
         let grants = GUEST_AREAS.map(|area| format!("allow alter admin {area}").parse::<Grant>());
         identity.grants =
@@ -99,7 +102,15 @@ async fn execute(
     let read_limits = parts.method.is_safe().then(|| limits.clone());
     let node = services.config.node();
     let admin = admin.with_state(status.clone());
-    let backend = Caller { admin, status: status.clone(), node, peer, identity, read_limits };
+    let backend = Caller {
+        admin,
+        status: status.clone(),
+        node,
+        peer,
+        identity,
+        protocol_tenant,
+        read_limits,
+    };
     Ok(rabbitmq_management::handle(&backend, request).await)
 }
 
@@ -123,6 +134,7 @@ pub(crate) async fn import(
             has_cluster_secret: false,
         },
         identity: Identity { roles, ..service::privileged_identity("definitions") },
+        protocol_tenant: services.config.node().tenant_of_protocol(PROTOCOL).map(str::to_owned),
         read_limits: None,
     };
     rabbitmq_management::import(&backend, file).await
@@ -156,11 +168,29 @@ struct Caller {
     node: Arc<Node>,
     peer: Peer,
     identity: Identity,
+    /// The tenant of the virtual host `/`, unless that is the caller's own one.
+    protocol_tenant: Option<String>,
     /// The limits of a request that keeps what it reads, to build its response from it.
     read_limits: Option<RequestLimits>,
 }
 
 impl Caller {
+    /// Returns the tenant that replaces a virtual host, if there is one.
+    fn replacement_of(&self, vhost: &str) -> Option<&str> {
+        if vhost == DEFAULT_TENANT { self.protocol_tenant.as_deref() } else { None }
+    }
+
+    /// Returns the caller's context in a virtual host. Fails unless the caller can use it.
+    async fn enter(&self, vhost: &str) -> ApiResult<ApiContext> {
+        let mut cx = ApiContext::connect(&self.status, self.peer, self.identity.clone())?;
+        if let Some(tenant) = self.replacement_of(vhost) {
+            cx.select_tenant(tenant).await?;
+        }
+        // Selecting `/` keeps the current tenant, and checks the caller's permissions there.
+        cx.select_tenant(vhost).await?;
+        Ok(cx)
+    }
+
     /// Calls the admin API. `kept_bytes` estimates the bytes that the request keeps of the response.
     async fn send(
         &self,
@@ -173,12 +203,19 @@ impl Caller {
         // Most routes never wait, and other requests share this thread.
         tokio::task::yield_now().await;
 
+        let mut tenant = vhost;
+        if let Some(replacement) = self.replacement_of(vhost) {
+            // The route sees only the replacement, so it cannot check the access to `/`.
+            self.enter(vhost).await.map_err(convert)?;
+            tenant = replacement;
+        }
+
         let internal = || convert(HttpError::internal());
         let request = Request::builder()
             .method(method)
             .uri(format!("{ROOT}/{path}"))
             .header(header::CONTENT_TYPE, "application/json")
-            .header(TENANT, utf8_percent_encode(vhost, NON_ALPHANUMERIC).to_string())
+            .header(TENANT, utf8_percent_encode(tenant, NON_ALPHANUMERIC).to_string())
             .extension(ConnectInfo(self.peer))
             .extension(Delegated(self.identity.clone()))
             .body(Body::from(body.map(|body| body.to_string()).unwrap_or_default()));
@@ -230,9 +267,7 @@ impl Backend for Caller {
         vhost: &'a str,
     ) -> BoxFuture<'a, Result<Box<dyn RequestExecutor>, ApiError>> {
         Box::pin(async move {
-            let cx = ApiContext::connect(&self.status, self.peer, self.identity.clone());
-            let mut cx = cx.map_err(convert)?;
-            cx.select_tenant(vhost).await.map_err(convert)?;
+            let cx = self.enter(vhost).await.map_err(convert)?;
             Ok(Box::new(Executor::new(cx)) as Box<dyn RequestExecutor>)
         })
     }
@@ -245,6 +280,7 @@ impl Backend for Caller {
             .flat_map(|services| services.protocols.iter().zip(&services.addresses));
         ServerState {
             node: self.node.clone(),
+            is_builtin_user: self.identity.builtin || self.identity.is_anonymous(),
             listeners: listeners.filter_map(|(name, address)| Some((*name, (*address)?))).collect(),
             not_ready: self.status.services().and_then(|services| services.broker.blocked_reason()),
         }

@@ -39,14 +39,18 @@ const LISTED_MAX: usize = 10_000;
 /// The shortest time over which the CPU use is averaged.
 const CPU_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn routes() -> [RouteGroup; 5] {
+/// Returns the route that describes the streams of one tenant. The others cover all tenants.
+pub(super) fn stream_routes() -> RouteGroup {
+    (AnsweredBy::Home, Router::new().route("/jsz", get(erased!(jsz::show))))
+}
+
+pub(super) fn routes() -> [RouteGroup; 4] {
     let cpu_use = Extension(Arc::new(Mutex::new(CpuUse::default())));
     let route = |path, methods| Router::new().route(path, methods);
     [
         (AnsweredBy::DefaultHome, route("/leafz", get(erased!(leafz::show)))),
         (AnsweredBy::Meta, route("/varz", get(erased!(varz)).layer(cpu_use))),
         (AnsweredBy::HomeForSubscriptions, route("/connz", get(erased!(connz)))),
-        (AnsweredBy::Home, route("/jsz", get(erased!(jsz::show)))),
         (AnsweredBy::Meta, route("/healthz", get(erased!(healthz)))),
     ]
 }
@@ -429,10 +433,19 @@ async fn list_connections(
     }
 }
 
-/// Succeeds while the server accepts clients and makes progress. Charts for nats-server also use
-/// this path as a liveness probe, so a full disk does not fail it.
-async fn healthz(State(status): State<Arc<ServerStatus>>) -> Response {
-    let Some(error) = status.check_stage().err().or_else(|| status.stall_reason()) else {
+/// Succeeds while the server accepts clients and makes progress, and the default tenant's home has a
+/// leader. Charts for nats-server use this path with `js-enabled-only=true` as a liveness probe. A
+/// restart brings back neither a leader nor disk space, so these do not fail that probe.
+async fn healthz(State(status): State<Arc<ServerStatus>>, request: Request) -> Response {
+    let query = request.uri().query().unwrap_or_default();
+    let is_liveness_probe = query.split('&').any(|pair| pair == "js-enabled-only=true");
+    let missing_leader = match status.cluster.get() {
+        Some(front) if !is_liveness_probe => front.check_home_leader().err(),
+        Some(_) | None => None,
+    };
+
+    let error = status.check_stage().err().or_else(|| status.stall_reason()).or(missing_leader);
+    let Some(error) = error else {
         return Json(json!({ "status": "ok" })).into_response();
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;

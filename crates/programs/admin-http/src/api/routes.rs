@@ -63,7 +63,7 @@ mod setup;
 #[cfg(feature = "standard")]
 mod single_sign_on;
 mod sites;
-mod storage;
+pub(super) mod storage;
 mod storage_usage;
 pub(super) mod streams;
 mod subject;

@@ -39,6 +39,8 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     let help = "Age of the standby site's copy. It is 0 except on the leader of shard 0.";
     let lag = front.shards.standby_lag().unwrap_or_default();
     out.gauge("cluster_standby_lag_seconds", help, lag.as_secs_f64())?;
+    let help = "Standby nodes without a current copy. It is 0 except on the leader of shard 0.";
+    out.gauge("cluster_standby_nodes_behind", help, front.shards.standby_nodes_behind() as u64)?;
 
     encode_traffic(out, front)?;
     encode_direct_routes(out, front)?;

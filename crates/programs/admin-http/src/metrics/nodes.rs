@@ -54,6 +54,11 @@ fn emit_load(
         }
     }
 
+    let channels = node.config.node().channel_totals.clone();
+    out.counter("channels_opened_total", "Channels opened.", channels.channels_opened.get())?;
+    out.counter("channels_closed_total", "Channels closed.", channels.channels_closed.get())?;
+    out.counter("queues_declared_total", "Queues declared.", channels.queues_declared.get())?;
+
     process_load(out)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     out.gauge("process_cores", "Cores that the process can use.", cores as u64)?;

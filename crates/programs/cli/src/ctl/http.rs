@@ -1,6 +1,8 @@
 //! The HTTP client for the admin API. It applies timeouts and turns failures into errors with
 //! hints.
 
+mod tls;
+
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -107,16 +109,15 @@ impl Client {
 
         let roots = CaCertificates::load(server.ca.clone().unwrap_or_default())
             .map_err(|reason| CliError::new(ErrorClass::Failed, reason))?;
-        let agent = ureq::Agent::config_builder()
+        let config = ureq::Agent::config_builder()
             .timeout_global(Some(server.timeout))
             .http_status_as_error(false)
             // A redirect would send the credentials to a server that the user did not choose.
             .max_redirects(0)
             .proxy(None)
             .user_agent(concat!("robust-ctl/", env!("CARGO_PKG_VERSION")))
-            .tls_config(roots.http().build())
-            .build()
-            .into();
+            .build();
+        let agent = tls::agent(config, roots);
 
         let authorization = credentials.map(|credentials| match credentials {
             Credentials::Token { token } => Secret::new(format!("Bearer {}", token.expose())),

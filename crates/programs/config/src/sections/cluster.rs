@@ -59,11 +59,12 @@ section! {
         /// full copy. It applies to each shard. `none` selects a tenth of the disk for shard 1, and
         /// a fiftieth for every other shard.
         pub retained_log_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Number of data shards that the cluster creates. With 0, up to three nodes with the role
-        /// `engine` have one, and a larger cluster has one for each such node.
-        pub data_shards: u32 = 0,
-        /// Number of replicas of each data shard: 3 or 5. Lowering it removes no replica.
-        pub replication_factor: u32 = 3,
+        /// Least number of data shards. Several are a preview, and a cluster that has used them
+        /// cannot return to one.
+        pub data_shards: u32 = 1,
+        /// Number of voters of every shard: 3 or 5. With `none`, shard 0 and a single data shard
+        /// have three, or five on five or more nodes, and several data shards have three each.
+        pub replication_factor: OptionalLimit<u32> = OptionalLimit(None),
         /// Whether the partitions of existing streams move to new data shards by themselves.
         pub balance_partitions: bool = true,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
@@ -194,8 +195,8 @@ impl LoadedConfig {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
         }
 
-        if ![3, 5].contains(&cluster.replication_factor) {
-            return Err(self.invalid("cluster.replication_factor", "expected 3 or 5"));
+        if !matches!(cluster.replication_factor.0, None | Some(3 | 5)) {
+            return Err(self.invalid("cluster.replication_factor", "expected 3, 5 or none"));
         }
         let heartbeat = cluster.heartbeat_interval.0;
         self.within(&[

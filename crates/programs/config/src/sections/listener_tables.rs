@@ -1,22 +1,31 @@
-//! `[[listener]]`: the TLS settings and login methods of specific ports.
+//! `[[listener]]`: the TLS settings, login methods and advertised addresses of specific ports.
+
+use std::net::IpAddr;
 
 use security::{LoginMethod, LoginMethods};
 use toml::de::DeValue;
 
+use super::protocols::ADVERTISING;
 use crate::schema::section;
 use crate::tables::check_name;
+use crate::value::host_and_port;
 use crate::{
     CertificateUser, ClientCertificates, Config, ConfigError, ConfigValue, Endpoint, Key, Ports,
-    ProtocolListener, Table, TableKeys, TlsConfig, TlsVersion,
+    ProtocolListener, ProtocolSection, Table, TableKeys, TlsConfig, TlsVersion,
 };
 
 section! {
     /// One `[[listener]]`.
     pub struct ListenerConfig in "listener" at ListenerConfig {
-        /// Name of the table, for messages. It is required.
+        /// Name of the table, for messages. It is required. With `advertised_address`, it must be
+        /// the same on all nodes of a cluster.
         pub name: String = String::new(),
         /// Ports to which the table applies. Each must appear in a key such as `mqtt.tls_listen`.
         pub ports: Ports = Ports::default(),
+        /// `host:port` at which Kafka, NATS or classic RocketMQ clients reach the only port of this
+        /// table. It replaces the protocol's own key and `cluster.client_host`. `${node}` stands
+        /// for `node.name`.
+        pub advertised_address: String = String::new(),
         /// Ways to log in that these ports accept. Each also needs its own settings, so this list
         /// can only remove methods. Without `anonymous`, local clients must log in too.
         pub login_methods: LoginMethods = LoginMethods::default(),
@@ -68,6 +77,15 @@ impl ConfigValue for LoginMethods {
     }
 }
 
+/// A `[[listener]]` table with an advertised address.
+#[derive(Debug)]
+pub struct AdvertisedListener {
+    /// The name of the table.
+    pub name: String,
+    /// The host and the port.
+    pub address: (String, u16),
+}
+
 impl Config {
     fn listener_table(&self, port: u16) -> Option<&Table<ListenerConfig>> {
         self.listener_tables.iter().find(|table| table.values.ports.0.contains(&port))
@@ -76,6 +94,13 @@ impl Config {
     /// Returns the ports that have a `[[listener]]` table.
     pub fn customized_ports(&self) -> impl Iterator<Item = u16> {
         self.listener_tables.iter().flat_map(|table| &table.values.ports.0).copied()
+    }
+
+    /// Returns the table that gives a port its own advertised address, if there is one.
+    pub fn advertised_listener(&self, port: u16) -> Option<AdvertisedListener> {
+        let table = &self.listener_table(port)?.values;
+        let address = host_and_port(&table.advertised_address.replace("${node}", &self.node.name))?;
+        Some(AdvertisedListener { name: table.name.clone(), address })
     }
 
     /// Returns the login methods of a port.
@@ -112,15 +137,52 @@ impl Config {
     }
 
     /// Validates the tables. A mistake in one could leave a port less protected than intended.
-    pub(crate) fn check_listener_tables(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check_listener_tables(
+        &self,
+        sections: &[ProtocolSection],
+    ) -> Result<(), ConfigError> {
         for (index, table) in self.listener_tables.iter().enumerate() {
             check_name(table, &self.listener_tables[..index])?;
             if table.values.ports.0.is_empty() {
                 return Err(table.invalid("ports", "list at least one port"));
             }
             table.values.ports.0.iter().try_for_each(|port| self.check_port(table, *port))?;
+            if !table.values.advertised_address.is_empty() {
+                self.check_advertised_address(&table.values, sections)
+                    .map_err(|message| table.invalid("advertised_address", message))?;
+            }
         }
         Ok(())
+    }
+
+    fn check_advertised_address(
+        &self,
+        table: &ListenerConfig,
+        sections: &[ProtocolSection],
+    ) -> Result<(), String> {
+        let [port] = table.ports.0[..] else {
+            return Err("an address leads to one port; give each port its own table".to_owned());
+        };
+        let advertises = |listener: ProtocolListener<'_>| {
+            ADVERTISING.contains(&sections[listener.protocol].name)
+                && listener.endpoints.0.iter().any(|endpoint| endpoint.port() == port)
+        };
+        if !self.listeners().any(advertises) {
+            let protocols = ADVERTISING.join(", ");
+            return Err(format!("it has no effect on port {port}; it applies to {protocols}"));
+        }
+
+        let is_reachable = |host: &str| match host.parse::<IpAddr>() {
+            Ok(ip) => !ip.is_unspecified(),
+            Err(_) => host.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)),
+        };
+        match self.advertised_listener(port) {
+            Some(AdvertisedListener { address: (host, _), .. }) if is_reachable(&host) => Ok(()),
+            Some(_) | None => Err(format!(
+                "expected the host:port to which clients connect, found {:?}",
+                table.advertised_address
+            )),
+        }
     }
 
     fn check_port(&self, table: &Table<ListenerConfig>, port: u16) -> Result<(), ConfigError> {

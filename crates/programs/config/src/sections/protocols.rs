@@ -15,8 +15,23 @@ pub(crate) const OPTIONAL: &[&str] =
 /// The URL schemes of an unencrypted link to a hub.
 pub(crate) const PLAIN_HUB_SCHEMES: &[&str] = &["nats-leaf", "nats"];
 
+/// The protocol of which leaf links are a part.
+pub(crate) const PROTOCOL_OF_LEAF_LINKS: &str = "nats";
+
+/// Returns the protocol to which the listeners of a section belong.
+pub(crate) fn protocol_of_section(section: &str) -> &str {
+    match section {
+        "leafnode" => PROTOCOL_OF_LEAF_LINKS,
+        "rocketmq_remoting" => "rocketmq",
+        protocol => protocol,
+    }
+}
+
 /// The key of the URL path for WebSocket upgrades.
 pub(crate) const WEBSOCKET_PATH: &str = "mqtt.websocket_path";
+
+/// The protocols that tell clients an address of the server.
+pub(crate) const ADVERTISING: [&str; 3] = ["kafka", "nats", "rocketmq_remoting"];
 
 /// The key of the advertised address.
 pub(crate) const ADVERTISED_ADDRESS: &str = "kafka.advertised_address";
@@ -181,7 +196,8 @@ section! {
     /// `[kafka]`: advertised addresses, and the defaults of topics and groups.
     pub struct TopicsConfig in "kafka" at Config.topics {
         /// `host:port` that is advertised to clients in metadata responses. An empty value
-        /// advertises the address to which the client connected.
+        /// advertises the address to which the client connected. A `[[listener]]` table can give a
+        /// port its own.
         pub advertised_address: String = String::new(),
         /// `host:port` that is advertised to TLS clients.
         pub tls_advertised_address: String = String::new(),

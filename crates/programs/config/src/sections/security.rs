@@ -28,6 +28,10 @@ section! {
         /// Tenant of anonymous and externally authenticated clients on specific ports, as in
         /// `["1884=acme"]`. A built-in user keeps its own tenant.
         pub port_tenants: PortTenants = PortTenants::default(),
+        /// Protocols that each get a [tenant of their own](../guides/migrate/several-brokers.md)
+        /// in place of the default tenant, as in `["kafka"]`. Their clients keep their users and
+        /// grants, but share no names or messages with other protocols. Stored data does not move.
+        pub separate_protocols: Vec<String> = Vec::new(),
         /// Additional roles of users that a certificate, password file, JWT, HTTP service or LDAP
         /// authenticates. A built-in user of the same name without credentials contributes its
         /// roles and grants. A built-in user with credentials can authenticate only with those.

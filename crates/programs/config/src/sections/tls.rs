@@ -60,7 +60,7 @@ impl LoadedConfig {
             .tls
             .check("tls")
             .map_err(|(key, text)| self.invalid(&format!("tls.{key}"), &text))?;
-        config.check_listener_tables()?;
+        config.check_listener_tables(sections)?;
 
         let lacks_certificate = |Endpoints(endpoints): &Endpoints| {
             let mut ports = endpoints.iter().map(Endpoint::port);

@@ -2,11 +2,14 @@
 //!
 //! ```text
 //!  shards/standby/   exists on a standby node, and has its point and its staged entries
-//!  shards/replaced   the id of the cluster that the promotion of this node has replaced
+//!  shards/replaced   the promotion that has made this node a cluster node
 //!  shards/stopped    the id of this node's cluster, once the other cluster has taken over
-//!  rescued-<time>/   the data that the node had before it became a standby node
+//!  rescued-<time>/   the data that the node had before it became a standby node, or a later copy
+//!                    than the one that was promoted
+//!  standby-copy/     the copy of a former standby node, until the new cluster has replicas
 //! ```
 
+mod former_copy;
 mod primary;
 mod standby_node;
 
@@ -17,13 +20,23 @@ use std::time::{Duration, UNIX_EPOCH};
 use cluster::OtherClusterDialer;
 use config::Config;
 use standby::{BoxFuture, Connection, Network};
+use storage::Engine;
 use tokio::runtime::{Builder, Runtime};
 
 pub use self::primary::RunningPrimary;
 pub use self::standby_node::{RunningStandby, initialize, is_standby};
-pub use standby::Status;
+pub use standby::{NodeStatus, State, Status};
 
 const REPLACED_FILE: &str = "replaced";
+
+/// The value in shard 0 with the ids of the clusters that promotions have replaced, one per line.
+const REPLACED_SITES: &str = "replaced-sites";
+
+/// Returns the ids of the clusters that this one and its predecessors have replaced.
+pub(super) fn replaced_sites(meta: &dyn Engine) -> Vec<String> {
+    let stored = broker::server_value(meta, REPLACED_SITES).unwrap_or_default();
+    String::from_utf8_lossy(&stored).lines().map(str::to_owned).collect()
+}
 
 /// The cluster ports of both clusters, and the system clock.
 #[derive(Debug)]
@@ -55,7 +68,7 @@ fn new_runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(2).thread_name("standby").enable_all().build()
 }
 
-/// Returns the addresses of the nodes of a standby cluster. The first is its coordinator.
+/// Returns the addresses of the nodes of a standby cluster.
 fn standby_addresses(config: &Config) -> Vec<String> {
     let keys = &config.cluster;
     let own = if keys.advertise.is_empty() { &keys.listen } else { &keys.advertise };
@@ -66,19 +79,19 @@ fn standby_addresses(config: &Config) -> Vec<String> {
 ///
 /// # Errors
 ///
-/// Fails if the cluster's first node does not answer or is no standby node.
+/// Fails if no standby node answers.
 pub fn status(config: &Config) -> io::Result<Status> {
-    new_runtime()?.block_on(standby::status(&network(config)?, &standby_addresses(config)[0]))
+    new_runtime()?.block_on(standby::status(&network(config)?, &standby_addresses(config)))
 }
 
-/// Promotes the standby cluster that a configuration belongs to, and returns its last status.
-/// Blocks.
+/// Promotes the standby cluster that a configuration belongs to, and returns the last status of the
+/// node that founds the new cluster. Blocks.
 ///
 /// # Errors
 ///
 /// Returns a message for the operator.
-pub fn promote(config: &Config, is_forced: bool) -> io::Result<Status> {
+pub fn promote(config: &Config, is_forced: bool) -> io::Result<NodeStatus> {
     let network = network(config)?;
     let standby_nodes = standby_addresses(config);
-    new_runtime()?.block_on(standby::promote(&network, &standby_nodes[0], is_forced))
+    new_runtime()?.block_on(standby::promote(&network, &standby_nodes, is_forced))
 }

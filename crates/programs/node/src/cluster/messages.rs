@@ -13,6 +13,8 @@
 //!  TierFault        true, then null or the fault of that shard's object tier
 //!  Connections      true, then the connections that the shard has found
 //!  ConnectionsById  the same
+//!  Damage           true, then the damage of that shard
+//!  ClearDamage      true, then the result
 //!  AcceptClock      true, then true
 //!  RenewCaptures    the same
 //!  Watch            true, then an Announcement after each change and every second
@@ -129,6 +131,10 @@ pub enum AdminRequest {
     Connections(Vec<ConnectionKey>),
     /// Describes the connections that have these ids on one shard.
     ConnectionsById(Vec<String>),
+    /// Lists the damage of one shard.
+    Damage,
+    /// Empties that list.
+    ClearDamage,
     /// Makes one data shard accept the system clock.
     AcceptClock,
     /// Lets the rules of the configuration capture the messages of a tenant that was just created.

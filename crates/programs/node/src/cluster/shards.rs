@@ -104,7 +104,12 @@ impl Shards {
         self.primary.get()?.lag()
     }
 
-    /// Samples the alarm for that lag.
+    /// Returns the number of standby nodes that are down, have a fault or are too far behind.
+    pub fn standby_nodes_behind(&self) -> usize {
+        self.primary.get().map_or(0, |primary| primary.count_behind(STANDBY_LAG_MAX))
+    }
+
+    /// Samples the alarm for the lag of the standby cluster.
     pub fn standby_sample(&self) -> AlarmSample {
         let lag = self.standby_lag().unwrap_or_default();
         let message = format!("the standby site is {} s behind", lag.as_secs());

@@ -13,8 +13,8 @@ use crate::monitor::{AlarmKind, AlarmSample};
 use crate::registry::object_storage::ObjectStorage;
 
 /// The suffix of the name of an endpoint that uses TLS.
-pub const TLS_SUFFIX: &str = "+tls";
-/// The suffix of the name of a WebSocket endpoint, before [`TLS_SUFFIX`].
+const TLS_SUFFIX: &str = "+tls";
+/// The suffix of the protocol of a WebSocket endpoint.
 pub const WEBSOCKET_SUFFIX: &str = "+ws";
 
 /// The name under which the last announced leader epoch is stored.
@@ -31,8 +31,21 @@ fn zone_of(node: &NodeView) -> Option<String> {
     Some(node.zone.clone()).filter(|zone| !zone.is_empty())
 }
 
-fn is_stoppable(view: &ClusterView, node: &NodeView) -> bool {
-    node.replica == ReplicaRole::None || cluster::check_stoppable(view, &node.name).is_ok()
+/// Returns the reason why a node cannot be stopped now.
+fn stop_risk(view: &ClusterView, node: &NodeView) -> Option<String> {
+    if node.replica == ReplicaRole::None {
+        return None;
+    }
+    // A node without storage knows the members of shard 0 only from a leader.
+    if view.members.is_empty() {
+        return Some("shard 0 has no leader that the answering node can reach".to_owned());
+    }
+    cluster::check_stoppable(view, &node.name).err().map(|risk| risk.to_string())
+}
+
+/// Returns `true` if the home of the default tenant has a leader.
+pub fn has_home_leader(view: &ClusterView) -> bool {
+    view.leader_of(ShardId::DEFAULT_HOME.0).is_some()
 }
 
 /// Returns the numbers of the nodes that clients are sent to.
@@ -103,7 +116,7 @@ pub fn topology(
         is_online: node.is_online,
         zone: zone_of(node),
         is_serving: is_serving(node),
-        is_quorum_critical: !is_stoppable(view, node),
+        is_quorum_critical: stop_risk(view, node).is_some(),
         replica: match node.replica {
             ReplicaRole::None => ReplicaKind::None,
             ReplicaRole::Learner => ReplicaKind::Learner,
@@ -142,12 +155,26 @@ fn room_of(
     Some((ShardId(shard.id), if room > 0 && stores.can_evict() { u64::MAX } else { room }))
 }
 
+/// Returns the form in which a node reports an endpoint: `PROTOCOL[+tls]/PORT[/LISTENER]`, and the
+/// address for clients.
+pub fn encode_endpoint(endpoint: &NodeEndpoint) -> (String, String) {
+    let NodeEndpoint { protocol, listener, listener_port, .. } = endpoint;
+    let tls = if endpoint.is_encrypted { TLS_SUFFIX } else { "" };
+    let listener = listener.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
+    (format!("{protocol}{tls}/{listener_port}{listener}"), endpoint.to_string())
+}
+
+/// Reverses [`encode_endpoint`].
 fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {
     let (host, port) = address.rsplit_once(':')?;
-    let plain = name.strip_suffix(TLS_SUFFIX);
+    let mut parts = name.split('/');
+    let protocol = parts.next()?;
+    let plain = protocol.strip_suffix(TLS_SUFFIX);
     Some(NodeEndpoint {
-        protocol: plain.unwrap_or(name).to_owned(),
+        protocol: plain.unwrap_or(protocol).to_owned(),
         is_encrypted: plain.is_some(),
+        listener_port: parts.next()?.parse().ok()?,
+        listener: parts.next().map(str::to_owned),
         host: host.trim_matches(['[', ']']).to_owned(),
         port: port.parse().ok()?,
     })
@@ -156,6 +183,8 @@ fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {
 fn describe_node(view: &ClusterView, node: &NodeView) -> admin_api::ClusterNode {
     let roles =
         [("broker", node.roles.broker), ("meta", node.roles.meta), ("engine", node.roles.engine)];
+    let shards = [0].into_iter().chain(view.shards.iter().map(|shard| shard.id));
+    let stop_risk = stop_risk(view, node);
 
     admin_api::ClusterNode {
         name: node.name.clone(),
@@ -170,15 +199,32 @@ fn describe_node(view: &ClusterView, node: &NodeView) -> admin_api::ClusterNode 
             ReplicaRole::Voter => ClusterReplica::Voter,
         },
         leader: Some(&node.name) == view.leader.as_ref(),
+        leads: shards.filter(|id| view.leader_of(*id) == Some(&node.name)).collect(),
         online: node.is_online,
         draining: node.is_draining,
-        stoppable: is_stoppable(view, node),
+        stoppable: stop_risk.is_none(),
+        stop_risk,
         unreachable: node.unreachable.clone(),
         in_sync: node.is_in_sync,
         lag_entries: node.lag,
         silent_ms: node.silent_ms,
         fault: fault_of(node),
+        // The last report of an offline node is outdated.
+        slowness: if node.is_online { node.slowness.clone() } else { None },
+        load: if node.is_online { describe_load(node) } else { None },
     }
+}
+
+fn describe_load(node: &NodeView) -> Option<admin_api::ClusterNodeLoad> {
+    let load = node.load?;
+    Some(admin_api::ClusterNodeLoad {
+        cpu_percent: load.cpu_percent,
+        memory_resident_bytes: load.memory_resident_bytes,
+        disk_free_bytes: node.serving.disk.map(|disk| disk.free_bytes),
+        connections: load.connections,
+        published_per_second: load.published_per_second,
+        delivered_per_second: load.delivered_per_second,
+    })
 }
 
 /// Builds the description of the cluster for the admin API of the node `local_node`.
@@ -193,7 +239,8 @@ pub fn describe(view: &ClusterView, local_node: &str, id: Option<String>) -> adm
             ClusterState::Uninitialized => admin_api::ClusterState::Uninitialized,
             ClusterState::Joining => admin_api::ClusterState::Joining,
             ClusterState::NoLeader => admin_api::ClusterState::NoLeader,
-            ClusterState::Available => admin_api::ClusterState::Available,
+            ClusterState::Available if has_home_leader(view) => admin_api::ClusterState::Available,
+            ClusterState::Available => admin_api::ClusterState::NoHomeLeader,
         },
         node: local_node.to_owned(),
         leader: view.leader.clone(),
@@ -294,7 +341,7 @@ pub fn discarded_writes_sample(entries: u64) -> AlarmSample {
 #[derive(Debug, Default)]
 pub struct AlarmSampler {
     /// The time since which each condition has held.
-    since: [Option<Instant>; 6],
+    since: [Option<Instant>; 7],
 }
 
 impl AlarmSampler {
@@ -326,6 +373,7 @@ impl AlarmSampler {
             (AlarmKind::ReplicaFault, faults, "no replica is known to have a fault"),
             (AlarmKind::ShardLeader, leaderless, "every data shard has a leader"),
             (AlarmKind::ClockSkew, node_problems(describe_clock), "no clock is known to be wrong"),
+            (AlarmKind::SlowNode, node_problems(describe_slowness), "no node is known to be slow"),
         ];
 
         let mut samples = Vec::new();
@@ -339,6 +387,13 @@ impl AlarmSampler {
         }
         samples
     }
+}
+
+fn describe_slowness(node: &NodeView) -> Option<String> {
+    let slowness = node.slowness.as_ref()?;
+    node.is_online.then(|| {
+        format!("node {} is slow: {slowness}; check its disk, its network and its load", node.name)
+    })
 }
 
 /// Describes the system clock of a node, if it is wrong.

@@ -67,6 +67,8 @@ pub enum AlarmKind {
     StandbyLag,
     /// The system clock of a node differs from those of the majority.
     ClockSkew,
+    /// The disk or the links of a node are much slower than those of the others.
+    SlowNode,
     /// This site, or a site of this hub, has dropped records.
     SyncDrops,
     /// Several servers use the name of one site.
@@ -108,6 +110,7 @@ impl AlarmKind {
                 | Self::MoveStalled
                 | Self::StandbyLag
                 | Self::ClockSkew
+                | Self::SlowNode
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::SiteSilent

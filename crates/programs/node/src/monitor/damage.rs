@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use broker::{LogOwner, TenantBroker, Tenants};
+use broker_api::ShardId;
 use storage::{Damage, LogId};
 
 use super::{AlarmKind, AlarmSample};
@@ -123,7 +125,8 @@ fn find_owners(
 /// Builds the samples of the alarm. It reads the catalogs only when the damage has changed.
 #[derive(Debug, Default)]
 pub(super) struct DamageSampler {
-    described: Vec<Damage>,
+    /// The damage of each kernel at the last sample.
+    described: Vec<Vec<Damage>>,
     message: String,
     /// The records of the lost objects of the object tier, and their description.
     #[cfg(feature = "standard")]
@@ -152,13 +155,19 @@ impl DamageSampler {
         Some(format!("{fault}; readers wait for {}", self.lost.1))
     }
 
-    pub(super) fn sample(&mut self, damage: Vec<Damage>, tenants: &Tenants) -> AlarmSample {
-        let kind = AlarmKind::StorageDamage;
+    /// Samples the damage of the shards that this node leads.
+    pub(super) fn sample(&mut self, kernels: &[Arc<Tenants>]) -> AlarmSample {
+        let damage: Vec<_> = kernels.iter().map(|tenants| tenants.damage()).collect();
         if damage != self.described {
-            self.message = describe(&damage, &damage_owners(tenants));
+            let damaged = damage.iter().zip(kernels).filter(|(entries, _)| !entries.is_empty());
+            let texts: Vec<_> =
+                damaged.map(|(entries, tenants)| describe(entries, tenants)).collect();
+            self.message = texts.join("; ");
             self.described = damage;
         }
-        match self.described.is_empty() {
+
+        let kind = AlarmKind::StorageDamage;
+        match self.described.iter().all(Vec::is_empty) {
             true => AlarmSample { kind, load: 0.0, message: "no damage is listed".to_owned() },
             false => {
                 AlarmSample { kind, load: AlarmSample::FAULT_LOAD, message: self.message.clone() }
@@ -168,7 +177,8 @@ impl DamageSampler {
 }
 
 /// Describes the damage on one line, with the certain losses first.
-fn describe(damage: &[Damage], owners: &BTreeMap<LogId, String>) -> String {
+fn describe(damage: &[Damage], tenants: &Tenants) -> String {
+    let owners = damage_owners(tenants);
     let mut sorted: Vec<_> = damage.iter().collect();
     sorted.sort_by_key(|damage| match &damage.lost {
         Some(lost) if lost.is_certain => 0,
@@ -184,5 +194,11 @@ fn describe(damage: &[Damage], owners: &BTreeMap<LogId, String>) -> String {
     if damage.len() > NAMED_MAX {
         parts.push(format!("`robust-ctl damage list` shows {} more", damage.len() - NAMED_MAX));
     }
-    format!("storage is damaged: {}", parts.join("; "))
+
+    let list = parts.join("; ");
+    match tenants.shard() {
+        // This is also the shard of a single node.
+        ShardId::META => format!("storage is damaged: {list}"),
+        shard => format!("storage is damaged on shard {shard}: {list}"),
+    }
 }

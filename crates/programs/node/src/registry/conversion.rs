@@ -3,6 +3,9 @@
 //! The journal moves unchanged to data shard 1, and a new shard 0 gets a copy of its metadata. The
 //! result is what `storage detach` leaves. A marker file exists from before the first step until after
 //! the last one, and the next start repeats an interrupted step.
+//!
+//! A journal that was never used is deleted instead, so that its node can also join a cluster. The
+//! Debian package leaves such a journal, because it starts the server at its installation.
 
 use std::fs::{self, File};
 use std::io;
@@ -55,7 +58,8 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
         if data_shard_dir.exists() || !is_of_single_node(config)? {
             return Ok(());
         }
-        if !config.cluster.has_role("meta") || !config.cluster.has_role("engine") {
+        let can_found = config.cluster.has_role("meta") && config.cluster.has_role("engine");
+        if !can_found && !is_unused(config, root)? {
             return Err(io::Error::other("set the roles meta and engine, or empty the directory"));
         }
         directories.write(MARKER_FILE, b"")?;
@@ -71,6 +75,17 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
     }
     File::open(directories.root())?.sync_all()?;
     drop(lock);
+
+    if is_unused(config, &data_shard_dir)? {
+        // Listing the shards completes a deletion that was interrupted here.
+        directories.list()?;
+        directories.remove(ShardId::DEFAULT_HOME.0)?;
+        directories.take(MARKER_FILE)?;
+        tracing::info!(
+            "the single node had no messages, users or resources; starting as a new node"
+        );
+        return Ok(());
+    }
 
     // The old journal is now the first data shard. Its tenants, users and other metadata belong in
     // shard 0, which gets a new journal in the root directory.
@@ -88,6 +103,13 @@ pub fn convert_single_node(config: &Config) -> io::Result<()> {
         data_shard_dir.display()
     );
     Ok(())
+}
+
+fn is_unused(config: &Config, directory: &Path) -> io::Result<bool> {
+    let engine = open(config, directory).map_err(io::Error::other)?;
+    let is_unused = broker::is_unused(&engine);
+    engine.close();
+    is_unused.map_err(io::Error::other)
 }
 
 fn is_of_single_node(config: &Config) -> io::Result<bool> {

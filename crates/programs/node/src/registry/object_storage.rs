@@ -229,6 +229,10 @@ pub fn start_uploader(
         let interval = Duration::from_millis(config.tier.catalog_interval.0);
         uploader.upload_image(Box::new(writer), interval);
     }
+    // A standby recognizes the store by the claim of shard 0, even if the cluster is new.
+    if shard == 0 && !config.cluster.other_site.is_empty() {
+        uploader.upload_image_now();
+    }
     // Only a single server is identified by its data directory. In a cluster, each replica of a
     // shard has another directory, although they all have the same history.
     if !config.cluster.is_enabled()

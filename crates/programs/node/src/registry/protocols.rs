@@ -353,6 +353,20 @@ pub fn monitored_subscription(status: broker::SubscriptionStatus) -> Option<Stri
 #[cfg(feature = "standard")]
 pub const ADVERTISED: &str = "kafka";
 
+/// The protocol whose clients use the schema registry.
+#[cfg(feature = "standard")]
+pub const OF_SCHEMA_REGISTRY: &str = "kafka";
+
+/// The protocol over which agents reach their mailboxes.
+#[cfg(feature = "standard")]
+pub const OF_AGENTS: &str = "nats";
+
+/// The protocol whose connections have channels and declare queues.
+pub const OF_QUEUES: &str = "amqp";
+
+/// The protocol whose clients read the `$SYS` topics.
+pub const OF_SYS_TOPICS: &str = "mqtt";
+
 /// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
 

@@ -48,6 +48,14 @@ impl<A: Protocol, B: Protocol> Protocol for SharedListener<A, B> {
         [self.0.message_fields(record), self.1.message_fields(record)].concat()
     }
 
+    fn selector_fields(&self, message: &Message) -> Option<broker_api::SelectorFields> {
+        self.1.selector_fields(message).or_else(|| self.0.selector_fields(message))
+    }
+
+    fn message_group<'a>(&self, message: &'a Message) -> Option<&'a [u8]> {
+        self.1.message_group(message).or_else(|| self.0.message_group(message))
+    }
+
     fn counters(&self, node: &Node) -> Vec<broker_api::ProtocolCounter> {
         [self.0.counters(node), self.1.counters(node)].concat()
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use storage_object::RemoteStore;
-use storage_object::backup::{Repository, StoredBackup};
+use storage_object::backup::{ReplacedSites, Repository, StoredBackup};
 
 use self::destination::Destination;
 use super::init::become_owner;
@@ -104,8 +104,12 @@ fn print_backups(config: &Config, repository: &Repository) -> Result<(), String>
         return Err(format!("{} contains no backup; check backup.url", config.backup.url));
     }
 
+    let replaced = ReplacedSites::load(repository).map_err(one_line)?;
     let lines = backups.into_iter().map(|(id, summary)| match summary {
-        Ok(summary) => format!("{id}  {} bytes\n", summary.local_bytes + summary.object_bytes),
+        Ok(summary) => {
+            let note = if replaced.is_superseded(&summary) { "  (replaced site)" } else { "" };
+            format!("{id}  {} bytes{note}\n", summary.local_bytes + summary.object_bytes)
+        }
         Err(error) => format!("{id}  {}\n", one_line(error)),
     });
     print(&lines.collect::<String>())

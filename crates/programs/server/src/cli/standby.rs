@@ -1,13 +1,13 @@
 //! `robust-server standby`: sets up, shows and promotes a standby cluster (ADR 149).
 
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::init::become_owner;
 use super::storage::{FormatArgs, OutputFormat, time};
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
-use node::cluster::disaster_recovery::{self, Status};
+use node::cluster::disaster_recovery::{self, NodeStatus, State, Status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StandbyCommand {
@@ -55,40 +55,73 @@ fn initialize(config: &Config) -> Result<(), String> {
     print("this is now a standby node; start it\n")
 }
 
-fn lag_seconds(status: &Status) -> Option<f64> {
-    status.complete_until_ms.map(|time_ms| (status.now_ms - time_ms) as f64 / 1_000.0)
+fn lag_seconds(node: &NodeStatus) -> Option<f64> {
+    node.lag_ms().map(|lag_ms| lag_ms as f64 / 1_000.0)
 }
 
 fn show(status: &Status, format: OutputFormat) -> Result<(), String> {
-    let state = match status {
-        Status { promotion: Some(_), .. } => "promoting",
-        Status { complete_until_ms: None, .. } => "copying",
-        Status { fault: Some(_), .. } => "interrupted",
-        Status { .. } => "following",
+    let state = match status.state() {
+        State::Promoting => "promoting",
+        State::Copying => "copying",
+        State::Interrupted => "interrupted",
+        State::Following => "following",
     };
+    let copy = status.majority_copy();
     let fields = [
         ("state", json!(state)),
-        ("lag_seconds", json!(lag_seconds(status))),
-        ("complete_until", json!(status.complete_until_ms.map(time))),
-        ("fault", json!(status.fault)),
+        ("lag_seconds", json!(copy.and_then(lag_seconds))),
+        ("complete_until", json!(copy.and_then(NodeStatus::complete_until_ms).map(time))),
+        ("fault", json!(status.fault())),
     ];
 
     if format == OutputFormat::Json {
-        return print(&format!("{:#}\n", serde_json::Value::from_iter(fields)));
+        let mut object = Value::from_iter(fields);
+        object["nodes"] =
+            status.nodes.iter().map(|(address, node)| node_json(address, node)).collect();
+        return print(&format!("{object:#}\n"));
     }
+
     for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
         print(&format!("{name:<15} {}\n", value.as_str().unwrap_or(&value.to_string())))?;
     }
+    for (address, node) in &status.nodes {
+        let text = node.as_ref().map_or_else(|_| "unavailable".to_owned(), node_text);
+        print(&format!("node            {address}: {text}\n"))?;
+    }
     Ok(())
+}
+
+fn node_json(address: &str, node: &Result<NodeStatus, String>) -> Value {
+    match node {
+        Ok(node) => json!({
+            "address": address,
+            "name": node.name,
+            "lag_seconds": lag_seconds(node),
+            "fault": node.fault,
+        }),
+        Err(fault) => {
+            json!({"address": address, "name": null, "lag_seconds": null, "fault": fault})
+        }
+    }
+}
+
+fn node_text(node: &NodeStatus) -> String {
+    let name = &node.name;
+    let fault = if node.fault.is_some() { ", and has a fault" } else { "" };
+    match lag_seconds(node) {
+        Some(lag) => format!("{name} is {lag:.1} seconds behind{fault}"),
+        None => format!("{name} has no complete copy yet{fault}"),
+    }
 }
 
 fn promote(config: &Config, is_forced: bool) -> Result<(), String> {
     let failed = |error| format!("failed to promote the standby site: {error}");
     let status = disaster_recovery::promote(config, is_forced).map_err(failed)?;
-    print("promoted this site; its nodes now start as a cluster\n")?;
+    let name = &status.name;
+    print(&format!("promoted this site; node {name} starts the cluster, and the others join\n"))?;
 
     let was_forced = status.promotion.as_ref().is_some_and(|promotion| promotion.is_forced);
-    match (status.complete_until_ms, lag_seconds(&status)) {
+    match (status.complete_until_ms(), lag_seconds(&status)) {
         (Some(time_ms), Some(lag)) if was_forced => print(&format!(
             "the writes that the old site has acknowledged since {} ({lag:.1} seconds ago) can be \
              missing\n",

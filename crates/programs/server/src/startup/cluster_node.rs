@@ -39,9 +39,10 @@ use config::{Config, ConfigHistory, Endpoint, Transport};
 use node::auth::AuthService;
 use node::cluster::backup;
 use node::cluster::disaster_recovery::{RunningPrimary, is_standby};
+use node::cluster::load::LoadSampler;
 use node::cluster::messages::Announcement;
 use node::cluster::shard_connections;
-use node::cluster::view::{self, AlarmSampler, TLS_SUFFIX, WEBSOCKET_SUFFIX};
+use node::cluster::view::{self, AlarmSampler, WEBSOCKET_SUFFIX};
 use node::monitor::{AlarmSample, LocalStorage};
 use node::net::bind;
 use node::os::{VERSION, systemd};
@@ -379,45 +380,79 @@ fn start_node(
         replica,
         shard_storage: shard_storage.map(|storage| storage as _),
         data_shards: u16::try_from(keys.data_shards).unwrap_or(cluster::DATA_SHARDS_MAX),
-        replication_factor: keys.replication_factor as usize,
+        replication_factor: keys.replication_factor.0.map(|factor| factor as usize),
     };
     cluster::Node::start(options).map_err(|error| StartError::Cluster(error.to_string()))
 }
 
-/// Returns the address of one TCP listener for each protocol and transport.
+/// Returns the addresses at which clients reach the TCP listeners of this node.
 fn endpoints(server: &Server<'_>, bound: &BoundSockets, advertise: &str) -> Vec<(String, String)> {
-    let client_host = &server.loaded.config.cluster.client_host;
-    let validated = &server.validated;
     let own_host = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
-    let transports = [
-        (Transport::Plain, ["", ""], &validated.advertised_address),
-        (Transport::Tls, ["", TLS_SUFFIX], &validated.tls_advertised_address),
-        (Transport::WebSocket, [WEBSOCKET_SUFFIX, ""], &None),
-        (Transport::WebSocketTls, [WEBSOCKET_SUFFIX, TLS_SUFFIX], &None),
-    ];
-
     let mut endpoints = Vec::new();
     for (index, protocol) in server.protocols.iter().enumerate() {
-        for (transport, suffixes, advertised) in transports {
+        for transport in Transport::ALL.into_iter().filter(|transport| !transport.is_quic()) {
             let listeners = bound
                 .iter()
                 .filter(|(info, socket)| info.protocol == index && socket.transport() == transport);
-            let addresses = listeners.filter_map(|(_, socket)| socket.address());
-            // A loopback address is chosen only if there is no other.
-            let Some(address) = addresses.min_by_key(|address| address.ip().is_loopback()) else {
-                continue;
-            };
-
-            let (host, port) = match advertised {
-                // The configured advertised addresses apply only to Kafka.
-                Some(advertised) if protocol.name() == protocols::ADVERTISED => advertised.clone(),
-                _ if !client_host.is_empty() => (client_host.clone(), address.port()),
-                _ if address.ip().is_unspecified() => (own_host.to_owned(), address.port()),
-                _ => (address.ip().to_string(), address.port()),
-            };
-            let name = protocol.name().to_owned() + &suffixes.concat();
-            endpoints.push((name, format!("{host}:{port}")));
+            let addresses = listeners.filter_map(|(_, socket)| socket.address()).collect();
+            endpoints.extend(endpoints_of(server, protocol.name(), transport, addresses, own_host));
         }
+    }
+    endpoints.iter().map(view::encode_endpoint).collect()
+}
+
+/// Returns one endpoint for each port on which a protocol listens over a transport. The listeners of
+/// the nodes correspond by the name of the table with their address, or else by their order.
+fn endpoints_of(
+    server: &Server<'_>,
+    protocol: &str,
+    transport: Transport,
+    mut addresses: Vec<SocketAddr>,
+    own_host: &str,
+) -> Vec<NodeEndpoint> {
+    let config = &server.loaded.config;
+    let client_host = &config.cluster.client_host;
+    let of_transport = match transport.is_encrypted() {
+        true => &server.validated.tls_advertised_address,
+        false => &server.validated.advertised_address,
+    };
+    let default_address = |address: SocketAddr| match of_transport {
+        // The advertised addresses of whole transports apply only to Kafka.
+        Some(advertised) if protocol == protocols::ADVERTISED => advertised.clone(),
+        _ if !client_host.is_empty() => (client_host.clone(), address.port()),
+        _ if address.ip().is_unspecified() => (own_host.to_owned(), address.port()),
+        _ => (address.ip().to_string(), address.port()),
+    };
+
+    // A loopback address is announced only if there is no other, or if it has a table.
+    let has_table = |address: &SocketAddr| config.advertised_listener(address.port()).is_some();
+    if addresses.iter().any(|address| !address.ip().is_loopback() && !has_table(address)) {
+        addresses.retain(|address| !address.ip().is_loopback() || has_table(address));
+    }
+
+    let suffix = if transport.is_websocket() { WEBSOCKET_SUFFIX } else { "" };
+    let mut endpoints: Vec<NodeEndpoint> = Vec::new();
+    let mut unnamed = 0;
+    for address in addresses {
+        // A port can have several addresses, such as one for IPv4 and one for IPv6.
+        if endpoints.iter().any(|endpoint| endpoint.listener_port == address.port()) {
+            continue;
+        }
+        let (listener, (host, port)) = match config.advertised_listener(address.port()) {
+            Some(table) => (Some(table.name), table.address),
+            None => {
+                unnamed += 1;
+                ((unnamed > 1).then(|| format!("#{unnamed}")), default_address(address))
+            }
+        };
+        endpoints.push(NodeEndpoint {
+            protocol: format!("{protocol}{suffix}"),
+            is_encrypted: transport.is_encrypted(),
+            listener,
+            listener_port: address.port(),
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+        });
     }
     endpoints
 }
@@ -440,6 +475,7 @@ struct Follower<'a, C: Send + 'static> {
     /// The addresses of the brokers that the clients were last told about.
     brokers: Option<BTreeSet<String>>,
     alarms: AlarmSampler,
+    load: LoadSampler,
     /// The start and the schedule of the disconnects while the node is drained.
     drain: Option<(Instant, Schedule)>,
     has_been_ready: bool,
@@ -468,6 +504,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             directories,
             brokers: None,
             alarms,
+            load: LoadSampler::new(&front.services.counters),
             drain: None,
             has_been_ready: false,
             unreached_since: None,
@@ -496,6 +533,9 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
 
             let is_draining = self.continue_drain();
             self.report_health(&current);
+            if let Some(load) = self.load.sample(&self.front.services.counters) {
+                self.front.node.set_node_load(load);
+            }
 
             // A drain advances with time, and readiness is polled, so both need the short tick.
             let tick =

@@ -35,7 +35,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a shutdown waits for another node to take over.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(11);
 /// The time that a shutdown waits until this node's clients have reached the next leader.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The intervals at which the kernel looks for changes to announce: while it expects one, and otherwise.
@@ -172,8 +172,9 @@ impl<'a> Leader<'a> {
 
         for action in HandoverAction::SEQUENCE {
             match action {
-                HandoverAction::Call(call) => call(&tenants, read_clocks()),
-                HandoverAction::CallBlocking(call) => call(&tenants),
+                HandoverAction::Call(call) | HandoverAction::CallBlocking(call) => {
+                    call(&tenants, read_clocks())
+                }
                 HandoverAction::Exchange(step) => {
                     shard_conns.start_handover_step(step);
                     let limit = HandoverAction::EXCHANGE_TIMEOUT;

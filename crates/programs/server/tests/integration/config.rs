@@ -300,3 +300,29 @@ fn unknown_profile_error_lists_profiles() {
     let line = load_with("", sources).unwrap_err();
     assert_eq!(line, "profile egde: profile not found; available profiles: edge");
 }
+
+#[test]
+fn advertised_address_of_a_listener_is_validated() {
+    let unreachable = "expected the host:port to which clients connect, found";
+    for (ports, address, message) in [
+        (r#""9092""#, "0.0.0.0:1", format!("{unreachable} \"0.0.0.0:1\"")),
+        (r#""9092""#, "SSL://a:1", format!("{unreachable} \"SSL://a:1\"")),
+        (
+            r#""9092", "4222""#,
+            "a:1",
+            "an address leads to one port; give each port its own table".into(),
+        ),
+        (
+            r#""1883""#,
+            "a:1",
+            "it has no effect on port 1883; it applies to kafka, nats, rocketmq_remoting".into(),
+        ),
+    ] {
+        check_line(
+            &format!(
+                "[[listener]]\nname = 'a'\nports = [{ports}]\nadvertised_address = '{address}'"
+            ),
+            &format!("robust.toml:4: listener.advertised_address: {message}"),
+        );
+    }
+}

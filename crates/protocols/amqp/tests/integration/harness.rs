@@ -50,6 +50,7 @@ impl Harness {
         let peer = Peer {
             remote: ([127, 0, 0, 1], 50_000).into(),
             local: ([127, 0, 0, 1], 5672).into(),
+            listener_port: 5672,
             seed: broker_api::Seed([0; 32]),
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
             auth_required: false,

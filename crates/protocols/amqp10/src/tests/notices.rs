@@ -43,19 +43,14 @@ fn connection_closes_when_the_server_stops_or_the_client_is_slow() {
 }
 
 #[test]
-fn handover_closes_a_connection_while_it_has_a_temporary_queue() {
-    for (is_detached, expected) in [(false, Err(Close::Draining)), (true, Ok(()))] {
-        let mut script = Script::new();
-        script.attach(0, false, described(TARGET, &[Null, Null, Null, Null, Bool(true)]));
-        for _ in 0..2 {
-            let declaration = QueueDeclaration::default();
-            script.reply(Reply::Queue(QueueStatus { declaration, ready: 0, consumers: 0 }));
-        }
-        if is_detached {
-            script.send(DETACH, &[U32(0), Bool(true)]);
-        }
-        assert_eq!(script.notify(Notice::Interrupted), expected);
+fn handover_keeps_a_connection_that_has_a_temporary_queue() {
+    let mut script = Script::new();
+    script.attach(0, false, described(TARGET, &[Null, Null, Null, Null, Bool(true)]));
+    for _ in 0..2 {
+        let declaration = QueueDeclaration::default();
+        script.reply(Reply::Queue(QueueStatus { declaration, ready: 0, consumers: 0 }));
     }
+    assert_eq!(script.notify(Notice::Interrupted), Ok(()));
 }
 
 #[test]
@@ -66,8 +61,8 @@ fn handover_returns_the_messages_that_wait_for_the_window() {
     script.deliver(u64::MAX - 1, 1);
     script.notify(Notice::Interrupted).unwrap();
 
-    let lost = (DeliveryTag::LOST.offset, Settlement::Requeue);
-    assert_eq!(script.settled(), [(7, Settlement::RequeueUndelivered), lost]);
+    let transient = (u64::MAX - 1, Settlement::RequeueUndelivered);
+    assert_eq!(script.settled(), [(7, Settlement::RequeueUndelivered), transient]);
 }
 
 #[test]
@@ -152,7 +147,7 @@ fn detach_discards_the_rest_of_a_message_that_waits_for_the_window() {
 }
 
 #[test]
-fn rollback_after_a_handover_uses_no_transient_tag() {
+fn rollback_after_a_handover_requeues_a_transient_message() {
     let mut script = Script::with_link(true);
     let id = script.declare();
     script.flow(100, 1, false);
@@ -162,5 +157,5 @@ fn rollback_after_a_handover_uses_no_transient_tag() {
 
     script.notify(Notice::Interrupted).unwrap();
     script.control(1, DISCHARGE, &[id, Bool(true)]);
-    assert_eq!(script.settled(), [(DeliveryTag::LOST.offset, Settlement::Requeue)]);
+    assert_eq!(script.settled(), [(u64::MAX - 1, Settlement::Requeue)]);
 }

@@ -72,8 +72,9 @@ fn source_is_refused_when_it_is_missing_or_unsupported() {
         ("source(address='/exchanges/missing/key')", "not-found"),
         ("source(address='own')", "resource-locked"),
         ("source()", "invalid-field"),
-        ("source(address='q' mode=:copy)", "not-implemented"),
-        ("source(address='q' filter={:jms-selector @:selector 'a = 1'})", "not-implemented"),
+        ("source(address='own' mode=:copy)", "resource-locked"),
+        ("source(address='q' filter={:no-local []})", "not-implemented"),
+        ("source(address='q' filter={:jms-selector 'a ='})", "invalid-field"),
         ("source(address='q') properties={:rabbitmq:priority 2147483648}", "invalid-field"),
     ] {
         assert_eq!(

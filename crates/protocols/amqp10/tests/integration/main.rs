@@ -11,11 +11,13 @@
 mod client;
 mod connections;
 mod consumers;
+mod jms_queues;
 mod links;
 mod management;
 mod messages;
 mod notation;
 mod publishers;
+mod selectors;
 mod streams;
 mod subscriptions;
 mod transactions;

@@ -1,7 +1,7 @@
 //! A text form of AMQP values, in which the tests write frames and messages.
 //!
 //! ```text
-//! null true 'string' :symbol b'binary' 0x00ff   [list]  <:array :of :symbols>  {key value}
+//! null true 'string' "it's" :symbol b'binary' 0x00ff   [list]  <:array :of :symbols>  {key value}
 //! 7 (a uint)  7u8  7i64  1.5f64  7ms (a timestamp)  7uuid
 //! detach(handle=0 closed=true)                  a described list; null and false are not shown
 //! @value 'a'   @:name 'a'                       any other described value
@@ -99,8 +99,8 @@ impl<'a> Parser<'a> {
         word
     }
 
-    fn quoted(&mut self) -> &'a [u8] {
-        let (text, rest) = self.0.split_once('\'').unwrap();
+    fn quoted(&mut self, quote: char) -> &'a [u8] {
+        let (text, rest) = self.0.split_once(quote).unwrap();
         self.0 = rest;
         text.as_bytes()
     }
@@ -116,9 +116,11 @@ impl<'a> Parser<'a> {
     fn value(&mut self) -> BytesMut {
         let mut out = BytesMut::new();
         if self.skip("'") {
-            Value::String(self.quoted()).put(&mut out);
+            Value::String(self.quoted('\'')).put(&mut out);
+        } else if self.skip("\"") {
+            Value::String(self.quoted('"')).put(&mut out);
         } else if self.skip("b'") {
-            Value::Binary(self.quoted()).put(&mut out);
+            Value::Binary(self.quoted('\'')).put(&mut out);
         } else if self.skip("0x") {
             let digits = self.word();
             let bytes = u64::from_str_radix(digits, 16).unwrap().to_be_bytes();

@@ -15,6 +15,7 @@ fn with_connection(test: fn(&mut JetStream, &mut Connection<'_>)) {
     let peer = Peer {
         remote: address,
         local: address,
+        listener_port: 0,
         seed: Seed([0; 32]),
         conn: ConnId { worker: 0, slot: 0, generation: 0 },
         auth_required: false,

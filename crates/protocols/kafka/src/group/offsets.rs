@@ -154,6 +154,10 @@ impl CommittedOffsets {
         self.count == 0
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
     /// Returns the estimated memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

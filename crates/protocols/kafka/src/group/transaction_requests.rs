@@ -1,5 +1,7 @@
 //! Executes the transaction APIs in the coordinator, and connects transactions with group offsets.
 
+use std::collections::BTreeSet;
+
 use broker_api::{Effects, Now};
 use bytes::Bytes;
 use kafka_codec::messages::describe_transactions_response::{self, TopicData};
@@ -16,7 +18,7 @@ use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
 use super::GroupCoordinator;
 use super::context::ReplyTo;
 use super::limits::{GROUP_ID_BYTES_MAX, OFFSET_METADATA_BYTES_MAX};
-use super::offsets::{CommittedOffset, OffsetKey};
+use super::offsets::{CommittedOffset, CommittedOffsets, OffsetKey};
 use super::state::Group;
 use super::transaction::{ENTRY_BYTES, ProducerEpoch, TransactionState};
 
@@ -269,7 +271,7 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    /// Returns `true` if the limits let a group store each of `offsets`. For a group that does not
+    /// Returns `true` if the limits let a group store all `offsets`. For a group that does not
     /// exist yet, their total of `bytes` must fit into the coordinator's memory.
     fn has_room_for_offsets(
         &self,
@@ -278,6 +280,11 @@ impl GroupCoordinator {
         bytes: usize,
     ) -> bool {
         let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
+        if self.exceeds_offset_limit(group_id, offsets, max_offsets) {
+            model::reached_limits::report("committed offsets per group");
+            return false;
+        }
+
         let Some(group) = self.groups.get(group_id) else {
             return self.memory_bytes + bytes <= self.memory_limit;
         };
@@ -291,6 +298,30 @@ impl GroupCoordinator {
                 max_offsets,
             )
         })
+    }
+
+    /// Returns `true` if `offsets` add partitions to a group, and it would have more than
+    /// `max_offsets` after the commit of all open transactions.
+    fn exceeds_offset_limit(
+        &self,
+        group_id: &Text,
+        offsets: &[(OffsetKey, CommittedOffset)],
+        max_offsets: usize,
+    ) -> bool {
+        let committed = self.groups.get(group_id).map(|group| &group.offsets);
+        let is_new = |key: &&OffsetKey| {
+            committed.is_none_or(|offsets| offsets.get(&key.topic, key.partition).is_none())
+        };
+        let mut added: BTreeSet<_> = offsets.iter().map(|(key, _)| key).filter(is_new).collect();
+        if added.is_empty() {
+            return false;
+        }
+
+        let first_key =
+            OffsetKey { group: group_id.clone(), topic: Text::default(), partition: i32::MIN };
+        let pending = self.transactions.unstable.range(first_key..).map(|(key, _)| key);
+        added.extend(pending.take_while(|key| key.group == *group_id).filter(is_new));
+        committed.map_or(0, CommittedOffsets::len) + added.len() > max_offsets
     }
 
     /// Completes a transaction. The rows of its offsets were stored with its decision.
@@ -457,5 +488,66 @@ impl Group {
 
         self.check_member(&request.member_id, instance)?;
         if generation == self.generation { Ok(()) } else { Err(ErrorCode::IllegalGeneration) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kafka_codec::messages::txn_offset_commit_request::{
+        TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+    };
+
+    use super::*;
+
+    /// Adds offsets of the group `g` to a new transaction, which stays open.
+    fn add_offsets(
+        coordinator: &mut GroupCoordinator,
+        id: &str,
+        partitions: &[i32],
+    ) -> Result<(), ErrorCode> {
+        let now = Now { instant: std::time::Instant::now(), unix_ms: 0 };
+        let out = &mut Effects::default();
+        let producer = coordinator.transactions.init(&id.into(), 60_000, None, now, out)?;
+
+        let partition = |&partition_index: &i32| TxnOffsetCommitRequestPartition {
+            partition_index,
+            ..Default::default()
+        };
+        let partitions = partitions.iter().map(partition).collect();
+        let request = TxnOffsetCommitRequest {
+            transactional_id: id.into(),
+            group_id: "g".into(),
+            producer_id: producer.id,
+            producer_epoch: producer.epoch,
+            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), partitions }],
+            ..Default::default()
+        };
+        coordinator.commit_in_transaction(&request, FIRST_COMMIT_THAT_BEGINS, now, out)
+    }
+
+    #[test]
+    fn offsets_of_open_transactions_count_toward_the_limit_of_their_group() {
+        const REFUSED: Result<(), ErrorCode> = Err(ErrorCode::InvalidCommitOffsetSize);
+        let mut node = broker_api::Node::default();
+        node.limits.max_group_offsets = 3;
+        let coordinator = &mut GroupCoordinator::new(broker_api::Seed([7; 32]));
+        coordinator.settings.read().node.set(node);
+        assert_eq!(add_offsets(coordinator, "new group", &[0, 1, 2, 3]), REFUSED);
+
+        let mut group = Group::new(&"g".into(), 0);
+        let offset = CommittedOffset {
+            offset: 0,
+            leader_epoch: 0,
+            committed_ms: 0,
+            expires_at_ms: None,
+            metadata: Text::default(),
+        };
+        group.offsets.put(&"t".into(), 0, offset);
+        coordinator.groups.insert("g".into(), group);
+
+        assert_eq!(add_offsets(coordinator, "one too many", &[1, 2, 3]), REFUSED);
+        assert_eq!(add_offsets(coordinator, "at the limit", &[0, 1, 2, 2]), Ok(()));
+        assert_eq!(add_offsets(coordinator, "another partition", &[3]), REFUSED);
+        assert_eq!(add_offsets(coordinator, "the same partitions", &[0, 2]), Ok(()));
     }
 }

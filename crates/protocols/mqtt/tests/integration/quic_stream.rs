@@ -33,6 +33,7 @@ fn join_at(node: Node, first: &'static [u8]) -> Box<dyn Session> {
     let peer = Peer {
         remote: address,
         local: address,
+        listener_port: 0,
         seed: broker_api::Seed([0; 32]),
         conn,
         auth_required,

@@ -70,6 +70,7 @@ impl Script {
         let peer = Peer {
             remote: address,
             local: address,
+            listener_port: 0,
             seed: broker_api::Seed([0; 32]),
             conn,
             auth_required: false,

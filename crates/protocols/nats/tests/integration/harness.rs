@@ -140,6 +140,7 @@ impl TestBroker {
         let peer = Peer {
             remote: SocketAddr::from((Ipv4Addr::LOCALHOST, 50_000)),
             local: SocketAddr::from((Ipv4Addr::LOCALHOST, 4222)),
+            listener_port: 4222,
             seed: broker_api::Seed([0; 32]),
             conn,
             auth_required: self.auth_required,

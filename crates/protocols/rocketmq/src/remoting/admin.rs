@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::convert::{
-    CLUSTER_NAME, Fields, GROUP_NOT_FOUND, QUERY_NOT_FOUND, json_response, local_address, refusal,
-    success, text_response,
+    CLUSTER_NAME, Fields, GROUP_NOT_FOUND, QUERY_NOT_FOUND, advertised_address, json_response,
+    local_address, refusal, success, text_response,
 };
 use super::stats::{group_state, visible};
 use super::stored_options;
@@ -40,10 +40,7 @@ const GET_TOPICS_BY_CLUSTER: i32 = 224;
 /// Returns the address of the only broker. In a cluster, each node names itself, because any node
 /// serves any queue.
 pub(super) fn broker_address(client: &Client) -> String {
-    match client.shared.settings().advertised_address.as_str() {
-        "" => local_address(client).to_string(),
-        address => address.to_owned(),
-    }
+    advertised_address(client).unwrap_or_else(|| local_address(client).to_string())
 }
 
 fn broker_data(client: &Client) -> Value {

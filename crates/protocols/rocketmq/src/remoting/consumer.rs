@@ -446,6 +446,12 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
         () = next_reset => return Ok(respond(PULL_RETRY_IMMEDIATELY, offset)),
     };
 
+    // After a forced promotion, a queue reports its earlier end until the next write. The consumer
+    // passes the skipped offsets only with a message, because the next pull would correct it.
+    let has_only_skipped = next >= end + Position::SKIPPED_IN_PROMOTION
+        && found.last().is_none_or(|last| last.offset < end);
+    let next = if has_only_skipped { end } else { next };
+
     if found.is_empty() {
         let has_skipped = offset < next;
         let has_unread = next < end;

@@ -108,15 +108,32 @@ pub(super) fn failure(error: Error) -> Command {
 /// Returns the local address of a connection. For a VIP port, it has the port that this belongs to.
 pub(super) fn local_address(client: &Client) -> SocketAddr {
     let local = client.peer.local;
+    SocketAddr::new(local.ip().to_canonical(), main_port(client, local.port()))
+}
+
+/// Returns the port that a VIP port belongs to, or else the port itself.
+fn main_port(client: &Client, port: u16) -> u16 {
     let vip_ports = &client.shared.settings().vip_ports;
-    let main = vip_ports.iter().find(|(vip, _)| *vip == local.port());
-    SocketAddr::new(local.ip().to_canonical(), main.map_or(local.port(), |(_, port)| *port))
+    vip_ports.iter().find(|(vip, _)| *vip == port).map_or(port, |(_, main)| *main)
+}
+
+/// Returns the `host:port` that is configured for a client's listener, or for the whole protocol.
+pub(super) fn advertised_address(client: &Client) -> Option<String> {
+    let listener_port = main_port(client, client.peer.listener_port);
+    match client.peer.node.advertised_by_port.get(&listener_port) {
+        Some((host, port)) if host.contains(':') => Some(format!("[{host}]:{port}")),
+        Some((host, port)) => Some(format!("{host}:{port}")),
+        None => {
+            let address = &client.shared.settings().advertised_address;
+            (!address.is_empty()).then(|| address.clone())
+        }
+    }
 }
 
 /// Returns the server's address as messages and their ids contain it.
 pub(super) fn store_host(client: &Client) -> SocketAddrV4 {
-    let advertised = client.shared.settings().advertised_address.parse();
-    let address = advertised.unwrap_or_else(|_| local_address(client));
+    let advertised = advertised_address(client).and_then(|address| address.parse().ok());
+    let address = advertised.unwrap_or_else(|| local_address(client));
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddrV4::new(ip, address.port()),
         IpAddr::V6(_) => SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, address.port()),

@@ -169,6 +169,7 @@ impl Script {
         let peer = Peer {
             remote: ([127, 0, 0, 1], 50_000).into(),
             local: ([127, 0, 0, 1], 9876).into(),
+            listener_port: 9876,
             seed: Seed([0; 32]),
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
             auth_required: false,

@@ -127,7 +127,7 @@ fn filter_is_accepted_up_to_each_limit() {
     for (excess, code) in [(0, SUCCESS), (1, INVALID_FILTER)] {
         for expression in [
             format!("TRUE{}", " ".repeat(16_380 + excess)),
-            format!("{}TRUE{} AND (TRUE)", "(".repeat(6 + excess), ")".repeat(6 + excess)),
+            format!("{}TRUE{} AND (TRUE)", "(".repeat(31 + excess), ")".repeat(31 + excess)),
             format!("a IN ({}0)", "-1,".repeat(255 + excess)),
             format!("a = {}", "1".repeat(64 + excess)),
         ] {

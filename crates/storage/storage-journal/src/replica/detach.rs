@@ -23,7 +23,7 @@ pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
     detach_as(vfs, options, Downtime::Counted)
 }
 
-/// Like [`detach`], but the engine clock continues at the last group. A standby cluster has one
+/// Like [`detach`], but the engine clock continues at the last group. A promotion uses one
 /// copy of a shard, so no majority could correct the downtime that a wrong system clock has
 /// measured.
 ///

@@ -62,6 +62,27 @@ pub(super) fn put_claim(store: &dyn ObjectStore, claim: &Claim) -> Result<(), Ob
     put_marker(store, &name(claim))
 }
 
+/// Checks that a store has a namespace, and that its keys can read the objects there. Blocks.
+///
+/// # Errors
+///
+/// Returns [`ObjectError::NotFound`] if the namespace has no claim, or the error of the store.
+pub fn check_namespace(store: &dyn ObjectStore, namespace: u128) -> Result<(), ObjectError> {
+    let claims = Claims::list(store, Claim { namespace, ..Claim::default() })?;
+    if claims.is_empty() {
+        return Err(ObjectError::NotFound(format!("{}/*", directory(&claims.own))));
+    }
+
+    let newest = claims.names.into_iter().filter(|name| number(name).is_some()).max();
+    let Some(name) = newest else { return Ok(()) };
+    let object = ObjectInfo { name, length: 1 };
+    match PendingRequest::start(|done| store.get(&object, 0..1, done)).wait() {
+        // A new leader can have replaced the claim, and a damaged one says nothing about the keys.
+        Err(ObjectError::NotFound(_) | ObjectError::Corrupt { .. }) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
 /// Makes a promoted standby the owner of the objects without copying them (ADR 149). The old
 /// cluster finds the claim before its next deletion, and its later uploads count as interrupted
 /// ones. Blocks.

@@ -30,6 +30,18 @@ pub struct BackupSummary {
     pub cluster_id: String,
     /// `true` if the schedule has created the backup, and will delete it.
     pub is_scheduled: bool,
+    /// The cluster that has created the backup, or `None` for a single node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Site>,
+}
+
+/// Distinguishes a cluster from its promoted standby, which has the same id for clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// The id of its Raft groups, which a promotion or a restore changes.
+    pub id: String,
+    /// The ids of the sites that it and its predecessors have replaced.
+    pub replaced: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{BackupError, BackupSource, BackupSummary, Repository};
+use super::{BackupError, BackupSource, BackupSummary, ReplacedSites, Repository};
 
 /// How a backup is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,7 +174,7 @@ impl Backups {
                     is_scheduled: matches!(kind, BackupKind::Scheduled { .. }),
                     ..Default::default()
                 };
-                self.create(&*source, &summary, kind).map(|lost| status.lost_objects = lost)
+                self.create(&*source, summary, kind).map(|lost| status.lost_objects = lost)
             }
             BackupRequest::Verify(id) => self.repository.verify(&id, &self.progress),
             BackupRequest::Delete(id) => self.repository.delete(&id, &self.progress),
@@ -200,9 +200,14 @@ impl Backups {
     fn create(
         &self,
         source: &dyn BackupSource,
-        summary: &BackupSummary,
+        mut summary: BackupSummary,
         kind: BackupKind,
     ) -> Result<u64, BackupError> {
+        summary.site = source.site()?;
+        if summary.is_scheduled {
+            check_not_replaced(&ReplacedSites::load(&self.repository)?, &summary)?;
+        }
+
         // Refuse a scheduled backup if the newest one is from another cluster. This server may have
         // started with an empty disk, and a restore selects the newest backup by default.
         if summary.is_scheduled
@@ -223,7 +228,7 @@ impl Backups {
         // last copy of a lost one.
         if let BackupKind::Scheduled { keep } = kind
             && lost == 0
-            && let Err(error) = self.delete_expired(&summary.cluster_id, keep)
+            && let Err(error) = self.delete_expired(&summary, keep)
         {
             tracing::error!("failed to delete the backups beyond backup.keep: {error}");
             self.failures.fetch_add(1, Ordering::Relaxed);
@@ -231,11 +236,17 @@ impl Backups {
         Ok(lost)
     }
 
-    fn delete_expired(&self, cluster_id: &str, keep: usize) -> Result<(), BackupError> {
+    fn delete_expired(&self, newest: &BackupSummary, keep: usize) -> Result<(), BackupError> {
+        // A site that was replaced during its upload must not delete the backups of its successor.
+        let replaced = ReplacedSites::load(&self.repository)?;
+        check_not_replaced(&replaced, newest)?;
+
         let readable = self.repository.list()?.into_iter().filter_map(|(_, summary)| summary.ok());
-        let scheduled =
-            readable.filter(|backup| backup.is_scheduled && backup.cluster_id == cluster_id);
-        for BackupSummary { id, .. } in scheduled.rev().skip(keep) {
+        let mut scheduled: Vec<_> = readable.rev().collect();
+        scheduled.retain(|backup| backup.is_scheduled && backup.cluster_id == newest.cluster_id);
+        // The backups of a replaced site count as the oldest ones, whatever their times.
+        scheduled.sort_by_key(|backup| replaced.is_superseded(backup));
+        for BackupSummary { id, .. } in scheduled.into_iter().skip(keep) {
             self.repository.delete(&id, &AtomicU64::new(0))?;
             tracing::info!("deleted backup {id}, because backup.keep is {keep}");
         }
@@ -245,6 +256,15 @@ impl Backups {
     fn latest(&self) -> MutexGuard<'_, Option<OperationStatus>> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn check_not_replaced(replaced: &ReplacedSites, backup: &BackupSummary) -> Result<(), BackupError> {
+    if replaced.is_superseded(backup) {
+        let text =
+            "a promoted standby has replaced this site; stop this site, or change backup.url";
+        return Err(BackupError::Refused(text.to_owned()));
+    }
+    Ok(())
 }
 
 /// Returns an id such as `20260102T030405678Z`.

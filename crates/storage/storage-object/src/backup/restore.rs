@@ -15,6 +15,7 @@ use storage_journal::vfs::{self, Vfs};
 use storage_journal::{JournalEngine, Options};
 
 use super::manifest::{FileEntry, Manifest, ObjectEntry};
+use super::sites::default_backup;
 use super::{BackupError, BackupSummary, LoadedImage, Repository, commit};
 
 /// The file that marks a data directory as incomplete. A server must not start with it.
@@ -87,7 +88,7 @@ pub struct StoredBackup<'a> {
 }
 
 impl<'a> StoredBackup<'a> {
-    /// Reads the backup with an id, or else the newest one.
+    /// Reads the backup with an id, or else the newest one that no promotion has superseded.
     ///
     /// # Errors
     ///
@@ -95,7 +96,7 @@ impl<'a> StoredBackup<'a> {
     pub fn open(repository: &'a Repository, id: Option<&str>) -> Result<Self, BackupError> {
         let Manifest { summary, files, objects, shards, .. } = match id {
             Some(id) => repository.manifest(id)?,
-            None => repository.newest()?.ok_or_else(|| refused("the store contains no backup"))?,
+            None => repository.manifest(&default_backup(repository)?)?,
         };
         let data = shards.into_iter().map(|copy| {
             (copy.shard, StoredShard { repository, files: copy.files, objects: copy.objects })

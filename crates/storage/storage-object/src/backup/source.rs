@@ -12,10 +12,17 @@ use storage_journal::format::tier_rows::ObjectRow;
 use storage_journal::tier::{DeletionHold, ObjectTier};
 use storage_journal::{FileSet, JournalEngine, WritePause};
 
-use super::{BackupError, Repository, ShardCopy, UploadOptions, commit};
+use super::{BackupError, Repository, ShardCopy, Site, UploadOptions, commit};
 
 /// The data of a server or of a cluster.
 pub trait BackupSource: fmt::Debug + Send + Sync {
+    /// Returns the value of [`super::BackupSummary::site`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node no longer leads its cluster.
+    fn site(&self) -> Result<Option<Site>, BackupError>;
+
     /// Uploads all shards as they are at one point in time, and adds their bytes to `progress`.
     ///
     /// # Errors
@@ -39,6 +46,10 @@ pub struct SingleShard {
 }
 
 impl BackupSource for SingleShard {
+    fn site(&self) -> Result<Option<Site>, BackupError> {
+        Ok(None)
+    }
+
     fn upload(
         &self,
         repository: &Repository,

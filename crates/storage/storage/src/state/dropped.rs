@@ -9,6 +9,7 @@ impl<P: Location> State<P> {
     /// Releases all data of a dropped log except the records that queues pin.
     pub(super) fn drop_log(&mut self, id: LogId) {
         self.remove_all_cursors(id);
+        self.watches.end(id);
         self.clear_sizes(id);
         self.change_histories(id, |log| drop(log.subjects.clear_histories()));
         self.clear_deleted_rows(id, Offset::MAX);

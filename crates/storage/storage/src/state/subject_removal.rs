@@ -21,7 +21,7 @@ const HELD_BYTES_MAX: u64 = 8 << 20;
 
 impl<P: Location> Log<P> {
     /// Returns `true` if no search can ever find the record again.
-    fn is_removed(&self, offset: Offset) -> bool {
+    pub(super) fn is_removed(&self, offset: Offset) -> bool {
         let extra = self.extra();
         offset < self.row.first
             || extra.deleted.contains(offset)

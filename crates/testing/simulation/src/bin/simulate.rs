@@ -12,12 +12,14 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
   --standby     lose the cluster, and promote its standby site
   --services    run mailboxes and edge sync
+  --slow        keep the disks or the links slow, on all nodes and then on a leader
+  --handovers   inject no faults, and check that planned handovers disconnect nobody
   --break-rule  plant a fault, which the checks should detect";
 
 #[derive(Default)]
@@ -26,6 +28,8 @@ enum Scenario {
     Protocols,
     Standby,
     Services,
+    SlowNodes,
+    Handovers,
 }
 
 #[derive(Default)]
@@ -46,6 +50,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
             "--log" => options.has_log = true,
             "--standby" => options.scenario = Scenario::Standby,
             "--services" => options.scenario = Scenario::Services,
+            "--slow" => options.scenario = Scenario::SlowNodes,
+            "--handovers" => options.scenario = Scenario::Handovers,
             "--replay" => options.replays = true,
             "--break-rule" => {
                 options.planted = Some(match arguments.next()?.as_str() {
@@ -75,6 +81,8 @@ fn simulate(options: &Options) -> io::Result<usize> {
         let run = || match options.scenario {
             Scenario::Standby => simulation::run_promotion(seed),
             Scenario::Services => simulation::run_services(seed, options.planted),
+            Scenario::SlowNodes => simulation::run_slow_nodes(seed),
+            Scenario::Handovers => simulation::run_handovers(seed),
             Scenario::Protocols => simulation::run(seed, options.planted),
         };
         let report = run();

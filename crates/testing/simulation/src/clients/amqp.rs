@@ -1,4 +1,4 @@
-//! AMQP 0-9-1 clients of one durable queue.
+//! AMQP 0-9-1 clients of one durable queue, and of the feed.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,7 @@ use bytes::{Buf, Bytes};
 use consensus::simulation::sleep;
 use history::Outcome;
 
+use super::feed::{self, FEED};
 use super::{Client, Socket, id_of};
 
 const QUEUE: &str = "tasks";
@@ -24,7 +25,9 @@ const TUNE: MethodId = [0, 10, 0, 30];
 const TUNE_OK: MethodId = [0, 10, 0, 31];
 const OPEN: MethodId = [0, 10, 0, 40];
 const CHANNEL_OPEN: MethodId = [0, 20, 0, 10];
+const DECLARE_EXCHANGE: MethodId = [0, 40, 0, 10];
 const DECLARE: MethodId = [0, 50, 0, 10];
+const BIND: MethodId = [0, 50, 0, 20];
 const QOS: MethodId = [0, 60, 0, 10];
 const CONSUME: MethodId = [0, 60, 0, 20];
 const PUBLISH: MethodId = [0, 60, 0, 40];
@@ -35,6 +38,8 @@ const CONFIRM_SELECT: MethodId = [0, 85, 0, 10];
 const RESERVED: [u8; 2] = [0; 2];
 const EMPTY_TABLE: [u8; 4] = [0; 4];
 const DURABLE: u8 = 2;
+const EXCLUSIVE: u8 = 4;
+const NO_PROPERTIES: [u8; 2] = [0; 2];
 /// The flags and the value of the only property, `delivery_mode`.
 const PERSISTENT: [u8; 3] = [0x10, 0, 2];
 const PREFETCH: u8 = 4;
@@ -143,6 +148,68 @@ async fn consume_until_disconnected(
         }
         client.world.count("AMQP deliveries");
         sleep(client.world.millis(0..300)).await;
+        send(&socket, METHOD, 1, &[&ACK, tag, &[0]]);
+    }
+}
+
+/// Connects, and declares the non-durable exchange of the feed.
+async fn connect_to_feed(client: &Client) -> Option<Socket> {
+    let mut socket = connect(client).await?;
+    socket.read_timeout = feed::READ_TIMEOUT;
+    let kind = short("fanout");
+    call(&mut socket, 1, DECLARE_EXCHANGE, &[&RESERVED, &short(FEED), &kind, &[0], &EMPTY_TABLE])
+        .await?;
+    Some(socket)
+}
+
+/// Publishes the feed in transient messages, and waits for the confirm of each.
+pub(super) async fn publish_feed(client: Client) {
+    loop {
+        publish_feed_until_disconnected(&client).await;
+        feed::on_disconnect(&client);
+    }
+}
+
+async fn publish_feed_until_disconnected(client: &Client) -> Option<()> {
+    let mut socket = connect_to_feed(client).await?;
+    call(&mut socket, 1, CONFIRM_SELECT, &[&[0]]).await?;
+    for payload in feed::payloads(client) {
+        client.think(feed::PAUSE_MS).await;
+        let size = (payload.len() as u64).to_be_bytes();
+        send(&socket, METHOD, 1, &[&PUBLISH, &RESERVED, &short(FEED), &short(""), &[0]]);
+        send(&socket, HEADER, 1, &[&PUBLISH[..2], &RESERVED, &size, &NO_PROPERTIES]);
+        send(&socket, BODY, 1, &[&payload]);
+        expect(&mut socket, ACK).await?;
+    }
+    Some(())
+}
+
+/// Receives the feed through an exclusive queue, slowly enough that the queue often has a backlog.
+pub(super) async fn follow_feed(client: Client) {
+    loop {
+        follow_feed_until_disconnected(&client).await;
+        feed::on_disconnect(&client);
+    }
+}
+
+async fn follow_feed_until_disconnected(client: &Client) -> Option<()> {
+    let mut socket = connect_to_feed(client).await?;
+    let queue = short(&format!("own-{}", client.world.next_id()));
+    call(&mut socket, 1, DECLARE, &[&RESERVED, &queue, &[EXCLUSIVE], &EMPTY_TABLE]).await?;
+    call(&mut socket, 1, BIND, &[&RESERVED, &queue, &short(FEED), &short(""), &[0], &EMPTY_TABLE])
+        .await?;
+    call(&mut socket, 1, QOS, &[&[0, 0, 0, 0, 0, client.world.choose(&[1, PREFETCH]), 0]]).await?;
+    call(&mut socket, 1, CONSUME, &[&RESERVED, &queue, &short("c"), &[0], &EMPTY_TABLE]).await?;
+
+    let mut received = feed::Received::default();
+    loop {
+        let arguments = expect(&mut socket, DELIVER).await?;
+        let tag = &arguments[2..10];
+        receive(&mut socket).await?;
+        received.check(client, receive(&mut socket).await?);
+        client.world.count(feed::TO_QUEUE);
+
+        sleep(client.world.millis(0..feed::PAUSE_MS)).await;
         send(&socket, METHOD, 1, &[&ACK, tag, &[0]]);
     }
 }

@@ -108,13 +108,14 @@ pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) 
 }
 
 /// The partitions of the clients of the protocols. The busiest one is listed twice.
-pub(super) const MOVABLE: [Partition; 6] = [
+pub(super) const MOVABLE: [Partition; 7] = [
     LOG,
     LOG,
     Partition(nats::STREAM, 0),
     Partition(mqtt::TELEMETRY, 0),
     Partition(transactions::TOPIC, 0),
     Partition(transactions::TOPIC, 1),
+    Partition(transactions::TOPIC, 2),
 ];
 
 /// Assigns random partitions to random shards, which starts some moves and cancels others.

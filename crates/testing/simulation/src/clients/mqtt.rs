@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use consensus::simulation::{elapsed, sleep, spawn};
 use history::{Event, MessageId, Outcome};
 
+use super::feed::{self, FEED};
 use super::{Client, MISSED_MAX, Socket, id_of, subject_of};
 use crate::clock::timeout;
 use crate::world::World;
@@ -419,4 +420,62 @@ async fn use_retained(client: &Client, socket: &mut Socket) -> Option<()> {
     client.written(key, value);
     client.think(4_000).await;
     Some(())
+}
+
+/// Publishes the feed with QoS 2 in a clean session.
+pub(super) async fn publish_feed(client: Client) {
+    loop {
+        publish_feed_until_disconnected(&client).await;
+        feed::on_disconnect(&client);
+    }
+}
+
+async fn publish_feed_until_disconnected(client: &Client) -> Option<()> {
+    let (mut socket, _) = connect(client, None).await?;
+    socket.read_timeout = feed::READ_TIMEOUT;
+    for payload in feed::payloads(client) {
+        client.think(feed::PAUSE_MS).await;
+        send(&socket, PUBLISH | QOS_2, &[&string(FEED), &ID, &payload]);
+        expect(&mut socket, PUBREC).await?;
+        send(&socket, PUBREL, &[&ID]);
+        expect(&mut socket, PUBCOMP).await?;
+    }
+    Some(())
+}
+
+/// Receives the feed with QoS 1 or 2 in a clean session, and counts the deliveries.
+pub(super) async fn follow_feed(client: Client, filter: &'static str, counter: &'static str) {
+    loop {
+        follow_feed_until_disconnected(&client, filter, counter).await;
+        feed::on_disconnect(&client);
+    }
+}
+
+async fn follow_feed_until_disconnected(
+    client: &Client,
+    filter: &str,
+    counter: &'static str,
+) -> Option<()> {
+    let (mut socket, connection) = connect(client, None).await?;
+    socket.read_timeout = feed::READ_TIMEOUT;
+    // A group of its own, so that no earlier connection holds some of the messages.
+    let filter = filter.replace("members", &connection.to_string());
+    send(&socket, SUBSCRIBE, &[&ID, &string(&filter), &[client.world.choose(&[1, 2])]]);
+    expect(&mut socket, SUBACK).await.filter(|answer| answer[2] <= 2)?;
+
+    let mut received = feed::Received::default();
+    loop {
+        let (first, mut body) = receive(&mut socket).await?;
+        if first == PUBREL {
+            send(&socket, PUBCOMP, &[&body]);
+            continue;
+        }
+        skip_topic(&mut body);
+        let id = body.split_to(2);
+        received.check(client, body);
+        client.world.count(counter);
+
+        sleep(client.world.millis(0..feed::PAUSE_MS)).await;
+        send(&socket, if first & QOS_2 == 0 { PUBACK } else { PUBREC }, &[&id]);
+    }
 }

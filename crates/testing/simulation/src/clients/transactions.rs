@@ -1,6 +1,7 @@
 //! A Kafka producer whose transactions have one record in each partition of a topic.
 
 use bytes::Buf;
+use consensus::simulation::sleep;
 use history::{Event, Outcome};
 
 use super::kafka::{self, INIT_PRODUCER_ID, ONE, Partition, Producer, call, string};
@@ -53,7 +54,7 @@ pub(super) async fn produce(client: Client) {
     loop {
         let Some(mut instance) = Instance::start(&client).await else { continue };
         while !instance.has_repeated {
-            client.think(1_500).await;
+            client.think(500).await;
             if instance.transact().await.is_none() {
                 break;
             }
@@ -97,6 +98,8 @@ impl<'a> Instance<'a> {
             self.complete(Step::Produce(partition, &batch)).await?;
         }
         self.producer.sequence += 1;
+        // The transaction stays open for a while, so that it overlaps others and moves.
+        sleep(world.millis(0..1_500)).await;
 
         let is_healed = world.state().is_healed;
         match if is_healed { 2 } else { world.below(8) } {

@@ -68,6 +68,11 @@ pub(crate) fn can_select_tenant(
     principal: &Principal,
     tenant: &str,
 ) -> bool {
+    // The user reaches a protocol's tenant anyway by using that protocol, with the same grants.
+    if security::is_protocol_tenant(tenant) {
+        return true;
+    }
+
     let Principal { identity, client, address } = principal;
     let permissions_in = |tenant| policy.permissions_in(tenant, identity, client, *address);
     let area = format!("tenants.{tenant}");
@@ -200,7 +205,8 @@ impl AuthState {
         let can_enter_tenant = if self.membership(conn).has_selected_tenant {
             can_select_tenant(&self.policy, renewed, tenant)
         } else {
-            own_tenant == tenant || takes_tenant_of_port(&renewed.identity)
+            let replaces_own_tenant = own_tenant.is_empty() && security::is_protocol_tenant(tenant);
+            own_tenant == tenant || replaces_own_tenant || takes_tenant_of_port(&renewed.identity)
         };
 
         if is_same_user && can_enter_tenant { Ok(()) } else { Err(RequestError::PermissionDenied) }

@@ -19,7 +19,7 @@ use crate::context::tables::SPOOL;
 use crate::lag::{Lag, LagCounter, SessionLagScan};
 use crate::ranking::Ranking;
 use crate::streams::gate::Permit;
-use crate::streams::source::PartitionSource;
+use crate::streams::source::{PartitionSource, end_before_promotion};
 
 /// Maximum number of group offsets examined per call.
 pub(super) const POSITIONS_MAX: usize = 20_000;
@@ -275,12 +275,15 @@ impl TenantBroker {
             .take(limit)
             .filter_map(|(stream, partition, log)| {
                 let bounds = self.shared.shards.bounds(&*self.shared.engine, LogId(log))?;
+                let earlier_end =
+                    end_before_promotion(&*self.shared.engine, LogId(log), bounds.end);
+                let end_offset = earlier_end.unwrap_or(bounds.end);
                 let stream = stream.clone();
                 Some(LogBounds {
                     stream,
                     partition,
-                    start_offset: bounds.first,
-                    end_offset: bounds.end,
+                    start_offset: bounds.first.min(end_offset),
+                    end_offset,
                 })
             })
             .collect()

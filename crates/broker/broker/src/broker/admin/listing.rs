@@ -111,6 +111,8 @@ pub struct QueueSummary {
     pub ready_bytes: u64,
     /// Number of messages that were delivered but not yet acknowledged.
     pub unacked: u64,
+    /// Payload bytes of the unacknowledged messages.
+    pub unacked_bytes: u64,
     /// The estimated memory of the queue with its messages in bytes.
     pub memory_bytes: usize,
     /// The counts of its messages.
@@ -431,6 +433,7 @@ impl TenantBroker {
             status,
             ready_bytes,
             unacked: queue.unacked(),
+            unacked_bytes: queue.unacked_bytes,
             memory_bytes: queue.memory(),
             meter: queue.meter.clone(),
         }

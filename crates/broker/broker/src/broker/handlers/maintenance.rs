@@ -210,9 +210,10 @@ impl TenantState {
 
     /// Forgets the unbound queues that have got their withheld records.
     fn sweep_former_bindings(&mut self, cx: &RequestContext<'_>) {
-        let first_unrouted = |log| match self.relays.ends.get(&log) {
-            Some(end) => Some(end.received),
-            None => self.transactions.logs.get(&log).map(|withheld| withheld.offsets.start),
+        // If a relay log withholds records, they precede all that the relay will bring.
+        let first_unrouted = |log| match self.transactions.logs.get(&log) {
+            Some(withheld) => Some(withheld.offsets.start),
+            None => self.relays.ends.get(&log).map(|end| end.received),
         };
         for ops in self.queues.sweep_former_bindings(first_unrouted).chunks(SCAN_PAGE_ROWS) {
             cx.submit_detached(ops.to_vec(), WriteMode::Async);
@@ -232,6 +233,9 @@ impl TenantState {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
 
+        if let Some(sweep) = self.view_sweep.take() {
+            self.view_sweep = sweep.step(cx, &self.catalog);
+        }
         for name in self.retention.expire(cx, &self.catalog) {
             self.stream_handler().start_expiry(cx, &name);
         }
@@ -292,6 +296,7 @@ impl TenantState {
             router.update(|router| router.sweep_leases(cx.now.unix_ms));
         }
         cx.shared.retained.sweep();
+        self.queues.unblock_selections(cx);
         self.measure_memory();
         self.log_rejections(cx);
         if !self.sessions.is_sweeping() {

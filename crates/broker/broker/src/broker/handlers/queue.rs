@@ -8,7 +8,8 @@ pub(crate) mod topology;
 pub(crate) mod unbind;
 
 use broker_api::{
-    BindTarget, Binding, ConnId, Consume, Declared, Pull, QueueDeclaration, Reply, RequestError,
+    BindTarget, Binding, Browse, ConnId, Consume, Declared, Pull, QueueDeclaration, Reply,
+    RequestError,
 };
 use bytes::Bytes;
 use catalog::Queue as QueueRow;
@@ -39,6 +40,7 @@ use crate::queues::{OFFSETS_PER_OP, declared_memory};
 use crate::request_context::RequestContext;
 use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
 use crate::sessions::client_hash;
+use crate::streams::single_records::LoadedRecords;
 
 impl QueueHandler<'_> {
     /// Handles `QueueRequest::Cancel`. A client that waits for the reply still accepts deliveries, so it
@@ -332,6 +334,25 @@ impl QueueHandler<'_> {
         }
     }
 
+    /// Answers a browser whose messages were loaded.
+    pub(crate) fn resume_browse(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        browse: &Browse,
+        loaded: &LoadedRecords,
+    ) {
+        // The client can have lost its permission while it waited.
+        let permissions = cx.shared.authorizer.permissions(reply_to.conn);
+        if check_consumer(self.catalog, &permissions, &browse.queue).is_err() {
+            cx.reject(reply_to, RequestError::PermissionDenied);
+        } else if loaded.is_empty() {
+            cx.reject(reply_to, RequestError::StorageUnavailable);
+        } else {
+            self.queues.finish_browse(cx, reply_to, browse, loaded);
+        }
+    }
+
     /// Tracks the flow control state of a connection once it uses a queue.
     fn register_queue_client(&mut self, conn: ConnId) {
         if self.queues.has_client(conn) {
@@ -421,7 +442,7 @@ impl TopologyHandler<'_> {
 
         let id = self.queue_handler().create_queue(cx, declaration.clone(), Some(conn), &mut ops);
         self.record_queue_creator(cx, conn, id, &declaration, &mut ops);
-        if effective.options().dead_letter.is_some() || is_stream {
+        if effective.options().failure_destination().is_some() || is_stream {
             let creators =
                 self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declaration);
             self.queues.set_creators(id, creators);
@@ -437,6 +458,22 @@ impl TopologyHandler<'_> {
             true => cx.reply_after_catalog_change(ops, reply_to, reply),
             false => cx.reply_when_stored(reply_to, ops, reply),
         }
+    }
+
+    /// Creates the fallback queue of a dead letter, unless it exists or cannot be stored now. The dead
+    /// letter then waits for a retry. The queue has no owner, so it counts towards no user's quota.
+    pub(crate) fn ensure_fallback_queue(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
+        if self.queues.id(name).is_some() || cx.shared.resources.storage_error().is_some() {
+            return;
+        }
+
+        let declaration =
+            QueueDeclaration { name: name.clone(), durable: true, ..QueueDeclaration::default() };
+        let effective = self.policies.queue(&cx.shared.protocols.0, &declaration);
+        let mut ops = Vec::new();
+        let id = self.queue_handler().create_queue(cx, declaration, None, &mut ops);
+        ops.extend(self.set_effective_queue(cx, id, &effective));
+        cx.submit_detached(ops, WriteMode::Durable);
     }
 
     /// Records the owner and the creator of a new queue, and adds their rows to `ops`.

@@ -248,6 +248,12 @@ impl SessionHandler<'_> {
         }
 
         let mut ops = Vec::new();
+        // A client that returns after maintenance gets no will, even if it starts a new session.
+        if let Some(id) = existing
+            && self.sessions.get(id).is_some_and(|session| session.return_deadline_ms().is_some())
+        {
+            self.sessions.cancel_will(id, cx.shared.engine.clock_ms(), &mut ops);
+        }
         let GrantedGeneration { id, is_resumed, replaced } =
             self.resume_or_begin_generation(cx, existing, &attach, &mut ops);
         self.sessions.set_user(id, user_of(cx, conn));
@@ -265,7 +271,7 @@ impl SessionHandler<'_> {
         };
 
         // Give the connection the number with which it can attach again after a failover.
-        let claim_number = self.new_claim_number(cx, &attach, is_resumed);
+        let claim_number = self.new_claim_number(cx, &attach);
         let claim = self.sessions.claim(cx, id, attach.claim, claim_number, &mut ops);
         ops.extend(match attach.will {
             Some(will) => self.store_will(cx, id, conn, &attach.name, *will, will_row),
@@ -301,8 +307,8 @@ impl SessionHandler<'_> {
         }
     }
 
-    /// Resumes the `existing` session if it is durable and the client wants no clean start.
-    /// Otherwise ends it, and begins a new generation.
+    /// Resumes the `existing` session if it is durable and the client wants no clean start, or if
+    /// a handover has stored it for this connection. Otherwise ends it, and begins a new generation.
     fn resume_or_begin_generation(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -312,9 +318,10 @@ impl SessionHandler<'_> {
     ) -> GrantedGeneration {
         let mut replaced = None;
         if let Some(id) = existing {
-            let is_durable =
-                self.sessions.get(id).is_some_and(|session| session.expiry.is_durable());
-            if is_durable && !attach.clean {
+            let can_resume = self.sessions.get(id).is_some_and(|session| {
+                session.expiry.is_durable() || (session.is_persisted() && is_replay(attach))
+            });
+            if can_resume && !attach.clean {
                 return GrantedGeneration { id, is_resumed: true, replaced: None };
             }
             replaced = self.end_generation(cx, id, ops);
@@ -336,17 +343,9 @@ impl SessionHandler<'_> {
     }
 
     /// Returns a random number for the claim that `attach` requests, or `None` if it gets none.
-    fn new_claim_number(
-        &mut self,
-        cx: &RequestContext<'_>,
-        attach: &AttachSession,
-        is_resumed: bool,
-    ) -> Option<u64> {
-        // Grant a claim only if it can be stored. Grant none for a resumed session that is no
-        // longer durable, because a failover would end its stored subscriptions.
-        let can_claim = attach.claim.is_some()
-            && cx.shared.resources.storage_error().is_none()
-            && (!is_resumed || attach.expiry.is_durable());
+    fn new_claim_number(&mut self, cx: &RequestContext<'_>, attach: &AttachSession) -> Option<u64> {
+        // Grant a claim only if it can be stored.
+        let can_claim = attach.claim.is_some() && cx.shared.resources.storage_error().is_none();
         // The lowest bit keeps the number from being zero.
         can_claim.then(|| next_random(self.random) | 1)
     }
@@ -492,7 +491,9 @@ impl SessionHandler<'_> {
             return;
         }
 
-        let will_removal = self.release_will(cx, id, conn, detach.discard_will);
+        // The nodes hold the detaches during a handover, except for clients that it cannot carry.
+        let is_maintenance = detach.is_node_stopping || self.timers.is_stopped();
+        let will_removal = self.release_will(cx, id, conn, detach.discard_will, is_maintenance);
         self.sessions.release_claim(cx, id);
         cx.reply_when_stored(reply_to, will_removal.into_iter().collect(), Reply::Done);
 
@@ -507,7 +508,10 @@ impl SessionHandler<'_> {
 
     /// Takes a session offline: it ends now, or its expiry and will timers start.
     fn go_offline(&mut self, cx: &mut RequestContext<'_>, id: SessionId, clock_ms: i64) {
-        if self.sessions.get(id).is_some_and(|session| session.expiry.is_durable()) {
+        let remains = self.sessions.get(id).is_some_and(|session| {
+            session.expiry.is_durable() || session.return_deadline_ms().is_some()
+        });
+        if remains {
             self.sessions.store_offline(cx, &cx.shared.authorizer, id, clock_ms);
         } else {
             self.end_session(cx, id);
@@ -518,7 +522,7 @@ impl SessionHandler<'_> {
     pub(crate) fn on_session_expiry(&mut self, cx: &mut RequestContext<'_>, due: Deadline) {
         let session = self.sessions.get(SessionId(due.object));
         if let Some(session) = session.filter(|session| session.expires_ms() == Some(due.at_ms)) {
-            if session.is_persisted() {
+            if session.expiry.is_durable() {
                 add(&cx.shared.counters.sessions_expired, 1);
                 super::client_events::report_expiry(cx, &session.name, session.user.as_deref());
             }

@@ -74,6 +74,7 @@ use crate::streams::registry::{
     store_stream, stream_name,
 };
 use crate::streams::source::PartitionSource;
+use crate::streams::view_history::remove_histories_ops;
 use crate::streams::{StreamEvent, sources, views};
 
 /// The offset gap that a promoted stream leaves for writes to its predecessor log that are still in
@@ -382,6 +383,15 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         declaration: &StreamDeclaration,
     ) {
+        // Applications take `Exists` for success, and would write into the other protocol's stream.
+        if declaration.options.private_exchange.is_none()
+            && let Some(existing) = self.catalog.stream(&declaration.name)
+            && existing.options.private_exchange.is_some()
+        {
+            let violation = broker_api::StreamViolation::NameOfOtherProtocol;
+            return cx.reject(reply_to, RequestError::Stream(violation));
+        }
+
         let requested = StreamRef::Name(declaration.name.clone());
         if declaration.dry_run {
             let reply = match self.catalog.check_stream(declaration) {
@@ -734,6 +744,7 @@ impl StreamHandler<'_> {
         }
         for log in &stream.logs {
             self.bookmarks.remove_log(cx.engine(), LogId(*log), ops);
+            ops.extend(remove_histories_ops(cx.engine(), LogId(*log)));
             // Commits can still be in flight, so `commits` forgets logs only once they are gone.
             self.commits.on_log_deleted(|known_log| cx.engine().bounds(known_log).is_some());
             self.compactor.forget_log(LogId(*log));

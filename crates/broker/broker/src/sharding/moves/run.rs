@@ -3,13 +3,17 @@
 use storage::Op;
 
 /// The number of sweeps after which a seal is given up.
-const SEALED_SWEEPS: u8 = 3;
-/// The number of sweeps from then until the next attempt.
-const RETRY_SWEEPS: u8 = 10;
+const SEALED_SWEEPS: u16 = 3;
+/// The number of sweeps from each expired seal of a move until its next one. The last value repeats.
+/// The delays grow, because every attempt stops the clients of the partition.
+const RETRY_SWEEPS: [u16; 5] = [10, 30, 90, 270, 600];
 /// The number of sweeps without progress after which a move raises an alarm.
 const STALLED_SWEEPS: u32 = 60;
 
 const TOO_FAST: &str = "the partition is written faster than it is copied; slow its producers down";
+const SLOW_STEP: &str = "a step does not end; check the disks and the links of both shards";
+pub(crate) const SEAL_EXPIRED: &str = "the last step took too long and is repeated at growing \
+     intervals; check the leaders, the disks and the links of both shards";
 
 /// The progress of one move. It lasts until the write that ends the move has committed.
 #[derive(Debug)]
@@ -24,7 +28,9 @@ pub(crate) struct MoveRun {
     pub(crate) needs_records: bool,
     /// The number of sweeps since the move last came closer to its end.
     stalled_sweeps: u32,
-    /// The last failure, which the operator sees.
+    /// The number of seals that were given up.
+    expired_seals: usize,
+    /// The failure of a step, until a part is stored again.
     pub(crate) problem: Option<String>,
 }
 
@@ -32,11 +38,11 @@ pub(crate) struct MoveRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MoveStage {
     /// The original accepts writes.
-    Copying { sweeps_until_seal: u8 },
+    Copying { sweeps_until_seal: u16 },
     /// New writes wait, but earlier ones can still reach the original.
-    Sealed { sweeps_until_expiry: u8 },
+    Sealed { sweeps_until_expiry: u16 },
     /// The sealed original no longer changes, and ends at the offset `end`.
-    Frozen { sweeps_until_expiry: u8, end: u64 },
+    Frozen { sweeps_until_expiry: u16, end: u64 },
 }
 
 /// The result for which a move waits. Results with the number of another ticket are ignored.
@@ -77,7 +83,6 @@ impl MoveStage {
     /// The stage of a new move, which is sealed as soon as its copy has caught up.
     pub(crate) const READY_TO_SEAL: Self = Self::Copying { sweeps_until_seal: 0 };
     pub(crate) const NEW_SEAL: Self = Self::Sealed { sweeps_until_expiry: SEALED_SWEEPS };
-    pub(crate) const AFTER_EXPIRED_SEAL: Self = Self::Copying { sweeps_until_seal: RETRY_SWEEPS };
 
     pub(crate) fn is_sealed(self) -> bool {
         !matches!(self, Self::Copying { .. })
@@ -103,6 +108,7 @@ impl MoveRun {
             copied: 0,
             needs_records: false,
             stalled_sweeps: 0,
+            expired_seals: 0,
             problem: None,
         }
     }
@@ -138,6 +144,7 @@ impl MoveRun {
     pub(crate) fn on_stored(&mut self, copied: u64) {
         let had_backlog = self.has_backlog();
         self.copied = copied;
+        self.problem = None;
 
         let Original::Read { end, least_behind, .. } = &mut self.original else {
             debug_assert!(false, "a part is read before it is stored");
@@ -168,6 +175,20 @@ impl MoveRun {
         }
     }
 
+    /// Gives up an expired seal, and returns the number of sweeps until the next one.
+    pub(crate) fn back_off(&mut self) -> u16 {
+        let sweeps_until_seal = RETRY_SWEEPS[self.expired_seals.min(RETRY_SWEEPS.len() - 1)];
+        self.expired_seals += 1;
+        self.stage = MoveStage::Copying { sweeps_until_seal };
+        sweeps_until_seal
+    }
+
+    /// Returns the failure that delays the move, for the operator.
+    pub(crate) fn last_failure(&self) -> Option<&str> {
+        let expiry = (self.expired_seals > 0).then_some(SEAL_EXPIRED);
+        self.problem.as_deref().or(expiry)
+    }
+
     /// Counts a sweep. A move that only waits for its turn is not stalled.
     pub(crate) fn sweep(&mut self) {
         let (MoveStage::Copying { sweeps_until_seal: sweeps }
@@ -175,14 +196,17 @@ impl MoveRun {
         | MoveStage::Frozen { sweeps_until_expiry: sweeps, .. }) = &mut self.stage;
         *sweeps = sweeps.saturating_sub(1);
 
-        if self.problem.is_some() || !self.has_backlog() {
+        let is_idle = matches!(self.activity, MoveActivity::Idle);
+        let waits_for_turn = is_idle && self.problem.is_none() && self.has_backlog();
+        if !waits_for_turn {
             self.stalled_sweeps += 1;
         }
     }
 
     /// Returns the reason if the move has not come closer to its end for a long time.
     pub(crate) fn stall(&self) -> Option<&str> {
-        (self.stalled_sweeps >= STALLED_SWEEPS).then(|| self.problem.as_deref().unwrap_or(TOO_FAST))
+        let other_reason = if self.has_backlog() { SLOW_STEP } else { TOO_FAST };
+        (self.stalled_sweeps >= STALLED_SWEEPS).then(|| self.last_failure().unwrap_or(other_reason))
     }
 }
 
@@ -205,6 +229,39 @@ mod tests {
                 run.on_stored(run.copied + 10);
                 run.sweep();
             }
+            assert_eq!(run.stall(), expected);
+        }
+    }
+
+    #[test]
+    fn move_whose_seals_expire_backs_off_and_stays_stalled() {
+        let mut run = MoveRun::new([0; 16], MoveStage::READY_TO_SEAL);
+        let mut sealed_at = Vec::new();
+
+        for second in 0..2_000 {
+            run.on_read(second);
+            run.on_stored(second);
+            if run.stage == MoveStage::READY_TO_SEAL {
+                run.stage = MoveStage::NEW_SEAL;
+                sealed_at.push(second);
+            }
+            assert_eq!(run.stall(), (second >= 60).then_some(SEAL_EXPIRED));
+
+            run.sweep();
+            if run.stage.is_seal_expired() {
+                run.back_off();
+            }
+        }
+
+        assert_eq!(sealed_at, [0, 13, 46, 139, 412, 1_015, 1_618]);
+    }
+
+    #[test]
+    fn unanswered_step_stalls_a_move_but_waiting_for_its_turn_does_not() {
+        let stepping = MoveActivity::Stepping { ticket: 1 };
+        for (activity, expected) in [(MoveActivity::Idle, None), (stepping, Some(SLOW_STEP))] {
+            let mut run = MoveRun { activity, ..MoveRun::new([0; 16], MoveStage::READY_TO_SEAL) };
+            (0..STALLED_SWEEPS).for_each(|_| run.sweep());
             assert_eq!(run.stall(), expected);
         }
     }

@@ -185,8 +185,14 @@ impl RelayEnd {
     }
 
     /// Advances the position past the records that came from the other end, which must not be sent
-    /// back. Returns the next read if the log has further records below `end`.
-    pub(crate) fn next_read(&mut self, log: LogId, mut end: u64) -> Option<StepRead> {
+    /// back. Returns the next read if the log has further records below `end`. `stable_end` is
+    /// the last stable offset of the log.
+    pub(crate) fn next_read(
+        &mut self,
+        log: LogId,
+        mut end: u64,
+        stable_end: u64,
+    ) -> Option<StepRead> {
         // Each mark is a range of offsets whose records came from the other end.
         let first_mark_ahead = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let mut skipped = Vec::new();
@@ -208,7 +214,8 @@ impl RelayEnd {
         // or rejects a step as a whole.
         let records_max = if self.is_peer_full { 1 } else { STEP_RECORDS };
         let offsets = self.position..end;
-        (!offsets.is_empty()).then_some(StepRead { log, offsets, skipped, records_max })
+        let is_stable = end <= stable_end;
+        (!offsets.is_empty()).then_some(StepRead { log, offsets, is_stable, skipped, records_max })
     }
 
     /// Applies the answer to the step that was sent on a channel. Returns `false` if there is none.
@@ -350,7 +357,7 @@ mod tests {
     fn marks_are_skipped_and_removed_only_below_the_position() {
         let mut end = RelayEnd::new(ShardId(1), Demand::None);
         end.marks.extend([0..2, 2..3, 5..6].map(|offsets| Mark { position: offsets.end, offsets }));
-        let read = end.next_read(LogId(1), 8).unwrap();
+        let read = end.next_read(LogId(1), 8, 8).unwrap();
         assert_eq!((read.offsets, read.skipped.first()), (3..8, Some(&(5..6))));
         assert!(end.store_floor_ops(LogId(1), 8).is_some());
         assert_eq!(end.marks.len(), 1);

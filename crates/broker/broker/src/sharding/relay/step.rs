@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::subject::Subject;
 use storage::batch::{self, BatchHeader, BuiltBy, EncodedRecord};
-use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, ranges};
+use storage::{Engine, Isolation, LogId, ReadError, ReadLimits, StoredBatch, ranges};
 
 use crate::context::metrics::{Counters, add};
 use crate::sharding::shards::relay_message::{RelayEntry, RelayStep};
@@ -22,8 +22,10 @@ pub(crate) const STEP_RECORDS: usize = 4_096;
 #[derive(Debug)]
 pub(crate) struct StepRead {
     pub(crate) log: LogId,
-    /// Committed offsets below the last stable offset.
+    /// Offsets without a record of an open transaction.
     pub(crate) offsets: Range<u64>,
+    /// `false` if they follow such a record, which is possible only in a relay log.
+    pub(crate) is_stable: bool,
     /// The offsets among them that the other end has sent.
     pub(crate) skipped: Vec<Range<u64>>,
     pub(crate) records_max: usize,
@@ -45,11 +47,19 @@ impl StepRead {
         counters: &Counters,
     ) -> Result<RelayStep, ReadError> {
         let Range { start, end } = self.offsets;
-        let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
-        let batches = engine.read(self.log, start, limits)?;
+        let mut batches = if self.is_stable {
+            let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
+            engine.read(self.log, start, limits)?
+        } else {
+            engine.read_isolated(self.log, start, STEP_BYTES, Isolation::Uncommitted)?
+        };
         // The following step starts after these batches, unless this one fills up earlier.
         let next = batches.last().map_or(end, |last| end.min(last.last + 1));
         let mut step = RelayStep { log: self.log.0, entries: Vec::new(), next };
+        if !self.is_stable {
+            // This read also returns markers, of which the partition has its own.
+            batches.retain(|stored| !is_marker(stored));
+        }
 
         let mut size = StepSize::default();
         for stored in batches.iter().filter(|stored| stored.last >= start && stored.base < end) {
@@ -117,6 +127,10 @@ impl StepRead {
     fn is_full(&self, size: &StepSize) -> bool {
         size.records >= self.records_max || size.bytes >= STEP_BYTES
     }
+}
+
+fn is_marker(stored: &StoredBatch) -> bool {
+    BatchHeader::decode(&stored.bytes).is_ok_and(|header| header.is_control())
 }
 
 /// Returns the entry of a batch that a client has built, and its number of records.

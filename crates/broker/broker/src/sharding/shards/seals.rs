@@ -117,9 +117,16 @@ impl SealGuard<'_> {
         ops.iter().any(|op| match log_of(op).and_then(|log| self.0.get(&log)) {
             None | Some((Seal::Paused, _)) => false,
             Some((Seal::Frozen, _)) if matches!(op, Op::Trim { .. }) => true,
+            // A transaction that has moved with its partition must also end in the relay log.
+            Some((Seal::Left, _)) if is_home && is_marker(op) => false,
             Some(_) => !is_home || !suits_relay_log(op),
         })
     }
+}
+
+fn is_marker(op: &Op) -> bool {
+    let Op::Append(append) = op else { return false };
+    matches!(&append.body, Body::Batch { producer: Some(producer), .. } if producer.kind.is_marker())
 }
 
 /// Returns `true` if an operation remains correct when the original at the home becomes a relay log.

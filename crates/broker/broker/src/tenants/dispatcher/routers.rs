@@ -149,13 +149,19 @@ impl TenantDispatcher {
                 });
             }
 
-            // These requests can wait, so their handlers send the replies.
+            // The handlers of these requests send the replies.
             ShardRequest::AwaitPublishes(stage) => {
                 let tenant = self.tenant_of(conn);
                 let reply_to = ReplyTo { conn, request_id };
                 self.in_tenant(now, tenant, sink, |handle, cx| {
                     handle.await_publishes(cx, reply_to, stage)
                 });
+                return;
+            }
+            ShardRequest::Reclaim(key) => {
+                let tenant = self.tenant_of(conn);
+                let reply_to = ReplyTo { conn, request_id };
+                self.in_tenant(now, tenant, sink, |handle, cx| handle.reclaim(cx, reply_to, key));
                 return;
             }
             ShardRequest::Barrier => {

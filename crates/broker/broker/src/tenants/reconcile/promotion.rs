@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broker_api::ShardId;
+use broker_api::{Position, ShardId};
 use catalog::{Catalog, MovePhase};
 use storage::{Engine, LogId, Op, TenantEngine};
 
@@ -15,10 +15,6 @@ use crate::context::tables::{OpenError, StartedWrite, start_write, table};
 use crate::log_owners::load_catalog;
 use crate::sharding::shards::feed::row_op;
 use crate::tenants::{TenantId, TenantRow, epoch_key, read_tenants};
-
-/// The number of offsets that a partition skips. A consumer that has read lost records would otherwise
-/// pass over the new records with their offsets.
-const SKIPPED_OFFSETS: u64 = 1_000_000_000;
 
 /// The number of writes that can share one commit.
 const WRITES_MAX: usize = 256;
@@ -104,7 +100,7 @@ pub fn promote_shard(
 
 fn skip_offsets(engine: &dyn Engine, log: LogId) -> Option<StartedWrite> {
     let start = engine.bounds(log).map(|bounds| bounds.end + bounds.unstable)?;
-    let skipped = start..start + SKIPPED_OFFSETS;
+    let skipped = start..start + Position::SKIPPED_IN_PROMOTION;
     let advance = Op::Advance { log, end: skipped.end, is_exact: false };
     // An idempotent producer would otherwise fail at the gap that its lost batches leave.
     let expire = Op::ExpireProducers { log, idle_since_ms: i64::MAX };

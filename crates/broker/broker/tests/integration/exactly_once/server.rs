@@ -161,6 +161,7 @@ impl TestServer {
         let peer = Peer {
             remote: address,
             local: address,
+            listener_port: 0,
             seed: broker_api::Seed([5; 32]),
             conn: id,
             auth_required: false,

@@ -110,6 +110,31 @@ macro_rules! delegate_lookups {
             self.inner.subject_count(log)
         }
 
+        fn watch_removals(&self, log: storage::LogId, from: storage::Offset) {
+            self.inner.watch_removals(log, from);
+        }
+
+        fn forget_removals(&self, log: storage::LogId, below: storage::Offset) {
+            self.inner.forget_removals(log, below);
+        }
+
+        fn removed_range(
+            &self,
+            log: storage::LogId,
+            filter: &model::filter::Filter,
+            from: storage::Offset,
+        ) -> Option<std::ops::Range<storage::Offset>> {
+            self.inner.removed_range(log, filter, from)
+        }
+
+        fn is_partly_trimmed(
+            &self,
+            log: storage::LogId,
+            subject: &model::subject::Subject,
+        ) -> bool {
+            self.inner.is_partly_trimmed(log, subject)
+        }
+
         fn note_purged(
             &self,
             log: storage::LogId,

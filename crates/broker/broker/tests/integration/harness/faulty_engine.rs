@@ -168,6 +168,14 @@ impl Engine for FaultyEngine {
 
     delegate_lookups!();
 
+    fn export(
+        &self,
+        log: LogId,
+        request: &storage::PartRequest,
+    ) -> Result<storage::LogPart, ReadError> {
+        self.inner.export(log, request)
+    }
+
     fn stats(&self) -> EngineStats {
         let health =
             match (self.poisoned.load(Ordering::Relaxed), self.full.load(Ordering::Relaxed)) {

@@ -158,6 +158,8 @@ pub struct TestConfig {
     pub shard: broker_api::ShardId,
     pub topology: broker_api::CurrentTopology,
     pub limits: model::limits::Limits,
+    /// The tenant of the protocol that all connections use.
+    pub protocol_tenant: Option<&'static str>,
 }
 
 impl Default for TestConfig {
@@ -180,6 +182,7 @@ impl Default for TestConfig {
             shard: broker_api::ShardId::META,
             topology: broker_api::CurrentTopology::default(),
             limits: node().limits,
+            protocol_tenant: None,
             budget: Arc::default(),
         }
     }
@@ -188,7 +191,17 @@ impl Default for TestConfig {
 impl TestConfig {
     pub fn into_options(self, now: Now) -> broker::OptionsFactory {
         Box::new(move || TenantOptions {
-            node: Node { topology: self.topology.clone(), limits: self.limits, ..node() }.into(),
+            node: Node {
+                topology: self.topology.clone(),
+                limits: self.limits,
+                protocol_tenants: self
+                    .protocol_tenant
+                    .iter()
+                    .map(|name| (0, (*name).to_owned()))
+                    .collect(),
+                ..node()
+            }
+            .into(),
             seed: broker_api::Seed([0; 32]),
             default_stream: self.default_stream,
             streams: self.streams.clone(),
@@ -374,7 +387,7 @@ impl TestBroker {
     /// Registers a connection on a port; 1884 belongs to tenant acme. Returns `false` if the port's
     /// tenant does not exist.
     pub fn on_connect(&mut self, conn: ConnId, port: u16, login: bool) -> bool {
-        self.dispatchers[usize::from(conn.worker)].on_connect(conn, address(conn), port, login)
+        self.dispatchers[usize::from(conn.worker)].on_connect(conn, address(conn), port, 0, login)
     }
 
     /// Authenticates a connection with an already verified identity. Returns `false` if it is

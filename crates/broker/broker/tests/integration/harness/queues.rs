@@ -64,12 +64,18 @@ pub fn consume(broker: &mut TestBroker, number: u32, queue: &'static str, window
         priority: 0,
         prefetch_ids: vec![1],
         needs_credit: false,
+        selector: None,
     };
     broker.request(conn(number), QueueRequest::Consume(consume)).expect("answered")
 }
 
 /// Starts a consumer of the queue `q` that needs credit, and gives it some.
 pub fn consume_with_credit(broker: &mut TestBroker, number: u32, amount: u32) {
+    consume_selected(broker, number, amount, None);
+}
+
+/// Like [`consume_with_credit`], with a selector.
+pub fn consume_selected(broker: &mut TestBroker, number: u32, amount: u32, selector: Option<&str>) {
     let consume = Consume {
         number: 1,
         queue: Bytes::from_static(b"q"),
@@ -78,6 +84,7 @@ pub fn consume_with_credit(broker: &mut TestBroker, number: u32, amount: u32) {
         priority: 0,
         prefetch_ids: Vec::new(),
         needs_credit: true,
+        selector: selector.map(str::to_owned),
     };
     broker.request(conn(number), QueueRequest::Consume(consume));
     broker.request(conn(number), credit(CreditChange::Add(amount)));

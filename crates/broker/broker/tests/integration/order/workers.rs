@@ -186,6 +186,7 @@ impl Server {
         let peer = Peer {
             remote: address,
             local: address,
+            listener_port: 0,
             seed: broker_api::Seed([5; 32]),
             conn,
             auth_required: false,

@@ -10,8 +10,9 @@ use storage::{Engine, LogId};
 use super::cluster::{TestCluster, shard};
 use super::relay::{HOME, live};
 use crate::harness::{TestBroker, TestConfig, conn, memory, message};
-use crate::publish::{append, name};
+use crate::publish::{append, describe, name};
 use crate::retention::{declaration, visible};
+use crate::view_offsets::offsets;
 
 const OLD: usize = 1;
 const NEW: usize = 2;
@@ -33,13 +34,18 @@ fn produce(cluster: &mut TestCluster, on: usize, value: &str) {
     assert!(matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
 }
 
-fn move_to(index: usize) -> StreamRequest {
+pub fn move_to(index: usize) -> StreamRequest {
     StreamRequest::Move(MovePartition { stream: "t".into(), partition: 0, to: Some(shard(index)) })
 }
 
 /// Starts a move and passes on some rounds of messages. Returns `false` if it has ended by then.
 fn begin_move(cluster: &mut TestCluster, rounds: usize) -> bool {
     cluster.kernels[HOME].start(conn(4), move_to(NEW));
+    pass_rounds(cluster, rounds)
+}
+
+/// Passes on some rounds of messages. Returns `false` if there were fewer.
+pub fn pass_rounds(cluster: &mut TestCluster, rounds: usize) -> bool {
     (0..rounds).all(|_| {
         cluster.kernels.iter_mut().for_each(TestBroker::run_until_idle);
         cluster.pass_messages()
@@ -70,6 +76,34 @@ fn partition_moves_and_returns_while_a_subscriber_gets_each_record_once() {
         assert_eq!(stored_records(&cluster, other), 0);
     }
     assert_eq!(cluster.kernels[HOME].take(conn(1)), expected[1..]);
+}
+
+#[test]
+fn empty_view_keeps_its_offsets_when_its_partition_moves() {
+    let engines: Vec<_> = (0..3).map(|_| Arc::new(memory()) as Arc<dyn Engine>).collect();
+    let mut small = TestCluster::disconnected(engines[..=HOME].to_vec(), TestConfig::default);
+    small.heal();
+    small.declare(declaration(
+        "t",
+        "t/#",
+        Retention { max_records: Some(1), ..Retention::default() },
+    ));
+    let home = &mut small.kernels[HOME];
+    home.publish(conn(2), "t/door", "open", ExactlyOnce);
+    describe(home, name("t.door"), false);
+    assert_eq!(offsets(home, "t.door", 0), [0, 1]);
+
+    let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
+    cluster.heal();
+    for to in [OLD, NEW] {
+        for _ in 0..3 {
+            publish(&mut cluster, "other");
+        }
+        cluster.advance_seconds(2);
+        cluster.request(HOME, conn(4), move_to(to));
+        cluster.advance_seconds(2);
+        assert_eq!(offsets(&mut cluster.kernels[to], "t.door", 0), [1, 1]);
+    }
 }
 
 #[test]

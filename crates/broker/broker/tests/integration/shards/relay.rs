@@ -19,6 +19,7 @@ use crate::harness::queues::{binding, declare, drain, queue, settle};
 use crate::harness::{TestConfig, conn, message, payload, subscription};
 use crate::publish::{append, name};
 use crate::retention::{declaration, visible};
+use crate::write_records::{colored, declare_red_queue};
 
 use DeliveryGuarantee::{AtLeastOnce, ExactlyOnce};
 
@@ -52,6 +53,19 @@ impl Relay {
         relay
     }
 
+    /// Like [`Self::with`], but the partition is still at the home.
+    pub fn before_move(config: fn() -> TestConfig) -> Self {
+        let engines = [(); 2].map(|()| Arc::new(FaultyEngine::new()));
+        let shared = engines.clone().map(|engine| engine as Arc<dyn Engine>);
+        let mut small = TestCluster::disconnected(shared[..1].to_vec(), config);
+        small.heal();
+        small.declare(declaration("t", "t", Retention::default()));
+
+        let mut cluster = TestCluster::disconnected(shared.to_vec(), config);
+        cluster.heal();
+        Self { cluster, engines }
+    }
+
     fn without_stream(config: fn() -> TestConfig) -> Self {
         let engines = [(); 2].map(|()| Arc::new(FaultyEngine::new()));
         let shared = engines.iter().map(|engine| engine.clone() as Arc<dyn Engine>);
@@ -60,11 +74,11 @@ impl Relay {
         Self { cluster, engines }
     }
 
-    fn publish(&mut self, body: &str) -> Option<Reply> {
+    pub fn publish(&mut self, body: &str) -> Option<Reply> {
         self.cluster.request(HOME, conn(2), Request::Publish(message("t", body, ExactlyOnce)))
     }
 
-    fn produce(&mut self, values: &[&str]) {
+    pub fn produce(&mut self, values: &[&str]) {
         let reply = self.cluster.request(PARTITION, conn(3), append(name("t"), values));
         assert!(matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
     }
@@ -89,7 +103,7 @@ impl Relay {
         assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
     }
 
-    fn stored(&mut self) -> Vec<String> {
+    pub fn stored(&mut self) -> Vec<String> {
         visible(&mut self.cluster.kernels[PARTITION], "t")
     }
 
@@ -470,4 +484,18 @@ fn queue_gets_the_records_of_a_stream_that_is_deleted_at_once() {
     assert!(matches!(reply, Some(Reply::Deleted(_))), "{reply:?}");
     assert_eq!(drain(&mut relay.cluster.kernels[HOME], "q"), ["a", "b", "c"]);
     assert_eq!((relay.rows(HOME), relay.rows(PARTITION)), (0, 0));
+}
+
+#[test]
+fn relayed_records_follow_header_bindings() {
+    let mut relay = Relay::new();
+    let bind = declare_red_queue(&mut relay.cluster.kernels[HOME]);
+    relay.cluster.request(HOME, conn(8), bind);
+
+    for color in ["red", "blue"] {
+        let reply = relay.cluster.request(PARTITION, conn(3), colored(color));
+        assert!(matches!(reply, Some(Reply::Written(_))), "{reply:?}");
+    }
+
+    assert_eq!(drain(&mut relay.cluster.kernels[HOME], "red"), ["red"]);
 }

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use admin_api::{Cluster, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer};
+use admin_api::{
+    Cluster, ClusterAddShardQuery, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer,
+};
 use axum::extract::{DefaultBodyLimit, FromRequestParts};
 use axum::http::request::Parts;
 use cluster::{Operation, OperationError};
@@ -134,8 +136,11 @@ async fn replace(
 
 /// Adds a data shard, and waits until it is active. During a removal, it keeps that shard instead.
 #[route(post, "/cluster/shards", AnsweredBy::Node)]
-async fn add_shard(caller: Caller) -> ApiResult<StatusCode> {
-    execute(caller, "add shard".to_owned(), Operation::AddShard).await
+async fn add_shard(
+    caller: Caller,
+    PlainQuery(ClusterAddShardQuery { confirm }): PlainQuery<ClusterAddShardQuery>,
+) -> ApiResult<StatusCode> {
+    execute(caller, "add shard".to_owned(), Operation::AddShard { is_confirmed: confirm }).await
 }
 
 /// Moves the partitions away from a data shard, and deletes it.

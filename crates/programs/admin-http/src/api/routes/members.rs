@@ -219,6 +219,8 @@ fn view(
         assignment: assignment.collect(),
         prefetch: member.prefetch,
         unacked: member.unacked,
+        selector: member.selector.clone(),
+        blocked: member.is_blocked,
         lag: lag.map(|lag| lag.records),
         lag_is_upper_bound: lag.is_some_and(|lag| lag.is_upper_bound),
     })

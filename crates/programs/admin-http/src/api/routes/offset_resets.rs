@@ -75,7 +75,11 @@ async fn reset_offsets(
                 locate(&cx, &stream, position.partition, Position::Time(ms)).await?
             }
         };
-        let offset = offset.clamp(bounds.first, bounds.end);
+        let mut offset = offset.clamp(bounds.first, bounds.end);
+        // After a forced promotion, clients see an earlier end, and would compute a negative lag.
+        if offset >= Position::SKIPPED_IN_PROMOTION {
+            offset = offset.min(locate(&cx, &stream, position.partition, Position::Latest).await?);
+        }
         items.push(OffsetChange {
             stream,
             partition: position.partition,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin_api::{NodeOverview, Overview, ProtocolTraffic};
+use admin_api::{NodeCounters, NodeOverview, Overview, ProtocolTraffic};
 use driver::read_clocks;
 use storage::Health;
 
@@ -13,7 +13,7 @@ use crate::metrics::nodes::{LOCAL_PROTOCOL, NodeMetrics};
 use crate::metrics::totals::{self, Totals};
 use crate::{ServerStatus, Services};
 use node::monitor::AlarmKind;
-use node::registry::protocols::{public_name, serves_clients};
+use node::registry::protocols::{OF_QUEUES, public_name, serves_clients};
 
 // The metrics that count the messages which clients have received, by their source.
 const FROM_LIVE: &[&str] = &["deliveries_live_total"];
@@ -56,6 +56,32 @@ fn storage_health(metrics: &Recording) -> Health {
     }
 }
 
+fn node_counters(metrics: &Recording) -> NodeCounters {
+    let of_queue_protocol = |name| metrics.count(name, &[("protocol", OF_QUEUES)]);
+    NodeCounters {
+        queue_connections_opened: of_queue_protocol("connections_accepted_total"),
+        queue_connections_closed: of_queue_protocol("connections_closed_total"),
+        channels_opened: metrics.value("channels_opened_total"),
+        channels_closed: metrics.value("channels_closed_total"),
+        queues_declared: metrics.value("queues_declared_total"),
+        queues_created: metrics.value("queues_created_total"),
+        queues_deleted: metrics.value("queues_deleted_total"),
+        log_writes: metrics.value("storage_commits_total"),
+        log_written_bytes: metrics.value("storage_written_bytes_total"),
+        log_syncs: metrics.value("storage_syncs_total"),
+    }
+}
+
+fn node_overviews(totals: &Totals) -> Vec<NodeOverview> {
+    let mut nodes: Vec<_> = totals.nodes.iter().map(node_overview).collect();
+    // Only the nodes of a cluster report the counters of their brokers.
+    if let [only] = &mut nodes[..] {
+        only.counters.queues_created = totals.tenants.stats.queues_created;
+        only.counters.queues_deleted = totals.tenants.stats.queues_deleted;
+    }
+    nodes
+}
+
 fn node_overview((name, answer): (&String, &Result<NodeMetrics, String>)) -> NodeOverview {
     let value = |name| answer.as_ref().map_or(0, |node| node.metrics.value(name));
     NodeOverview {
@@ -73,6 +99,7 @@ fn node_overview((name, answer): (&String, &Result<NodeMetrics, String>)) -> Nod
         open_files: value("process_open_fds"),
         open_files_max: value("process_max_fds"),
         draining: value("draining") > 0,
+        counters: answer.as_ref().map(|node| node_counters(&node.metrics)).unwrap_or_default(),
     }
 }
 
@@ -153,7 +180,7 @@ pub(in crate::api) fn view(
         disk_size_bytes: load.value("disk_size_bytes"),
         cpu_seconds: load.sum("process_cpu_seconds_total", &[]),
         protocols,
-        nodes: totals.nodes.iter().map(node_overview).collect(),
+        nodes: node_overviews(totals),
         missing_nodes: totals.missing_nodes(),
         missing_shards: totals.missing_shards.clone(),
     }

@@ -5,6 +5,8 @@ use model::budget::MemoryClass;
 use storage::Health;
 
 use super::prelude::*;
+#[cfg(feature = "standard")]
+use node::cluster::messages::AdminRequest;
 use node::monitor::damage_owners;
 use node::registry::ServerState;
 
@@ -66,12 +68,25 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
 
-    let all = services.tenants.damage();
-    let owners = damage_owners(&services.tenants);
-    let matching = (1_u64..)
-        .zip(all)
-        .filter(|(number, damage)| *number > after && paginator.matches(&damage.file));
-    let items = matching.map(|(number, damage)| {
+    let mut all = damage_of(&services.tenants);
+    #[cfg(feature = "standard")]
+    for of_shard in
+        ask_other_shards::<Vec<Damage>>(&cx, &services.tenants, &AdminRequest::Damage).await?
+    {
+        all.extend(of_shard);
+    }
+    all.sort_by_key(|damage| damage.detected_ms);
+
+    let numbered = (1..).zip(all).map(|(number, damage)| Damage { number, ..damage });
+    let items = numbered.filter(|damage| damage.number > after && paginator.matches(&damage.file));
+    Ok(Json(paginator.first(items, |damage| damage.number.to_string())))
+}
+
+/// Lists the damage of one shard.
+pub(crate) fn damage_of(tenants: &broker::Tenants) -> Vec<Damage> {
+    let all = tenants.damage();
+    let owners = damage_owners(tenants);
+    let items = (1..).zip(all).map(|(number, damage)| {
         let lost = damage.lost.as_ref();
         let owner = |log: storage::LogId| {
             owners.get(&log).cloned().unwrap_or_else(|| format!("log {}", log.0))
@@ -87,7 +102,31 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
             detected_ms: damage.detected_ms,
         }
     });
-    Ok(Json(paginator.first(items, |damage| damage.number.to_string())))
+    items.collect()
+}
+
+/// Returns the answers of all shards except that of `own`. A single node has no others.
+#[cfg(feature = "standard")]
+async fn ask_other_shards<T: serde::de::DeserializeOwned>(
+    cx: &ApiContext,
+    own: &broker::Tenants,
+    request: &AdminRequest,
+) -> ApiResult<Vec<T>> {
+    let Some(front) = cx.cluster() else { return Ok(Vec::new()) };
+    let view = front.node.view().borrow().clone();
+    let mut shards = vec![broker_api::ShardId::META.0];
+    shards.extend(view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id));
+    shards.retain(|shard| *shard != own.shard().0);
+
+    let mut answers = Vec::new();
+    for shard in shards {
+        let answer = front.ask(shard, request).await.map_err(|error| {
+            HttpError::new(Code::Unavailable, format!("failed to reach shard {shard}: {error}"))
+                .hint("repeat the request when `robust-ctl cluster status` shows its leader")
+        })?;
+        answers.push(answer);
+    }
+    Ok(answers)
 }
 
 /// Empties the list of damage, which clears the `storage_damage` alarm, and deletes the quarantined
@@ -95,11 +134,19 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
 #[route(delete, "/storage/damage", AnsweredBy::Home, description = "The list is empty.")]
 async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
     let tenants = cx.require_alter("storage")?.tenants.clone();
-    let cleared = tokio::task::spawn_blocking(move || tenants.clear_damage()).await?;
-    cleared.map_err(|reason| {
+    let failure = |reason: String| {
         HttpError::new(Code::Unavailable, format!("failed to clear the damage: {reason}"))
             .hint("check the disk and the permissions of the data directory")
-    })?;
+    };
+
+    #[cfg(feature = "standard")]
+    for cleared in
+        ask_other_shards::<Result<(), String>>(&cx, &tenants, &AdminRequest::ClearDamage).await?
+    {
+        cleared.map_err(failure)?;
+    }
+    tokio::task::spawn_blocking(move || tenants.clear_damage()).await?.map_err(failure)?;
+
     cx.audit_server("clear storage damage".to_owned())?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -113,21 +160,11 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
     description = "The server uses the system clock."
 )]
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
-    cx.require_alter("storage")?.tenants.accept_clock();
+    let tenants = &cx.require_alter("storage")?.tenants;
+    tenants.accept_clock();
     cx.audit_server("accept the system clock".to_owned())?;
 
     #[cfg(feature = "standard")]
-    if let Some(front) = cx.cluster() {
-        let view = front.node.view().borrow().clone();
-        let request = node::cluster::messages::AdminRequest::AcceptClock;
-        for shard in &view.shards {
-            front.ask::<bool>(shard.id, &request).await.map_err(|error| {
-                HttpError::new(
-                    Code::Unavailable,
-                    format!("failed to reach shard {}: {error}", shard.id),
-                )
-            })?;
-        }
-    }
+    ask_other_shards::<bool>(&cx, tenants, &AdminRequest::AcceptClock).await?;
     Ok(StatusCode::NO_CONTENT)
 }

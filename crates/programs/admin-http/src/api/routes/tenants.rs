@@ -108,7 +108,9 @@ async fn change(
 
     changed.map_err(|error: TenantError| {
         let code = match &error {
-            TenantError::Name | TenantError::NoShard(_) => Code::Invalid,
+            TenantError::Name | TenantError::OfProtocol(_) | TenantError::NoShard(_) => {
+                Code::Invalid
+            }
             TenantError::NotFound(_) => Code::NotFound,
             TenantError::Exists(_) | TenantError::HasUsers(..) | TenantError::TooMany => {
                 Code::Conflict

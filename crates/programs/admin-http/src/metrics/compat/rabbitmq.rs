@@ -42,12 +42,15 @@ pub(super) fn snapshot(status: &Arc<ServerStatus>) -> Option<MetricsSnapshot<'_>
 }
 
 fn each_queue(
-    all: &TenantStats,
+    snapshot: &MetricsSnapshot<'_>,
     out: &mut Family<'_>,
     read: fn(&QueueSummary) -> u64,
 ) -> fmt::Result {
-    all.deepest_queues.iter().try_for_each(|(tenant, queue)| {
-        let vhost: &str = if tenant.is_empty() { security::DEFAULT_TENANT } else { tenant };
+    let node = snapshot.services.config.node();
+    let root_tenant = node.tenant_of_protocol(rabbitmq_management::PROTOCOL).unwrap_or_default();
+    snapshot.all.deepest_queues.iter().try_for_each(|(tenant, queue)| {
+        // Two queues must not get the same labels, so only one tenant is shown as `/`.
+        let vhost: &str = if **tenant == *root_tenant { security::DEFAULT_TENANT } else { tenant };
         let name = broker::queue_label(&queue.status.declaration.name);
         out.sample(&[("vhost", vhost), ("queue", &String::from_utf8_lossy(&name))], read(queue))
     })
@@ -73,10 +76,10 @@ pub(super) const ROWS: &[Row] = &[
     gauge("rabbitmq_queue_messages_ready", "ready messages of all queues", |f| f.all.ready),
     gauge("rabbitmq_queue_messages_unacked", "unacknowledged messages", |f| f.all.pending),
     samples("rabbitmq_detailed_queue_messages", "messages of the 50 longest queues", |f, out| {
-        each_queue(&f.all, out, |queue| queue.status.ready + queue.unacked)
+        each_queue(f, out, |queue| queue.status.ready + queue.unacked)
     }),
     samples("rabbitmq_detailed_queue_consumers", "consumers of those queues", |f, out| {
-        each_queue(&f.all, out, |queue| queue.status.consumers.into())
+        each_queue(f, out, |queue| queue.status.consumers.into())
     }),
     gauge("rabbitmq_queues", "queues that this node leads", |f| f.all.stats.queues),
     counter("rabbitmq_queues_declared_total", "declarations", |f| {

@@ -29,6 +29,19 @@ const NODES: &[Column] = &[
     text("fault"),
 ];
 
+const LOAD: &[Column] = &[
+    text("name").titled("node"),
+    text("leads").titled("leads_shards"),
+    count("load.cpu_percent").titled("cpu %"),
+    bytes("load.memory_resident_bytes").titled("memory"),
+    bytes("load.disk_free_bytes").titled("disk_free"),
+    count("load.connections"),
+    count("load.published_per_second"),
+    count("load.delivered_per_second"),
+];
+
+const WARNINGS: &[Column] = &[text("node"), text("warning")];
+
 const SHARDS: &[Column] = &[
     text("shard"),
     text("state"),
@@ -79,14 +92,15 @@ pub(crate) enum ClusterCommand {
         /// The node name.
         node: String,
     },
-    /// Replace a node with one that has joined and caught up.
+    /// Replace a node with one that has joined, as soon as that has caught up.
     Replace {
         /// The name of the node that leaves.
         old: String,
         /// The name of its successor.
         new: String,
     },
-    /// Add a data shard, or keep the one that is being removed.
+    /// Add a data shard, or keep the one that is being removed. A cluster cannot return to one data
+    /// shard, so the second one needs a confirmation.
     AddShard,
     /// Move the partitions away from a data shard, and delete it.
     RemoveShard {
@@ -120,7 +134,7 @@ impl ClusterCommand {
 
         match self {
             Self::Status => show_status(cx, &status),
-            Self::AddShard => post(&["shards"], json!({}), "added a data shard"),
+            Self::AddShard => add_shard(cx, &status),
             Self::RemoveShard { shard } => {
                 cx.confirm(&format!("remove shard {shard}"))?;
                 let id = shard.to_string();
@@ -134,6 +148,7 @@ impl ClusterCommand {
                 }
                 cx.api.send(Method::POST, &Resource::new(["cluster", "init"]), Some(&json!({})))?;
                 wait(cx, || check_available(cx))?;
+                check_joined(&cx.api.get(&status)?)?;
                 cx.printer.done("founded the cluster")
             }
 
@@ -172,6 +187,41 @@ impl ClusterCommand {
     }
 }
 
+/// Adds a data shard. It asks for a confirmation if that is the second one.
+fn add_shard(cx: &CommandContext, status: &Resource) -> CliResult {
+    let is_second = cx.api.get(status)?["shards"].as_array().is_some_and(|all| all.len() == 1);
+    if is_second {
+        cx.printer.note(
+            "Several data shards are a preview, and the cluster cannot return to one. Each has \
+             three replicas and survives one failure, unless cluster.replication_factor is 5.",
+        )?;
+        cx.confirm("add a second data shard")?;
+    }
+
+    let resource = Resource::new(["cluster", "shards"]).with("confirm", is_second.then_some(true));
+    cx.change(Method::POST, &resource, Some(&json!({})), "added a data shard")
+}
+
+/// Fails if a node cannot join a new cluster, which then has fewer copies than its operator expects.
+fn check_joined(cluster: &Value) -> CliResult {
+    let mut problems = Vec::new();
+    for node in cluster["nodes"].as_array().into_iter().flatten() {
+        if node["replica"] == "none"
+            && let Some(fault) = node["fault"].as_str()
+        {
+            problems.push(format!("node {} cannot join: {fault}", node["name"]));
+        }
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+
+    let text = format!("the cluster is founded, but lacks copies: {}", problems.join("; "));
+    Err(CliError::new(ErrorClass::Failed, text).hint(
+        "the nodes join by themselves afterwards; check that with `robust-ctl cluster status`",
+    ))
+}
+
 /// Repeats a step while it is pending, until the timeout. It prints each new reason.
 pub(super) fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResult {
     let began = Instant::now();
@@ -179,6 +229,8 @@ pub(super) fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResu
     loop {
         let error = match step() {
             Err(error) if error.is_pending => error,
+            // The operation has begun, and can itself have caused an election.
+            Err(error) if error.kind == ErrorClass::Unreachable && !reason.is_empty() => error,
             result => return result,
         };
         if began.elapsed() >= cx.api.timeout() {
@@ -207,7 +259,7 @@ fn check_available(cx: &CommandContext) -> CliResult {
     Err(error)
 }
 
-/// Prints the cluster, followed by the tables of its nodes and its data shards.
+/// Prints the cluster, followed by the tables of its nodes, their load, the data shards and warnings.
 fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     let mut cluster = cx.api.get(status)?;
     if !cx.printer.is_table() {
@@ -216,7 +268,25 @@ fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     if let Some(Value::Array(shards)) = cluster.get_mut("shards") {
         shards.iter_mut().for_each(summarize_shard);
     }
-    cx.print_with_lists(cluster, &[("nodes", NODES), ("shards", SHARDS)])
+
+    let nodes = cluster["nodes"].as_array().cloned().unwrap_or_default();
+    if let Some(fields) = cluster.as_object_mut() {
+        fields.insert("node_warnings".to_owned(), nodes.iter().flat_map(warnings_of).collect());
+        fields.insert("load".to_owned(), nodes.into());
+    }
+    let lists = [("nodes", NODES), ("load", LOAD), ("shards", SHARDS), ("node_warnings", WARNINGS)];
+    cx.print_with_lists(cluster, &lists)
+}
+
+/// Returns the rows of the table of warnings for one node.
+fn warnings_of(node: &Value) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for (field, summary) in [("stop_risk", "do not stop it now"), ("slowness", "it is slow")] {
+        if let Some(reason) = node[field].as_str() {
+            rows.push(json!({ "node": node["name"], "warning": format!("{summary}: {reason}") }));
+        }
+    }
+    rows
 }
 
 /// Adds the fields that the table of shards shows.
@@ -233,6 +303,8 @@ fn summarize_shard(shard: &mut Value) {
         "removing".to_owned()
     } else if shard["moving"] == true {
         "moving".to_owned()
+    } else if replicas.len() == 1 {
+        "only one copy".to_owned()
     } else if replicas.iter().all(|replica| replica["in_sync"] == true) {
         "in sync".to_owned()
     } else {

@@ -68,6 +68,8 @@ const MEMBERS: &[Column] = &[
     count("lag"),
     text("protocol").wide(),
     text("id").wide(),
+    text("selector").wide(),
+    text("blocked").wide(),
 ];
 const MEMBERSHIPS: &[Column] = &[
     text("consumer.name"),
@@ -78,6 +80,8 @@ const MEMBERSHIPS: &[Column] = &[
     count("lag"),
     text("consumer.stream").wide(),
     text("id").wide(),
+    text("selector").wide(),
+    text("blocked").wide(),
 ];
 
 impl LagArgs {
@@ -115,6 +119,7 @@ fn print(cx: &CommandContext, resource: &Resource, columns: &[Column]) -> CliRes
     }
     if cx.printer.is_table() {
         items.iter_mut().for_each(mark_upper_bound);
+        items.iter_mut().for_each(mark_blocked);
     }
     cx.printer.list(&items, columns)?;
 
@@ -145,6 +150,7 @@ pub(crate) fn show_with_members(
         for row in fields.filter_map(Value::as_array_mut).flatten() {
             join_assignment(row);
             mark_upper_bound(row);
+            mark_blocked(row);
         }
     }
 
@@ -155,6 +161,13 @@ pub(crate) fn show_with_members(
 fn mark_upper_bound(item: &mut Value) {
     if item["lag_is_upper_bound"] == true {
         item["lag"] = format!("<={}", item["lag"]).into();
+    }
+}
+
+/// Writes the lag of a member that the look-ahead of its queue blocks as `N (blocked)`.
+fn mark_blocked(member: &mut Value) {
+    if member["blocked"] == true {
+        member["lag"] = format!("{} (blocked)", member["lag"]).into();
     }
 }
 

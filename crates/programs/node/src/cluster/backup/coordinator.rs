@@ -7,9 +7,12 @@ use std::time::{Duration, Instant};
 
 use cluster::{Node, Purpose};
 use futures_util::future::try_join_all;
-use storage_object::backup::{BackupError, BackupSource, Repository, ShardCopy, UploadOptions};
+use storage_object::backup::{
+    BackupError, BackupSource, Repository, ShardCopy, Site, UploadOptions,
+};
 
 use super::{Answer, Channel, Step, new_runtime, participant};
+use crate::cluster::disaster_recovery::replaced_sites;
 use crate::cluster::shards::Shards;
 
 /// Maximum number of attempts to pause all shards together. They outlast a failover.
@@ -18,6 +21,8 @@ const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The size of the buffers of a connection to a shard that this node leads.
 const BUFFER_BYTES: usize = 64 * 1024;
+
+const DEPOSED: &str = "this node no longer leads shard 0; start a new backup";
 
 /// All shards of a cluster.
 #[derive(Debug)]
@@ -29,6 +34,13 @@ pub struct ClusterSource {
 }
 
 impl BackupSource for ClusterSource {
+    fn site(&self) -> Result<Option<Site>, BackupError> {
+        let deposed = || BackupError::Refused(DEPOSED.to_owned());
+        let id = self.node.view().borrow().id.clone().ok_or_else(deposed)?;
+        let meta = self.shards.engine(0).ok_or_else(deposed)?;
+        Ok(Some(Site { id, replaced: replaced_sites(&*meta) }))
+    }
+
     fn upload(
         &self,
         repository: &Repository,
@@ -56,7 +68,7 @@ impl ClusterSource {
     }
 
     fn data_shards(&self) -> io::Result<Vec<u16>> {
-        let deposed = || io::Error::other("this node no longer leads shard 0; start a new backup");
+        let deposed = || io::Error::other(DEPOSED);
         cluster::used_data_shards(&*self.shards.engine(0).ok_or_else(deposed)?)
     }
 

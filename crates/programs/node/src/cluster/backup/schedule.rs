@@ -10,7 +10,7 @@ use config::Config;
 use service::ServiceContext;
 use storage_object::backup::{
     BackupError, BackupKind, BackupRequest, BackupSource, Backups, OperationState, Repository,
-    ShardCopy, UploadOptions,
+    ShardCopy, Site, UploadOptions,
 };
 
 use crate::monitor::{AlarmKind, AlarmSample, HealthMonitor};
@@ -31,6 +31,10 @@ struct WhileLeading {
 }
 
 impl BackupSource for WhileLeading {
+    fn site(&self) -> Result<Option<Site>, BackupError> {
+        self.source.site()
+    }
+
     fn upload(
         &self,
         repository: &Repository,

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use cluster::{Node, PeerStream, Purpose, ReplicaRole};
 use config::Config;
-use standby::{ClusterInfo, Primary, PrimaryNode, Shard};
+use standby::{ClusterInfo, Primary, PrimaryNode, Promotion, Shard};
+use storage_journal::format::tier_rows::TierEpoch;
 use tokio::runtime::Runtime;
 
-use super::{REPLACED_FILE, network, new_runtime};
+use super::{REPLACED_FILE, former_copy, network, new_runtime};
 use crate::cluster::view::sum_of_terms;
 use crate::registry::shard_directories::ShardDirectories;
 
@@ -25,7 +26,8 @@ const RETAIN_INTERVAL: Duration = Duration::from_millis(500);
 struct LocalNode {
     node: Node,
     directories: ShardDirectories,
-    replaced: Option<String>,
+    promotion: Option<Promotion>,
+    has_tier: bool,
     is_stopped: AtomicBool,
     /// Set if this node serves clients. The function begins its shutdown.
     shut_down: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -47,11 +49,14 @@ impl PrimaryNode for LocalNode {
         let engine = self.node.leadership().borrow().as_ref()?.engine();
         let shards = cluster::used_data_shards(&*engine).ok().filter(|all| !all.is_empty())?;
         let nodes = view.nodes.iter().filter(|node| node.replica != ReplicaRole::None);
+        // The row stays when an operator gives up the object tier.
+        let tier = if self.has_tier { TierEpoch::of(&*engine).ok()? } else { None };
         Some(ClusterInfo {
             id: view.id.clone()?,
             nodes: nodes.map(|node| node.name.clone()).collect(),
             shards: [0].into_iter().chain(shards).collect(),
             terms: sum_of_terms(&view),
+            tier_namespace: tier.map(|tier| tier.namespace.to_be_bytes()),
         })
     }
 
@@ -64,8 +69,12 @@ impl PrimaryNode for LocalNode {
         Some(view.node(view.leader_of(shard)?)?.address.clone())
     }
 
-    fn replaced(&self) -> Option<String> {
-        self.replaced.clone()
+    fn promotion(&self) -> Option<Promotion> {
+        self.promotion.clone()
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
     }
 
     fn stop(&self) -> io::Result<bool> {
@@ -112,14 +121,20 @@ impl RunningPrimary {
         let is_stopped = read(STOPPED_FILE).is_some_and(|id| Some(id) == node.view().borrow().id);
         let local = Arc::new(LocalNode {
             node: node.clone(),
-            replaced: read(REPLACED_FILE),
+            promotion: directories
+                .read(REPLACED_FILE)
+                .as_ref()
+                .map(Promotion::from_bytes)
+                .transpose()?,
+            has_tier: !config.tier.url.is_empty(),
             directories,
             is_stopped: is_stopped.into(),
             shut_down: OnceLock::new(),
         });
-        runtime.spawn(retain_entries(node.clone()));
+        runtime.spawn(former_copy::remove_when_replicated(former_copy::path(config), node.clone()));
 
         let primary = Arc::new(Primary::new(local.clone(), network(config)?));
+        runtime.spawn(maintain(node.clone(), primary.clone()));
         let checker = primary.clone();
         let other_site = config.cluster.other_site.clone();
         runtime.block_on(checker.stop_if_replaced(&other_site));
@@ -155,11 +170,13 @@ impl RunningPrimary {
     }
 }
 
-/// Makes every replica keep its entries until the standby has reported its position.
-async fn retain_entries(node: Node) {
+/// Makes every replica keep its entries until the standby has reported its position, and releases
+/// abandoned snapshots.
+async fn maintain(node: Node, primary: Arc<Primary>) {
     loop {
         let ids = node.data_replicas().into_iter().map(|(id, _)| id).chain([0]);
         ids.filter_map(|id| node.shard(id)).for_each(|shard| shard.retain_from(0));
+        primary.expire_snapshots().await;
         tokio::time::sleep(RETAIN_INTERVAL).await;
     }
 }

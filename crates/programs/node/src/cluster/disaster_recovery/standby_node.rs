@@ -1,6 +1,6 @@
 //! The data directory of a standby node, from its initialization to its promotion.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
 use std::io;
@@ -12,15 +12,19 @@ use std::time::UNIX_EPOCH;
 use broker_api::ShardId;
 use cluster::{Node, PeerStream, Purpose};
 use config::Config;
-use standby::{BoxFuture, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
+use standby::{BoxFuture, ClusterInfo, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
 use storage::Engine;
 use storage::replica::Replica;
+use storage_journal::objects::ObjectError;
 use storage_journal::vfs::{Lock, RealFs, Vfs};
 use storage_journal::{JournalEngine, JournalReplica};
-use storage_object::backup::LOCK_FILE;
+use storage_object::backup::{LOCK_FILE, ReplacedSites};
 use tokio::runtime::Runtime;
 
-use super::{REPLACED_FILE, network, new_runtime, standby_addresses};
+use super::{
+    REPLACED_FILE, REPLACED_SITES, former_copy, network, new_runtime, replaced_sites,
+    standby_addresses,
+};
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
 use crate::registry::{ServerState, conversion, engines, object_storage, protocols};
@@ -35,6 +39,11 @@ fn directory(config: &Config) -> PathBuf {
 /// Returns `true` if the data directory is that of a standby node.
 pub fn is_standby(config: &Config) -> bool {
     directory(config).exists()
+}
+
+fn rescue_path(config: &Config) -> PathBuf {
+    let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    config.data_dir.join(format!("rescued-{time_ms}"))
 }
 
 fn check_settings(config: &Config) -> io::Result<()> {
@@ -76,12 +85,12 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
             fs::rename(directories.root(), staged.join("shards"))?;
         }
         conversion::move_journal(root, &staged)?;
-        let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let destination = root.join(format!("rescued-{time_ms}"));
+        let destination = rescue_path(config);
         fs::rename(staged, &destination)?;
         rescued = Some(destination);
     }
 
+    former_copy::remove(&former_copy::path(config))?;
     directories.create(&directory(config))?;
     Ok(rescued)
 }
@@ -118,7 +127,8 @@ impl Replicas {
 
     /// Turns the replica of a shard into the data with which the new cluster starts.
     fn promote_shard(&self, shard: u16, promotion: &Promotion) -> Result<(), Box<dyn Error>> {
-        let Promotion { cluster, is_forced, moved } = promotion;
+        let Promotion { is_forced, moved, .. } = promotion;
+        let cluster = promotion.cluster();
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
         let options = || engines::journal_options(&self.config.storage);
         // Keep the engine clock where it was. This is the only replica, so no majority could
@@ -142,11 +152,47 @@ impl Replicas {
             let skipped_epochs =
                 i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
             Self::raise_leader_epoch(&*engine, skipped_epochs)?;
+            self.supersede_backups(&*engine, &cluster.id)?;
             // This file makes the node found a cluster at its next start.
             self.directories.write(INIT_FILE, b"")?;
         }
         engine.close();
         Ok(())
+    }
+
+    /// Keeps a restore from choosing the later backups of the replaced cluster.
+    fn supersede_backups(&self, meta: &dyn Engine, replaced: &str) -> Result<(), Box<dyn Error>> {
+        let mut sites = BTreeSet::from_iter(replaced_sites(meta));
+        sites.insert(replaced.to_owned());
+        broker::put_server_value(meta, REPLACED_SITES, Vec::from_iter(sites).join("\n").into())?;
+
+        if let Some(backups) = &self.state.object_storage.backups
+            && let Err(error) = ReplacedSites::add(backups.repository(), replaced)
+        {
+            tracing::error!(
+                "failed to note the promotion at backup.url: {error}; run `robust-ctl backup \
+                 create` when the store answers"
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails unless `tier.url` leads to the store in which the primary has a namespace. The URLs
+    /// cannot be compared, because two sites can reach one store under different names.
+    fn check_tier(&self, namespace: u128) -> io::Result<()> {
+        let Some(tier) = self.state.tier() else {
+            let text = "the primary site has an object tier, but tier.url is not set; set it";
+            return Err(io::Error::other(text));
+        };
+        storage_journal::check_namespace(&**tier.store(), namespace).map_err(|error| {
+            let is_outage = matches!(error, ObjectError::Unavailable(_));
+            let kind = if is_outage { io::ErrorKind::NotConnected } else { io::ErrorKind::Other };
+            let text = format!(
+                "failed to read the objects of the primary site at tier.url: {error}; give tier.url \
+                 and [object_store] the values of that site"
+            );
+            io::Error::new(kind, text)
+        })
     }
 
     /// Raises the stored base of the leader epoch. Clients see the sum of that base and the Raft
@@ -162,6 +208,10 @@ impl Replicas {
 }
 
 impl StandbyNode for Replicas {
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(task);
+    }
+
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
         self.blocking(move |replicas| {
             let replica = engines::open_replica(
@@ -177,17 +227,21 @@ impl StandbyNode for Replicas {
         })
     }
 
-    fn check(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+    fn check(&self, cluster: ClusterInfo) -> BoxFuture<'static, io::Result<()>> {
         self.blocking(move |replicas| {
-            for shard in shards {
-                let engine = replicas.reader(shard)?;
+            for shard in cluster.shards {
+                // A shard that is not open yet is left to a later check.
+                let Ok(engine) = replicas.reader(shard) else { continue };
                 if shard == 0 {
                     replicas.state.secrets.check_replica(&*engine).map_err(io::Error::other)?;
                 } else if replicas.state.tier().is_none() {
                     object_storage::check_no_objects(&*engine).map_err(io::Error::other)?;
                 }
             }
-            Ok(())
+            match cluster.tier_namespace {
+                Some(namespace) => replicas.check_tier(u128::from_be_bytes(namespace)),
+                None => Ok(()),
+            }
         })
     }
 
@@ -210,19 +264,49 @@ impl StandbyNode for Replicas {
         })
     }
 
-    fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+    fn found(&self, promotion: Promotion) -> BoxFuture<'static, io::Result<()>> {
         self.blocking(move |replicas| {
-            for shard in shards {
+            for &shard in &promotion.cluster().shards {
                 let failed = |error| io::Error::other(format!("shard {shard}: {error}"));
                 replicas.promote_shard(shard, &promotion).map_err(failed)?;
             }
 
-            replicas.directories.write(REPLACED_FILE, promotion.cluster.id.as_bytes())?;
+            replicas.directories.write(REPLACED_FILE, &promotion.to_bytes())?;
             let removed = directory(&replicas.config).with_extension("removed");
             fs::rename(directory(&replicas.config), &removed)?;
             File::open(replicas.directories.root())?.sync_all()?;
             replicas.is_promoted.store(true, Ordering::Relaxed);
             fs::remove_dir_all(removed)
+        })
+    }
+
+    fn join(
+        &self,
+        promotion: Promotion,
+        has_lost_writes: bool,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        self.blocking(move |Self { config, directories, is_promoted, .. }| {
+            // The directory `shards` moves last, because it makes the node repeat these steps.
+            let copy = former_copy::path(&config);
+            if is_standby(&config) {
+                directories.create(&copy)?;
+                conversion::move_journal(&config.data_dir, &copy)?;
+                fs::rename(directories.root(), copy.join("shards"))?;
+                File::open(&copy)?.sync_all()?;
+            }
+
+            if has_lost_writes && copy.exists() {
+                let rescued = rescue_path(&config);
+                fs::rename(copy, &rescued)?;
+                tracing::warn!(
+                    "this node had a later copy than the promoted one; rescue its records from {}, \
+                     and then delete that directory",
+                    rescued.display()
+                );
+            }
+            directories.write(REPLACED_FILE, &promotion.to_bytes())?;
+            is_promoted.store(true, Ordering::Relaxed);
+            Ok(())
         })
     }
 }

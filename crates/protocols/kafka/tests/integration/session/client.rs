@@ -53,6 +53,7 @@ impl TestClient {
         let peer = Peer {
             remote: "127.0.0.1:50000".parse().unwrap(),
             local: "127.0.0.1:9092".parse().unwrap(),
+            listener_port: 0,
             seed: broker_api::Seed([0; 32]),
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
             auth_required,

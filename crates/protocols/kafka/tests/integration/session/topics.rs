@@ -225,7 +225,8 @@ fn create_topic_over_the_limit_reports_the_remedy() {
     let AnyResponse::CreateTopics(response) = response else { panic!() };
     let topic = &response.topics[0];
     assert_eq!(topic.error_code, ErrorCode::PolicyViolation.number());
-    let reported = "limit of streams per user reached; use fewer or raise quota.streams";
+    let reported = "failed to create topic t: limit of streams per user reached; use fewer or \
+                    raise quota.streams";
     assert_eq!(topic.error_message.as_deref(), Some(reported));
 }
 
@@ -288,11 +289,14 @@ fn create_topic_manual_assignment_must_be_local_and_consecutive() {
 #[test]
 fn create_topic_rejects_existing_and_duplicate_topics() {
     let request = CreateTopicsRequest { topics: vec![topic("t")], ..Default::default() };
-    for cause in [RequestError::Exists, RequestError::Overlap(Bytes::from_static(b"other"))] {
+    for (cause, expected) in [
+        (RequestError::Exists, ErrorCode::TopicAlreadyExists),
+        (RequestError::Overlap(Bytes::from_static(b"other")), ErrorCode::InvalidTopicException),
+    ] {
         let (_, response) = TestClient::new().exchange(request.clone(), 5, Reply::Error(cause));
         let AnyResponse::CreateTopics(response) = response else { panic!() };
         let code = response.topics[0].error_code;
-        assert_eq!(code, ErrorCode::TopicAlreadyExists.number());
+        assert_eq!(code, expected.number());
     }
     let mut client = TestClient::new();
     let twice = CreateTopicsRequest { topics: vec![topic("t"), topic("t")], ..Default::default() };

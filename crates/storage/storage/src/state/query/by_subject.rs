@@ -242,6 +242,16 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(count as u64)
     }
 
+    /// See [`Engine::watch_removals`](crate::Engine::watch_removals).
+    pub fn watch_removals(&self, log: LogId, from: Offset) {
+        self.state_mut().watch_removals(log, from);
+    }
+
+    /// See [`Engine::forget_removals`](crate::Engine::forget_removals).
+    pub fn forget_removals(&self, log: LogId, below: Offset) {
+        self.state_mut().forget_removals(log, below);
+    }
+
     /// See [`Engine::note_purged`](crate::Engine::note_purged).
     pub fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
         // Check under the read lock whether the purge changes the subject table. The frequent

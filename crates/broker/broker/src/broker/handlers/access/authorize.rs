@@ -383,6 +383,7 @@ impl PermissionHandler<'_> {
 
             QueueRequest::Purge(name) => check_queue(permissions, Action::Purge, name),
             QueueRequest::Consume(consume) => self.check_consume(permissions, &consume.queue),
+            QueueRequest::Browse(browse) => self.check_consume(permissions, &browse.queue),
             QueueRequest::Pull(pull) => self.check_consume(permissions, &pull.queue),
             // These affect only the connection's own consumers.
             QueueRequest::Cancel(_)

@@ -3,7 +3,7 @@
 
 use broker_api::{ConnId, Message, Publish, StreamRef};
 use bytes::Bytes;
-use model::record::Address;
+use model::record::{Address, Record};
 use security::{Action, Permissions, ResourceKind};
 
 use crate::auth::creators::{Creator, DeadLetterCreators};
@@ -52,7 +52,28 @@ impl TenantHandle {
             to,
             &publish.extras.extra_addresses,
             &publish.extras.routing_headers,
-        )
+        )?;
+        if publish.extras.routing_headers.is_empty() && denies::restricts_bindings(permissions) {
+            self.check_record_headers(cx, permissions, to, &publish.record)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the bindings that match the headers in a record. A write of several records and the
+    /// relay from another shard route by these, because they have no publish request.
+    fn check_record_headers(
+        &mut self,
+        cx: &RequestContext<'_>,
+        permissions: &Permissions,
+        to: &Address,
+        record: &Record,
+    ) -> Result<(), String> {
+        let route = self.route_with(cx, to, &[]);
+        if route.conditional.is_empty() {
+            return Ok(());
+        }
+        let message = Message::new(to.clone(), record.clone(), None);
+        self.check_route(cx, permissions, to, &routing_headers_of(cx, &route, &message))
     }
 
     /// Checks the route of a batch that is appended to a stream or view.

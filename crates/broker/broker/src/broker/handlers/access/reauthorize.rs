@@ -48,6 +48,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::event::EventKind;
+use crate::queues::placeholders::is_placeholder;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
 use crate::streams::registry::store_stream;
@@ -60,7 +61,10 @@ impl TenantHandle {
         affected: &AffectedConnections,
     ) {
         Self::revoke_direct_routes(cx, affected);
-        self.broker.lock().remove_denied_routes(cx);
+        let mut state = self.broker.lock();
+        let deleted_bindings = state.remove_denied_routes(cx);
+        state.requeue_deliveries_through(cx, &deleted_bindings);
+        drop(state);
 
         let authorizer = &cx.shared.authorizer;
         let mut conns = self.broker.lock().receivers_on(cx.worker);
@@ -88,7 +92,7 @@ impl TenantHandle {
     }
 
     /// Ends everything that a connection of this worker is no longer permitted to do.
-    fn reauthorize_connection(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+    pub(crate) fn reauthorize_connection(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         debug_assert_eq!(conn.worker, cx.worker, "a worker caches only its own permissions");
         let permissions = self.permissions.get(&cx.shared.authorizer, conn);
 
@@ -145,7 +149,8 @@ impl TenantState {
     /// Returns the connections of a worker that can receive messages without a further request.
     fn receivers_on(&self, worker: u16) -> BTreeSet<ConnId> {
         let all = self.connections.ids().chain(self.queues.client_ids()).chain(self.readers());
-        all.filter(|conn| conn.worker == worker).collect()
+        // A placeholder has no login. Its connection is authorized when it returns.
+        all.filter(|conn| conn.worker == worker && !is_placeholder(*conn)).collect()
     }
 
     /// Returns the declaration of a queue. The catalog has only those of durable queues.
@@ -241,7 +246,7 @@ impl TenantState {
         }
     }
 
-    fn delete_bindings(&mut self, cx: &RequestContext<'_>, bindings: &[Binding]) {
+    pub(crate) fn delete_bindings(&mut self, cx: &RequestContext<'_>, bindings: &[Binding]) {
         for ops in self.queue_handler().unbind(cx, bindings).chunks(SCAN_PAGE_ROWS) {
             cx.submit_detached(ops.to_vec(), WriteMode::Durable);
         }
@@ -292,13 +297,14 @@ impl TenantState {
 
     /// Deletes the bindings and stream rules whose creators are denied one of their ends. A creator
     /// that has only lost an allow grant, or was deleted, keeps them, because other users rely on them.
-    fn remove_denied_routes(&mut self, cx: &RequestContext<'_>) {
+    /// Returns the deleted bindings.
+    fn remove_denied_routes(&mut self, cx: &RequestContext<'_>) -> Vec<Binding> {
         let has_changed = self.creators.take_changed(&cx.shared.authorizer);
         if !has_changed {
-            return;
+            return Vec::new();
         }
 
-        self.remove_denied_bindings(cx);
+        let deleted_bindings = self.remove_denied_bindings(cx);
 
         // Applying the options of an exchange suspends or resumes them, depending on their creator.
         let exchanges = self.catalog.exchanges_after(b"").filter(|declared| {
@@ -309,9 +315,46 @@ impl TenantState {
         }
 
         self.remove_denied_stream_rules(cx);
+        deleted_bindings
     }
 
-    fn remove_denied_bindings(&mut self, cx: &RequestContext<'_>) {
+    /// Requeues the deliveries that can have come through a deleted binding, on each connection that
+    /// is denied that binding. The later check of the connection sees only the remaining bindings.
+    fn requeue_deliveries_through(&mut self, cx: &mut RequestContext<'_>, deleted: &[Binding]) {
+        let mut by_queue: BTreeMap<QueueId, Vec<&Binding>> = BTreeMap::new();
+        for binding in deleted {
+            if let BindTarget::Queue(name) = &binding.target
+                && let Some(id) = self.queues.id(name)
+            {
+                by_queue.entry(id).or_default().push(binding);
+            }
+        }
+        if by_queue.is_empty() {
+            return;
+        }
+
+        let conns: BTreeSet<_> =
+            self.queues.client_ids().filter(|conn| !is_placeholder(*conn)).collect();
+        for conn in conns {
+            let permissions = cx.shared.authorizer.permissions(conn);
+            let mut denied = self.queues.with_deliveries_to(conn);
+            denied.retain(|id| {
+                let mut bindings = by_queue.get(id).into_iter().flatten();
+                bindings.any(|binding| denies::check_binding(&permissions, binding).is_err())
+            });
+            if !denied.is_empty() {
+                self.queues.revoke_deliveries(
+                    cx,
+                    &mut self.timers,
+                    &self.connections,
+                    conn,
+                    &denied,
+                );
+            }
+        }
+    }
+
+    fn remove_denied_bindings(&mut self, cx: &RequestContext<'_>) -> Vec<Binding> {
         let mut denied = Vec::new();
         for binding in self.catalog.bindings() {
             // No creator is recorded for anonymous clients before the first user exists.
@@ -328,6 +371,7 @@ impl TenantState {
             denied.push(binding.clone());
         }
         self.delete_bindings(cx, &denied);
+        denied
     }
 
     fn remove_denied_stream_rules(&mut self, cx: &RequestContext<'_>) {

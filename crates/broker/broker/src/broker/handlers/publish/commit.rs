@@ -35,6 +35,7 @@ use crate::publish::pending_records::CopiedRecords;
 use crate::queues::dispatch::{PushResult, QueueTarget};
 use crate::queues::entry::QueueEntry;
 use crate::queues::push_settles;
+use crate::queues::selection::matching::SelectorInput;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
 use crate::routing::target::TargetStream;
@@ -429,15 +430,28 @@ impl DeliveryHandler<'_> {
 
         // The non-durable queues share one copy of the message.
         let mut transient_copy = None;
-        let priority = 0;
+        let mut input = SelectorInput::new(message);
+        let queue_offset_of =
+            |reference: usize| referenced_append.queue_offsets.get(reference).copied().flatten();
         for queue in &pending.route.queues {
+            // The queue can have been deleted since the batch was routed.
+            let Some(target) = self.queues.get(*queue) else { continue };
+            let priority = target.priority_level(None);
+            if target.excludes(cx, &mut input) {
+                if let Some(stored) =
+                    reference_index(pending, index, *queue).and_then(queue_offset_of)
+                {
+                    self.queues.settle_excluded(*queue, stored);
+                    self.timers.flush_soon(cx);
+                }
+                continue;
+            }
+
             let entry = if !queue.is_durable() {
                 let copy = transient_copy.get_or_insert_with(|| detached(message));
                 QueueEntry::transient(copy.clone(), priority)
             } else if let Some(reference) = reference_index(pending, index, *queue) {
-                let queue_offset =
-                    referenced_append.queue_offsets.get(reference).copied().flatten();
-                QueueEntry::stored(message, Some(position), queue_offset, priority)
+                QueueEntry::stored(message, Some(position), queue_offset_of(reference), priority)
             } else {
                 // The queue was full when the batch was written.
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
@@ -449,6 +463,7 @@ impl DeliveryHandler<'_> {
                 self.count_unreported_drop(cx, Some(*queue), &message.address);
             }
         }
+        cx.turn_steps.add(input.take_steps());
     }
 }
 

@@ -46,7 +46,7 @@ use crate::publish::pending::PublishOptions;
 use crate::publish::pending_records::{CopiedRecords, PendingRecords};
 use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
-use crate::request_context::RequestContext;
+use crate::request_context::{RequestContext, routing_headers_of};
 use crate::routing::bindings::declared_name;
 use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::router::{Route, count_receivers};
@@ -538,10 +538,10 @@ impl TenantHandle {
         }
 
         // Follow the bindings that depend on the message, which can lead to the routes of further
-        // exchanges (`chained_routes`). Only a publish request has routing headers.
-        let routing_headers = &[];
+        // exchanges (`chained_routes`).
+        let routing_headers = routing_headers_of(cx, &route, &message);
         let (queues, chained_routes) =
-            resolve_header_bindings(&route, routing_headers, Some(&message.record));
+            resolve_header_bindings(&route, &routing_headers, Some(&message.record));
         let targets = match queues.is_empty() {
             true => QueueTargets::default(),
             false => self.broker.inspect(|state| {

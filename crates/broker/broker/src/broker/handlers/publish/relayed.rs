@@ -25,7 +25,7 @@ use crate::publish::batch::PendingBatch;
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::publish::pending_relay::PendingStep;
 use crate::queues::dispatch::QueueTargets;
-use crate::request_context::RequestContext;
+use crate::request_context::{RequestContext, routing_headers_of};
 use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::router::{Route, count_receivers, shared_route};
 use crate::routing::spread_demand::Demand;
@@ -146,11 +146,10 @@ impl TenantHandle {
         let log = plan.step.log;
         let route = self.route(cx, &message.address);
         // Follow the bindings that depend on the message. They can lead to further exchanges, whose
-        // routes are the `chained_routes`. Routing headers are part of a publish request, so a
-        // stored record has none.
-        let routing_headers = &[];
+        // routes are the `chained_routes`.
+        let routing_headers = routing_headers_of(cx, &route, &message);
         let (mut queues, chained_routes) =
-            resolve_header_bindings(&route, routing_headers, Some(&message.record));
+            resolve_header_bindings(&route, &routing_headers, Some(&message.record));
         // Include the queues that were unbound only after the record was written.
         if has_former_bindings
             && let Some(with_former) =

@@ -20,7 +20,7 @@ pub(crate) fn select_queues(
     let budget = cx.shared.resources.budget();
     let publisher = message.publisher.map(Publisher::Client);
     let must_wait = publisher.is_some_and(|client| reorder.must_wait(client, budget));
-    let targets = queues.select_targets(routed, message)?;
+    let targets = queues.select_targets(cx, routed, message)?;
     if targets.has_ttl {
         start_queue_ttl(cx, &mut message.record);
     }

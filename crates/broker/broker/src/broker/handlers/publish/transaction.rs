@@ -28,11 +28,10 @@ use crate::context::{Context, EventContext};
 use crate::coordinators::{CoordinatorEvent, PendingEnd};
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::request_context::RequestContext;
-use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, subject_of_stream};
 use crate::sessions::SessionEvent;
-use crate::sharding::moves::MoveEvent;
 use crate::sharding::relay::transactions::RemoteAppend;
+use crate::sharding::shards::seals::Seal;
 use crate::streams::StreamEvent;
 use crate::streams::registry::stream_name;
 use crate::streams::transactions::{WithheldLog, cursor_op, stored_cursors};
@@ -63,15 +62,22 @@ fn marker_of(end: &PendingEnd, unix_ms: i64) -> (Bytes, Producer) {
 }
 
 /// Submits the append of a marker to a log on this shard. No queue gets a reference to it.
-fn submit_marker(cx: &RequestContext<'_>, mut pending: PendingAppend, producer: Producer) {
-    let worker = cx.worker_of(pending.log);
+pub(crate) fn submit_marker(
+    cx: &RequestContext<'_>,
+    log: LogId,
+    subject: Subject,
+    marker: Bytes,
+    producer: Producer,
+) {
+    let no_receivers = Arc::default();
+    let mut pending = PendingAppend::new(log, subject, marker, no_receivers);
     pending.role = AppendRole::Marker(producer.id);
     let placement = BatchPlacement { producer: Some(producer), ..Default::default() };
     let queued_records = 0..0;
 
     let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
     write.push_batch(cx, pending, queued_records, Some(placement));
-    write.submit(cx.shared, worker);
+    write.submit(cx.shared, cx.worker_of(log));
 }
 
 impl TenantHandle {
@@ -243,8 +249,12 @@ impl TransactionHandler<'_> {
             return;
         };
 
+        // The copy of a frozen partition would miss the marker. The end of the seal tries again.
+        if logs.keys().any(|log| cx.shared.shards.seals.get(*log) == Some(Seal::Frozen)) {
+            return self.transactions.failed.push(*end);
+        }
+
         let (marker, producer) = marker_of(&end, cx.now.unix_ms);
-        let no_receivers = Arc::<Route>::default();
         let awaited_markers = logs.len();
         for (log, subject) in logs.clone() {
             let batch = marker.clone();
@@ -253,8 +263,7 @@ impl TransactionHandler<'_> {
                 let reply_to = ReplyTo::NOBODY;
                 self.append_remotely(cx, RemoteAppend { reply_to, log, subject, batch, producer });
             } else {
-                let pending = PendingAppend::new(log, subject, batch, no_receivers.clone());
-                submit_marker(cx, pending, producer);
+                submit_marker(cx, log, subject, batch, producer);
             }
         }
         self.transactions.ending.insert(producer.id, (*end, awaited_markers));
@@ -438,12 +447,6 @@ impl TransactionHandler<'_> {
         self.commits.release(log, first_withheld);
         // Make sessions read the records up to the present end from the log themselves.
         self.commits.set_unordered(log, self.commits.end(log));
-
-        // Continue a move of the partition to another shard, which waits until no record is
-        // withheld.
-        if cx.shared.shards.seals.is_paused(log) {
-            cx.post(cx.worker, MoveEvent::Advance(log));
-        }
         self.resume_parked(cx);
     }
 

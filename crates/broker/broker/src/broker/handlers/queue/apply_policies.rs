@@ -29,7 +29,7 @@ impl TopologyHandler<'_> {
 
         let options = effective.options();
         if let Some(declared) = self.queues.get(id).map(|queue| queue.declared())
-            && options.dead_letter.is_some()
+            && options.failure_destination().is_some()
         {
             let creators =
                 self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declared);

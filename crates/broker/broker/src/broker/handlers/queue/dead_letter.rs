@@ -150,6 +150,11 @@ impl TenantHandle {
         let extra = if has_fixed_address { Vec::new() } else { extra_addresses_of(cx, &copy) };
 
         if self.authorize_dead_letter(cx, &dead, &copy, &extra) {
+            if dead.is_for_fallback
+                && let Address::Queue(name) = &copy.address
+            {
+                self.broker.lock().topology_handler().ensure_fallback_queue(cx, name);
+            }
             self.publish_dead_letter(cx, copy, &extra, dead);
         } else {
             let state = &mut *self.broker.lock();

@@ -1,6 +1,7 @@
 //! Routes each settled delivery tag to the queue or session that issued it.
 
 use broker_api::{ConnId, DeliveryTag, Reply, RequestError, Settle, Settlement};
+use security::{Action, ResourceKind};
 
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handlers::access::authorize_settlement::SettlementCheck;
@@ -79,12 +80,19 @@ impl DeliveryHandler<'_> {
             return false;
         }
 
+        // A queue keeps the messages of a deleted binding, so its own check does not cover them.
+        let permissions = cx.shared.authorizer.permissions(conn);
+        let has_deny = permissions.has_deny(Action::Consume, ResourceKind::Subject)
+            || permissions.has_deny(Action::Consume, ResourceKind::Exchange);
+        let restricted = has_deny.then_some(conn);
+
         let mut check = SettlementCheck::new(conn);
         let mut has_settled_all = true;
         for tag in tags {
             let id = QueueId(tag.source);
             let is_allowed = check.allows(cx, self.catalog, self.queues, id);
-            if is_allowed && self.queues.settle_waiting(cx, self.timers, *tag, outcome) {
+            if is_allowed && self.queues.settle_waiting(cx, self.timers, *tag, outcome, restricted)
+            {
                 touched.push(id);
             } else {
                 has_settled_all = false;

@@ -14,6 +14,7 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::routing::inverse_transform::{InverseTransform, as_published};
+use crate::routing::large::Subscriber;
 use crate::streams::StreamEvent;
 
 /// Approximate maximum bytes that one request reads.
@@ -51,6 +52,13 @@ impl TenantHandle {
         messages: &[Arc<Message>],
     ) {
         let mut batch = RereadBatch { covered: messages.len(), deliveries: Vec::new() };
+        // A handover moves the subscriptions of a connection to its session.
+        let carried_session = self.broker.inspect(|state| {
+            let id = state.connections.session_of(reply_to.conn)?;
+            state.sessions.get(id)?.is_carried().then_some(id)
+        });
+        let subscriber = carried_session.map_or(reply_to.conn.into(), Subscriber::Session);
+
         for message in messages {
             // The route leaves out the subscriptions that have ended or are no longer permitted.
             let Some((exchange, subject)) = matched_in(message) else { continue };
@@ -58,15 +66,26 @@ impl TenantHandle {
             // A route with very many subscribers is reduced to the subscriptions of this
             // connection.
             if let Some(large) = &route.large {
-                let mut own_route = large.route_to(reply_to.conn.into());
+                let mut own_route = large.route_to(subscriber);
                 cx.shared.authorizer.filter_route(subject, &mut own_route);
                 route = own_route.into();
             }
-            if let Ok(index) = route.live.binary_search_by_key(&reply_to.conn, |target| target.conn)
-            {
-                let delivery = live_delivery(message, route.live[index].matched.clone());
+            let matched = if let Some(session) = carried_session {
+                route.sessions.iter().find(|(id, _)| *id == session).map(|(_, matched)| matched)
+            } else {
+                let index = route.live.binary_search_by_key(&reply_to.conn, |target| target.conn);
+                index.ok().map(|index| &route.live[index].matched)
+            };
+            if let Some(matched) = matched {
+                let delivery = live_delivery(message, matched.clone());
                 batch.deliveries.push(Delivery { settled: true, ..delivery });
             }
+        }
+
+        // A handover can have moved the subscriptions meanwhile, so leave the request to the next
+        // leader.
+        if self.broker.lock().timers.is_stopped() {
+            return;
         }
 
         let reply = match batch.covered {

@@ -115,6 +115,7 @@ impl SessionHandler<'_> {
             priority: 0,
             prefetch_ids: vec![SHARE_WINDOW],
             needs_credit: false,
+            selector: None,
         };
         self.queue_handler().consume(cx, ReplyTo::silent(conn), consume);
     }

@@ -43,6 +43,8 @@ use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, 
 /// Maximum number of partitions that a new durable subscription can reach. It gets a cursor on each
 /// of them in one step.
 const PARTITIONS_MAX: usize = 20_000;
+/// The approximate size of a stored row of a session, without its names.
+const STORED_ROW_BYTES: usize = 64;
 /// The mark in the retained store for a subscription that gets its messages from a queue.
 const NO_RETAINED_MARK: u64 = 0;
 
@@ -171,8 +173,8 @@ impl SessionHandler<'_> {
             && !self.connections.get(conn).is_some_and(|state| state.has_subscription(number));
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
-        let durable_session =
-            if subscribe.durable { attached_session } else { session_of_replaced };
+        let is_stored = subscribe.durable || self.joins_carried_session(conn, &subscribe);
+        let durable_session = if is_stored { attached_session } else { session_of_replaced };
         if let Err(error) = self.admit_subscription(cx, conn, durable_session, &subscribe, is_new) {
             return cx.reject(reply_to, error);
         }
@@ -217,6 +219,62 @@ impl SessionHandler<'_> {
             Ok(_) => EventKind::Subscribed { reply_to, retained },
             Err(error) => EventKind::create_failed(create, &error),
         });
+    }
+
+    /// Returns `true` if a subscription must be stored because a handover has stored the others of
+    /// its clean session. A message that matches several of them is then still delivered once.
+    fn joins_carried_session(&self, conn: ConnId, subscribe: &Subscribe) -> bool {
+        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
+        subscribe.group.is_none() && session.is_some_and(|session| session.is_carried())
+    }
+
+    /// Returns the connections whose sessions have live subscriptions with acknowledgements, which
+    /// must miss no message in a handover. Each comes with the size of the rows that it needs.
+    pub(crate) fn clean_sessions_to_store(&self, cx: &RequestContext<'_>) -> Vec<(ConnId, usize)> {
+        let has_acks = |active: &ActiveSubscription| matches!(active.target, RouteTarget::Live { mode, .. } if mode.manual_ack);
+        let stored_bytes = |active: &ActiveSubscription| {
+            let cursors = self.logs_for_filter(cx, &active.filter).count();
+            active.filter.memory() + (1 + cursors) * STORED_ROW_BYTES
+        };
+
+        let mut sessions = Vec::new();
+        for conn in self.connections.ids() {
+            if let Some(state) = self.connections.get(conn)
+                && let Some(name) = state.session().and_then(|id| self.sessions.name_of(id))
+                && state.subscriptions().iter().any(has_acks)
+            {
+                let bytes: usize = state.subscriptions().iter().map(stored_bytes).sum();
+                sessions.push((conn, STORED_ROW_BYTES + name.len() + bytes));
+            }
+        }
+        sessions.sort_unstable();
+        sessions
+    }
+
+    /// Gives a clean session the rows and cursors of a durable one, so that the next leader keeps
+    /// its messages until the connection returns. It still ends with its connection (ADR 118).
+    pub(crate) fn store_clean_session(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        ops: &mut Vec<Op>,
+    ) {
+        // The connection can have closed since it was listed.
+        let Some(id) = self.connections.session_of(conn) else { return };
+        self.sessions.store_connected(&cx.shared.authorizer, id, ops);
+
+        for active in self.connections.entry(conn).take_subscriptions() {
+            let RouteTarget::Live { no_local, .. } = active.target else {
+                // The member of a group without a queue gets its messages at most once.
+                self.connections.entry(conn).add_subscription(active);
+                continue;
+            };
+            // The other options follow when the connection repeats its requests.
+            let filter = active.filter.clone();
+            let live = Subscribe::live(active.number, active.exchange.clone(), filter.clone());
+            let replaced = ReplacedSubscription { routes: vec![active], durable: None };
+            self.subscribe_durable(cx, id, Subscribe { no_local, ..live }, &filter, replaced, ops);
+        }
     }
 
     /// Checks that a filter is not another user's inbox, and reserves it if the subscription is

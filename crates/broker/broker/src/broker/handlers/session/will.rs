@@ -17,6 +17,7 @@ use crate::context::metrics::add;
 use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::request_context::RequestContext;
 use crate::scheduler::message::DelayedMessage;
+use crate::sessions::claims::CLAIM_GRACE_MS;
 use crate::will::{SessionWill, WillState, remove_will_op};
 
 impl SessionHandler<'_> {
@@ -81,6 +82,7 @@ impl SessionHandler<'_> {
             },
             row,
             state: WillState::Connected { delay_ms },
+            awaits_return: false,
         };
         let put =
             if stored_row.is_none() { will.put_op(id, name, &cx.shared.authorizer) } else { None };
@@ -91,13 +93,15 @@ impl SessionHandler<'_> {
     }
 
     /// Schedules or discards the will of a connection that has detached. Returns the removal of its
-    /// row, if it no longer needs one.
+    /// row, if it no longer needs one. `is_maintenance` tells whether a planned stop or handover
+    /// has ended the connection.
     pub(super) fn release_will(
         &mut self,
         cx: &RequestContext<'_>,
         id: SessionId,
         conn: ConnId,
         discard: bool,
+        is_maintenance: bool,
     ) -> Option<Op> {
         let mut will = self.sessions.replace_will(id, None)?;
         let session = self.sessions.get(id)?;
@@ -131,9 +135,11 @@ impl SessionHandler<'_> {
 
         // Update the principal, because the client may have authenticated again since it connected.
         will.will.principal = cx.shared.authorizer.principal(conn);
-        will.schedule(cx.shared.engine.clock_ms(), cx.now.unix_ms, delay_ms, delay_ms);
+        will.awaits_return = is_maintenance;
+        let timer_ms = if is_maintenance { delay_ms.max(CLAIM_GRACE_MS) } else { delay_ms };
+        will.schedule(cx.shared.engine.clock_ms(), cx.now.unix_ms, delay_ms, timer_ms);
         self.sessions.replace_will(id, Some(will));
-        if delay_ms == 0 {
+        if timer_ms == 0 {
             self.sessions.make_will_due(id);
         }
         removal

@@ -31,6 +31,7 @@ use crate::streams::measurement::{Measurement, MeasurementWaiter};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::{StreamOrView, durability_of};
 use crate::streams::retention::log_policy;
+use crate::streams::view_history::remove_histories_ops;
 
 /// Maximum number of tombstones that one sweep removes.
 const TOMBSTONES_PER_SWEEP: usize = 1_000;
@@ -407,6 +408,7 @@ impl StreamHandler<'_> {
                     let stored = LogId(stream.moves.stored_log(log.0));
                     if cx.engine().bounds(stored).is_some() {
                         ops.extend([Op::DropLog(stored), remove_cleaner_state_op(log)]);
+                        ops.extend(remove_histories_ops(cx.engine(), log));
                         self.bookmarks.remove_log(cx.engine(), log, ops);
                     }
                 }

@@ -61,7 +61,6 @@ impl TenantHandle {
     pub(crate) fn on_move_event(&mut self, cx: &mut RequestContext<'_>, event: MoveEvent) {
         match event {
             _ if !HAS_SHARDS => {}
-            MoveEvent::Advance(log) => self.broker.lock().advance_move(cx, log),
             MoveEvent::Saved { ticket, reply_to, is_stored } => {
                 self.broker.lock().on_move_saved(cx, ticket, reply_to, is_stored);
             }

@@ -108,7 +108,9 @@ impl TenantHandle {
 
             RelayMessage::Ready { logs } => {
                 let logs: Vec<_> = logs.into_iter().map(LogId).collect();
-                self.broker.lock().relay_handler().resume_relays(cx, channel, &logs);
+                let mut state = self.broker.lock();
+                state.relay_handler().resume_relays(cx, channel, &logs);
+                state.transaction_handler().retry_transactions(cx);
             }
             RelayMessage::Start { log, position, skips_backlog } => {
                 let mut state = self.broker.lock();

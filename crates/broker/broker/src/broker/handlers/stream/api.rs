@@ -86,7 +86,11 @@ fn admit_call(cx: &mut RequestContext<'_>, reply_to: ReplyTo, to: &Address) {
 fn is_api_disabled(cx: &RequestContext<'_>) -> bool {
     let node = cx.shared.node.get();
     let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
-    limits.disabled_tenants.iter().any(|name: &String| **name == *cx.shared.tenant)
+    let tenant = &*cx.shared.tenant;
+    // The entry for the default tenant also covers the tenants that replace it.
+    let covers =
+        |name: &String| name == tenant || (name.is_empty() && security::is_protocol_tenant(tenant));
+    limits.disabled_tenants.iter().any(covers)
 }
 
 /// Checks the subject of a call. Explicit permissions must allow it. Others must only not deny it.

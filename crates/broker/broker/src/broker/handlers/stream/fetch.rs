@@ -33,6 +33,7 @@ use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::{BrokerEvent, EventKind};
+use crate::limits::memory::{Priority, available};
 use crate::partitions::WokenReaders;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
@@ -43,7 +44,8 @@ use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{
     StreamOrView, find_filter_view, find_stream, is_compacted, stream_name,
 };
-use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
+use crate::streams::source::{PartitionSource, TopicBounds, predecessor_expired, read_error};
+use crate::streams::view_sweep::create_histories;
 
 /// Maximum number of partitions per fetch.
 const ITEMS_MAX: usize = 100_000;
@@ -133,7 +135,9 @@ impl ReadHandler<'_> {
         }
 
         let items = self.sources(cx, conn, std::mem::take(&mut read.items));
-        renew_view_leases(cx, &items);
+        if items.iter().any(|(_, source)| !matches!(source, Ok(PartitionSource::Log(_)))) {
+            prepare_views(cx, &items);
+        }
 
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         // The result is incomplete if records are not resident and need a load from storage.
@@ -495,13 +499,14 @@ fn load_partitions(
 }
 
 /// Makes the broker store even the non-persistent messages of the fetched views for a while,
-/// because they have a reader now.
-#[inline]
-fn renew_view_leases(cx: &RequestContext<'_>, items: &FetchItems) {
-    for (_, source) in items {
-        if let Ok(PartitionSource::View { subject, .. }) = source {
+/// because they have a reader now, and gives each view a history.
+fn prepare_views(cx: &RequestContext<'_>, items: &FetchItems) {
+    let mut free_bytes = available(cx.budget(), Priority::Bulk);
+    for source in items.iter().filter_map(|(_, source)| source.as_ref().ok()) {
+        if let PartitionSource::View { subject, .. } = source {
             renew_capture_lease(cx, subject);
         }
+        create_histories(cx, source, &mut free_bytes);
     }
 }
 
@@ -653,7 +658,7 @@ fn read_item(
     // Add to the sum of the logs' ends, by which the fetch later notices that a log has grown.
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
-    let (start, stable_end) = match source.bounds(engine) {
+    let TopicBounds { start, first, end: stable_end } = match source.topic_bounds(engine) {
         Ok(bounds) => bounds,
         Err(error) => {
             outcome.error = Some(read_error(&error));
@@ -670,36 +675,37 @@ fn read_item(
         outcome.end = stable_end;
         outcome.unstable = high_watermark - stable_end;
     } else {
-        // A view can end before its log does. If the reader is between the two ends, report its own
-        // offset as the end, so that it is not out of range.
+        // A view, or a partition after a forced promotion, can end before its log does. If the reader
+        // is between the two ends, report its own offset as the end, so that it is not out of range.
         outcome.end = stable_end.max(item.offset.min(log_end));
     }
 
     let starts_reply = result.bytes == 0;
-    let is_resident = read_within_bounds(broker, item, source, max_len, starts_reply, &mut outcome);
+    let is_resident =
+        read_within_bounds(broker, item, source, first, max_len, starts_reply, &mut outcome);
     (outcome, is_resident)
 }
 
 /// Adds the batches or the error to an outcome that already has the partition's bounds. Returns
-/// `false` if the records are not resident.
+/// `false` if the records are not resident. `first` is [`TopicBounds::first`].
 #[inline]
 fn read_within_bounds(
     broker: &TenantBroker,
     item: &ReadItem,
     source: &PartitionSource,
+    first: u64,
     max_len: usize,
     starts_reply: bool,
     outcome: &mut ReadOutcome,
 ) -> bool {
     let engine = &*broker.shared.engine;
-    let start = outcome.start;
 
     // An offset below the start is normally out of range, and the client then resets its position,
     // by default past the new records. Read from the start instead if there is only a gap between.
-    let gap = gap_before_start(broker, item, source, start);
-    let from = if gap.is_some() { start } else { item.offset };
+    let gap = gap_before_first(broker, item, source, outcome.start, first);
+    let from = if gap.is_some() { first } else { item.offset };
     let high_watermark = outcome.end + outcome.unstable;
-    if from < start || item.offset > high_watermark {
+    if from < first || item.offset > high_watermark {
         outcome.error = Some(RequestError::OutOfRange);
         return true;
     }
@@ -708,7 +714,7 @@ fn read_within_bounds(
     if from >= read_end || max_len == 0 {
         if gap == Some(Gap::SkippedOffsets) && max_len > 0 {
             // An empty control batch moves the reader past the skipped offsets.
-            outcome.batches.push(batch::control_filler(start - 1..=start - 1));
+            outcome.batches.push(batch::control_filler(first - 1..=first - 1));
         }
         return true;
     }
@@ -723,7 +729,7 @@ fn read_within_bounds(
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let deleted_below = if gap.is_some() { Some(start) } else { None };
+            let deleted_below = if gap.is_some() { Some(first) } else { None };
             fit_batches(&mut batches, max_len, starts_reply, deleted_below);
             outcome.batches = batches;
         }
@@ -735,7 +741,7 @@ fn read_within_bounds(
     true
 }
 
-/// Offsets below the start of a partition that a reader passes without an error.
+/// Offsets below the first record of a partition that a reader passes without an error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gap {
     /// The log has skipped them after a crash or a promotion.
@@ -744,20 +750,21 @@ enum Gap {
     NoRecords,
 }
 
-/// Returns the gap between the requested offset and the partition's `start`. There is none if the
-/// offset is not below the start, or if the records between have expired.
+/// Returns the gap between the requested offset and `first`. There is none if the offset is not
+/// below it, or if records between have expired. See [`TopicBounds`] for `start` and `first`.
 #[inline]
-fn gap_before_start(
+fn gap_before_first(
     broker: &TenantBroker,
     item: &ReadItem,
     source: &PartitionSource,
     start: u64,
+    first: u64,
 ) -> Option<Gap> {
-    if item.offset >= start {
+    if item.offset >= first {
         None
-    } else if source.has_skipped(&*broker.shared.engine, item.offset, start) {
+    } else if source.has_skipped(&*broker.shared.engine, item.offset, first) {
         Some(Gap::SkippedOffsets)
-    } else if source.begins_in_gap(start) || is_compacted(&broker.lock().catalog, &item.stream) {
+    } else if item.offset >= start || is_compacted(&broker.lock().catalog, &item.stream, source) {
         Some(Gap::NoRecords)
     } else {
         None

@@ -9,11 +9,13 @@ use crate::broker::borrow::ReadHandler;
 use crate::broker::handlers::stream::fetch::partition_source;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
+use crate::limits::memory::{Priority, available};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::gate::Access;
 use crate::streams::offset_lookup::{LoadedStep, OffsetLookup, OffsetSearch, SearchStep};
 use crate::streams::source::read_error;
+use crate::streams::view_sweep::create_histories;
 
 impl ReadHandler<'_> {
     pub(crate) fn list_offset(
@@ -35,6 +37,7 @@ impl ReadHandler<'_> {
             Err(error) => return cx.reject(reply_to, error),
         };
 
+        create_histories(cx, &source, &mut available(cx.budget(), Priority::Bulk));
         let search = OffsetSearch::new(source, position);
         self.step_offset_lookup(cx, OffsetLookup { reply_to, search });
     }

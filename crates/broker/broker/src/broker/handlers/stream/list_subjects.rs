@@ -198,6 +198,11 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         subjects: Vec<(LogId, Subject)>,
     ) {
+        // A consumer with a pattern cannot tell that the listing is incomplete.
+        if subjects.len() >= cx.shared.node.get().topic_defaults.max_listed_subjects {
+            model::reached_limits::report("subjects that are listed as topics");
+        }
+
         let seed = self.catalog.stream(DEFAULT_STREAM).map_or([0; 16], |stream| stream.id);
         // The new views replace those of the last listing, whose memory is therefore available.
         let old_view_sizes =

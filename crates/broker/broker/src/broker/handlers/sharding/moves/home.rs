@@ -17,7 +17,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
 use crate::event::BrokerEvent;
 use crate::request_context::RequestContext;
-use crate::sharding::moves::run::{MoveActivity, MoveRun, MoveStage};
+use crate::sharding::moves::run::{MoveActivity, MoveRun, MoveStage, SEAL_EXPIRED};
 use crate::sharding::moves::{MoveEvent, RUNNING_MAX, StepCaller, Ticket};
 use crate::sharding::relay::rows::{floor_ops, position_op};
 use crate::sharding::shards::message::{Answer, Query, Report};
@@ -25,9 +25,6 @@ use crate::sharding::shards::move_message::{MoveId, MoveStep, StepResult};
 use crate::sharding::shards::placement::stays_at_home;
 use crate::sharding::shards::reports::LogReport;
 use crate::sharding::shards::seals::Seal;
-
-const SEAL_EXPIRED: &str = "the last step took too long and will be repeated; check that both shards \
-     have a leader, and that no Kafka transaction stays open";
 
 pub(super) fn can_move(stream: &Stream) -> bool {
     !stream.shards.is_empty() || !stays_at_home(stream)
@@ -107,7 +104,7 @@ impl TenantState {
                 from,
                 to: stream.moves.current(log.0).map_or(from, |moving| moving.to),
                 remaining: bounds.end.saturating_sub(run.copied().max(bounds.first)),
-                problem: run.stall().or(run.problem.as_deref()).map(str::to_owned),
+                problem: run.stall().or(run.last_failure()).map(str::to_owned),
             })
         };
 
@@ -282,7 +279,7 @@ impl TenantState {
     }
 
     /// Begins the next step of a move, unless it must wait.
-    pub(super) fn advance_move(&mut self, cx: &RequestContext<'_>, log: LogId) {
+    fn advance_move(&mut self, cx: &RequestContext<'_>, log: LogId) {
         // The move can have ended since the event was posted.
         let Some(run) = self.moves.runs.get(&log) else { return };
         match &run.activity {
@@ -302,16 +299,11 @@ impl TenantState {
         };
         debug_assert_eq!(run.stage.is_sealed(), moving.phase == MovePhase::Sealed);
 
-        let must_wait = if run.stage.is_sealed() {
-            // The next step freezes the original, so wait while it has records that are withheld
-            // for a transaction.
-            self.transactions.logs.contains_key(&log)
-        } else {
-            // Limit the concurrent steps, and the parts of a backlog that are copied per tick.
-            // `admit_part` also counts this part.
-            self.moves.steps_in_flight() >= RUNNING_MAX
-                || (run.has_backlog() && !shards.shard_channels.admit_part())
-        };
+        // Limit the concurrent steps, and the parts of a backlog that are copied per tick, unless
+        // clients wait for the step. `admit_part` also counts this part.
+        let must_wait = !run.stage.is_sealed()
+            && (self.moves.steps_in_flight() >= RUNNING_MAX
+                || (run.has_backlog() && !shards.shard_channels.admit_part()));
         if must_wait {
             return;
         }
@@ -405,7 +397,6 @@ impl TenantState {
                 // Continue copying, or seal the partition once the copy has caught up. If it is too
                 // early for another seal, the next sweep continues the move.
                 if !run.has_caught_up() || run.stage.is_sealed() {
-                    run.problem = None;
                     self.advance_move(cx, log);
                 } else if run.stage == MoveStage::READY_TO_SEAL {
                     run.stage = MoveStage::NEW_SEAL;
@@ -424,7 +415,8 @@ impl TenantState {
         let was_local = cx.is_local(log);
         if was_local {
             // A relay log takes the records that the new shard sends for the home's subscribers and
-            // queues. Start it at `end`, without the partition's rows, retention and producers.
+            // queues. Start it at `end`, without the partition's rows, retention and idle
+            // producers. Open transactions stay open in both logs, and both get their markers.
             self.remove_partition_rows(cx, log, &mut ops);
             ops.extend(floor_ops(log, Some(end)));
             ops.push(position_op(log, end));
@@ -460,9 +452,8 @@ impl TenantState {
                     tracing::warn!(shard = %moving.to, "cancelling a move to a shard that is nearly full or being removed");
                     self.set_move(cx, log, None, Vec::new(), ReplyTo::NOBODY);
                 } else if run.stage.is_seal_expired() {
-                    tracing::warn!(shard = %moving.to, "failed to complete a move: {SEAL_EXPIRED}");
-                    run.stage = MoveStage::AFTER_EXPIRED_SEAL;
-                    run.problem = Some(SEAL_EXPIRED.to_owned());
+                    let retry_seconds = run.back_off();
+                    tracing::warn!(shard = %moving.to, retry_seconds, "failed to complete a move: {SEAL_EXPIRED}");
                     let copying = PartitionMove { phase: MovePhase::Copying, ..moving };
                     self.set_move(cx, log, Some(copying), Vec::new(), ReplyTo::NOBODY);
                 }

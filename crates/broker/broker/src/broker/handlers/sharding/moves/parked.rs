@@ -7,7 +7,6 @@
 use broker_api::{ConnId, Request, RequestError, WriteRequest};
 use model::log_throttle::LogThrottle;
 use storage::LogId;
-use storage::batch::BatchHeader;
 
 use crate::broker::handle::TenantHandle;
 use crate::context::Context;
@@ -46,8 +45,8 @@ impl TenantHandle {
         })
     }
 
-    /// Returns the availability of the partition of a transactional batch. A sealed partition stays
-    /// open for a transaction that has already written to it, because the move waits for its end.
+    /// Returns the availability of the partition of a transactional batch. The lookup of its shard
+    /// does not examine the partition, because such a batch always passes the home.
     fn availability_in_transaction(
         &self,
         cx: &RequestContext<'_>,
@@ -56,14 +55,7 @@ impl TenantHandle {
         let state = self.broker.lock();
         let stream = state.catalog.stream(stream_name(&state.catalog, &append.stream)?)?;
         let log = LogId(*stream.logs.get(append.partition as usize)?);
-        let producer = BatchHeader::decode(&append.batch).ok()?.producer_id;
-        let is_open =
-            state.transactions.producers.get(&producer).is_some_and(|logs| logs.contains_key(&log));
-        Some(if is_open && cx.serves(log) {
-            Availability::Open
-        } else {
-            cx.shared.shards.seals.availability(log)
-        })
+        Some(cx.shared.shards.seals.availability(log))
     }
 
     /// Keeps a request and suspends its connection, or fails a request that cannot wait.

@@ -128,11 +128,8 @@ impl TenantState {
     pub(super) fn freeze(&mut self, cx: &mut RequestContext<'_>, caller: StepCaller, id: MoveId) {
         let log = LogId(id.log);
         let shards = &cx.shared.shards;
-        // Do not freeze a log with an open transaction, because the move would turn it into a relay
-        // log, which never gets the marker that ends the transaction.
-        let can_freeze = !self.transactions.logs.contains_key(&log);
         let physical_log = match self.find_move(id) {
-            Ok((stream, moving)) if can_freeze && moving.phase == MovePhase::Sealed => {
+            Ok((stream, moving)) if moving.phase == MovePhase::Sealed => {
                 stream.moves.stored_log(id.log)
             }
             Ok(_) | Err(_) => return finish(cx, caller, Err(NOT_READY)),

@@ -14,7 +14,7 @@ use model::record::Exchange;
 use storage::{Bounds, LogId, Op, WriteMode};
 
 use super::demand::store_floor;
-use super::send::{PARTITION_FULL, post_replies, schedule_send, send};
+use super::send::{PARTITION_FULL, post_replies, schedule_send, send, sendable_end};
 use crate::broker::borrow::RelayHandler;
 use crate::context::Context;
 use crate::context::metrics::set;
@@ -192,7 +192,7 @@ impl RelayHandler<'_> {
 
             retry_and_store_floor(cx, log, relay);
 
-            let unsent = bounds.end.saturating_sub(relay.position);
+            let unsent = sendable_end(cx, bounds).saturating_sub(relay.position);
             backlog += unsent;
             resume_if_idle(cx, log, relay, unsent);
 
@@ -309,8 +309,9 @@ fn subjects_of(stream: &Stream) -> Vec<StreamSubjects> {
 /// exceed the byte limit. Returns `true` if they exceed that limit.
 fn limit_backlog(cx: &RequestContext<'_>, log: LogId, relay: &RelayEnd, bounds: Bounds) -> bool {
     let forwarding = &cx.shared.forwarding;
-    let unsent = bounds.end.saturating_sub(relay.position).min(bounds.records);
-    let average_record_bytes = bounds.bytes.div_ceil(bounds.records.max(1));
+    let records = bounds.records + bounds.unstable;
+    let unsent = sendable_end(cx, bounds).saturating_sub(relay.position).min(records);
+    let average_record_bytes = bounds.bytes.div_ceil(records.max(1));
     let unsent_bytes = unsent.saturating_mul(average_record_bytes);
     let is_over = unsent_bytes >= forwarding.backlog_bytes_max.load(Ordering::Relaxed);
 
@@ -334,7 +335,8 @@ fn limit_backlog(cx: &RequestContext<'_>, log: LogId, relay: &RelayEnd, bounds: 
 
 /// Expires the forwarded records of a relay log. Sessions and queues pin those that they need.
 fn trim(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) {
-    let mut first = end.position;
+    // A transaction from before the partition left the home can be open below the position.
+    let mut first = end.position.min(bounds.end);
     if end.demand == Demand::Stored && first > bounds.first {
         let average_record_bytes = bounds.bytes.div_ceil(bounds.records.max(1)).max(1);
         let first_by_size = bounds.end.saturating_sub(KEPT_BYTES / average_record_bytes);

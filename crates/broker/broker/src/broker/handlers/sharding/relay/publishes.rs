@@ -6,6 +6,7 @@ use catalog::Catalog;
 use storage::{LogId, WriteMode};
 
 use super::demand::DrainPurpose;
+use super::send::sendable_end;
 use crate::broker::handle::TenantHandle;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
@@ -69,13 +70,14 @@ impl TenantHandle {
             PublishStage::Forwarded(partition) => {
                 if let Some(log) = log_of(&state.catalog, partition)
                     && let Some(relay) = state.relays.ends.get(&log)
-                    && let Some(bounds) = cx.engine().bounds(log)
-                    && relay.position < bounds.end
+                    && let Some(end) =
+                        cx.engine().bounds(log).map(|bounds| sendable_end(cx, bounds))
+                    && relay.position < end
                 {
                     if !relay.is_flowing() {
                         return cx.reject(reply_to, RequestError::ShardUnavailable);
                     }
-                    let awaited = AwaitedRelay { log, drain: None, forwarded: bounds.end };
+                    let awaited = AwaitedRelay { log, drain: None, forwarded: end };
                     state.confirmations.wait_for(cx.now.instant, conn, vec![awaited]);
                 }
             }

@@ -69,7 +69,20 @@ impl TenantHandle {
         step: RelayStep,
     ) {
         let log = LogId(step.log);
-        let (first_new_offset, demand, rules) = match self.broker.lock().relays.ends.get(&log) {
+        let mut state = self.broker.lock();
+        // A relay log can still withhold transactional records from before its partition left the
+        // home. Later records must not overtake them, so the partition has to repeat the step.
+        if state.transactions.logs.contains_key(&log) {
+            return state.relay_handler().finish_step(cx, (channel, refusal(log)));
+        }
+
+        // During a handover, the next leader must get the records for the queues in memory.
+        if cx.shared.shards.is_home() && state.timers.is_stopped() {
+            state.relay_handler().finish_step(cx, (channel, refusal(log)));
+            return;
+        }
+
+        let (first_new_offset, demand, rules) = match state.relays.ends.get(&log) {
             // The relay is starting again, and this step is from before its stop. Acknowledge the
             // step without routing its records, because no receiver needs them.
             Some(end) if matches!(end.start, StartState::Starting { skips_backlog: true, .. }) => {
@@ -79,6 +92,7 @@ impl TenantHandle {
             // The partition has been deleted or moved since the step arrived.
             None => return,
         };
+        drop(state);
 
         // Planning adds the operations to `write` and counts their records in `pending`. The home
         // lowers the position in `pending` if it takes only a part of the step.

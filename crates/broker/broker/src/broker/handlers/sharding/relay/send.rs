@@ -1,7 +1,7 @@
 //! Sends the committed records of a log to the other end of its relay, one step at a time.
 
 use broker_api::{Limit, Reply, RequestError};
-use storage::{LogId, ReadError};
+use storage::{Bounds, LogId, ReadError};
 
 use crate::broker::borrow::{ReadHandler, RelayHandler};
 use crate::context::{Context, EventContext};
@@ -74,7 +74,7 @@ impl RelayHandler<'_> {
         let relay = self.relays.ends.get_mut(&log)?;
         let channel = relay.idle_channel()?;
         let bounds = cx.engine().bounds(log)?;
-        let read = relay.next_read(log, bounds.end);
+        let read = relay.next_read(log, sendable_end(cx, bounds), bounds.end);
 
         // The home can have asked to be told when it has all records below an offset (a drain).
         // Tell it once the position has reached that offset, even if there is nothing to read.
@@ -124,6 +124,14 @@ impl RelayHandler<'_> {
             Some(step) => send(cx, channel, end, step),
         }
     }
+}
+
+/// Returns the end of the records that a log can send to the other end of its relay.
+///
+/// A partition stops at its first open transaction. A relay log does not, because its transactions
+/// are from before the partition left the home, and the partition already has their records.
+pub(super) fn sendable_end(cx: &RequestContext<'_>, bounds: Bounds) -> u64 {
+    if cx.shared.shards.is_home() { bounds.end + bounds.unstable } else { bounds.end }
 }
 
 pub(super) fn send(

@@ -3,6 +3,10 @@
 //! Both are sent under the broker lock and submitted in the order of their arrival, so a batch cannot
 //! follow the marker of its own transaction. The partition withholds nothing itself, because the
 //! relay reads only committed records below the last stable offset.
+//!
+//! A transaction that was open when its partition left the home is also open in the relay log. That
+//! log gets the marker after the partition, and releases the records from before the move. Until
+//! then, it tells the next coordinator that the transaction is open, so this needs no row.
 
 use broker_api::{Reply, RequestError, TransactionPart};
 use bytes::Bytes;
@@ -13,6 +17,7 @@ use storage::{Append, BatchKind, Body, Committed, LogId, Op, Producer, WriteMode
 use super::lifecycle::RemoteTransaction;
 use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::TenantHandle;
+use crate::broker::handlers::publish::transaction::submit_marker;
 use crate::context::metrics::add;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -149,7 +154,22 @@ impl TransactionHandler<'_> {
             // If a crash keeps the row, the marker is repeated as a duplicate.
             cx.submit_detached(vec![transaction_op(log, id, None)], WriteMode::Async);
         }
-        self.on_marker_written(cx, id, is_done.then_some(log));
+
+        if is_done && self.is_open_in_relay_log(cx, log, id) {
+            // The result of this write continues the end of the transaction.
+            submit_marker(cx, log, append.subject.clone(), append.batch.clone(), append.producer);
+        } else {
+            self.on_marker_written(cx, id, is_done.then_some(log));
+        }
+    }
+
+    /// Returns `true` if a producer's transaction wrote to a partition before that left the home.
+    fn is_open_in_relay_log(&self, cx: &RequestContext<'_>, log: LogId, producer_id: i64) -> bool {
+        if !self.transactions.logs.contains_key(&log) {
+            return false;
+        }
+        let mut producers = cx.engine().producers(log).into_iter();
+        producers.any(|producer| producer.id == producer_id && producer.transaction_start.is_some())
     }
 
     /// Reports the transactions that can be open on other shards to the coordinators.
@@ -192,7 +212,16 @@ pub(super) fn append_for_home(
         let reply = Box::new(Reply::Error(error));
         cx.shared.shards.send(channel, RelayMessage::Appended { id, reply });
     };
-    let Some(end) = relays.ends.get(&log) else { return reject(RequestError::NotFound) };
+    let Some(end) = relays.ends.get(&log) else {
+        // An append can overtake the change of the catalog that completes a move to this shard.
+        // After `NotFound`, the home would not repeat a marker.
+        let is_arriving = cx.shared.shards.seals.is_paused(log);
+        return reject(if is_arriving {
+            RequestError::ShardUnavailable
+        } else {
+            RequestError::NotFound
+        });
+    };
     let Ok(header) = BatchHeader::decode(&bytes) else { return reject(RequestError::Corrupt) };
     let kind = match (header.is_control(), is_commit) {
         (false, _) => BatchKind::Transactional,

@@ -1,0 +1,190 @@
+//! Restores what a planned handover has carried, and keeps it for its connections (ADR 118).
+//!
+//! A *placeholder* stands for a connection of the previous leader until that returns. It owns the
+//! connection's exclusive queues, consumers and unacknowledged deliveries, so all rules of queues
+//! apply as if the client were connected. Its consumers have no credit, and so get no messages.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use broker_api::{ConnId, DeliveryTag};
+use hashbrown::HashMap;
+
+use super::carried::{CarriedMessage, CarriedQueues};
+use super::clients::UnackedDelivery;
+use super::entry::QueueEntry;
+use super::{Queue, Queues};
+use crate::context::ids::QueueId;
+use crate::context::sink::ReplyTo;
+
+/// The placeholders of one tenant.
+#[derive(Debug, Default)]
+pub(super) struct Placeholders {
+    /// Those that wait for their connections.
+    pub(super) by_key: BTreeMap<u64, ConnId>,
+    /// Those whose connections will not return.
+    abandoned: Vec<ConnId>,
+}
+
+/// Returns the placeholder of the carried client with this index. No worker uses its slot.
+fn placeholder(index: u32) -> ConnId {
+    ConnId { generation: index + 1, ..ReplyTo::NOBODY.conn }
+}
+
+pub(crate) fn is_placeholder(conn: ConnId) -> bool {
+    conn.slot == ReplyTo::NOBODY.conn.slot
+}
+
+/// The carried messages and deliveries that have yet to be restored with their queues.
+#[derive(Debug, Default)]
+pub(crate) struct CarriedEntries {
+    messages: HashMap<QueueId, VecDeque<CarriedMessage>>,
+    /// The placeholder and the prefetch windows of each unacknowledged delivery.
+    holders: HashMap<DeliveryTag, (ConnId, Arc<[u32]>)>,
+}
+
+impl CarriedEntries {
+    pub(crate) fn new(queues: &CarriedQueues) -> Self {
+        let mut holders = HashMap::new();
+        for (index, client) in (0..).zip(&queues.clients) {
+            for (tag, windows) in &client.deliveries {
+                holders.insert(*tag, (placeholder(index), windows.clone()));
+            }
+        }
+        Self { messages: HashMap::new(), holders }
+    }
+
+    /// Adds the next transient message of a queue.
+    pub(crate) fn push(&mut self, id: QueueId, message: CarriedMessage) {
+        self.messages.entry(id).or_default().push_back(message);
+    }
+
+    /// Takes the transient messages of a queue, in their order.
+    pub(super) fn take(&mut self, id: QueueId) -> VecDeque<CarriedMessage> {
+        self.messages.remove(&id).unwrap_or_default()
+    }
+}
+
+impl Queues {
+    /// Adds a carried message to a queue that is being restored. It keeps its order, and so its tag.
+    pub(super) fn restore_transient(
+        &mut self,
+        id: QueueId,
+        queue: &mut Queue,
+        entry: QueueEntry,
+        carried: &CarriedEntries,
+    ) {
+        // The previous leader has accepted the message, so no limit on the memory refuses it.
+        queue.transient_bytes += entry.cost();
+        self.transient_bytes += entry.cost();
+        self.transient_entries += 1;
+        self.entries += 1;
+
+        queue.backlog.skip_to(entry.order);
+        self.restore_entry(id, queue, entry, carried);
+    }
+
+    /// Gives a restored message to the placeholder of the client that holds it, or makes it ready.
+    pub(super) fn restore_entry(
+        &mut self,
+        id: QueueId,
+        queue: &mut Queue,
+        mut entry: QueueEntry,
+        carried: &CarriedEntries,
+    ) {
+        let tag = entry.tag(id);
+        let Some((conn, windows)) = carried.holders.get(&tag) else {
+            queue.backlog.push(entry);
+            return;
+        };
+
+        entry.order = queue.backlog.take_order();
+        queue.unacked += 1;
+        queue.unacked_bytes += entry.bytes();
+        let client = self.clients.entry(*conn);
+        client.occupy(windows);
+        client
+            .unsettled
+            .insert(tag, UnackedDelivery { queue: id, entry, windows: windows.clone() });
+    }
+
+    /// Gives the restored queues their owners and consumers. A durable queue can be missing, because
+    /// an administrator can have deleted it during the handover.
+    pub(crate) fn restore_placeholders(&mut self, carried: &CarriedQueues) {
+        self.next_transient = carried.next_transient;
+
+        for (index, stored) in (0..).zip(&carried.clients) {
+            let conn = placeholder(index);
+            if let Some(key) = stored.key {
+                self.placeholders.by_key.insert(key, conn);
+            } else {
+                self.placeholders.abandoned.push(conn);
+            }
+
+            let client = self.clients.entry(conn);
+            for &(window, size) in &stored.windows {
+                client.windows.entry(window).or_default().size = size;
+            }
+            for &id in &stored.exclusive_queues {
+                if let Some(queue) = self.map.get_mut(&QueueId(id)) {
+                    queue.owner = Some(conn);
+                    client.exclusive.insert(QueueId(id));
+                }
+            }
+            for &(id, number) in &stored.revoked {
+                if let Some(queue) = self.map.get_mut(&QueueId(id)) {
+                    queue.consumers.restore_revoked(conn);
+                    client.revoked.insert(QueueId(id), number);
+                }
+            }
+        }
+
+        for consumer in &carried.consumers {
+            let id = QueueId(consumer.queue);
+            let conn = placeholder(consumer.client);
+            if let Some(queue) = self.map.get_mut(&id) {
+                let rank = queue.consumers.restore(conn, consumer);
+                queue.select_for(rank);
+                queue.restore_groups(rank, &consumer.groups);
+                self.clients.entry(conn).consumers.insert(consumer.number, id);
+            }
+        }
+    }
+
+    /// Moves the state of a placeholder to its returned connection. Returns `false` if no
+    /// placeholder has this key.
+    pub(crate) fn reclaim(&mut self, key: u64, conn: ConnId) -> bool {
+        debug_assert!(!self.has_client(conn), "a connection reclaims before it uses queues");
+        let Some(placeholder) = self.placeholders.by_key.remove(&key) else { return false };
+        let client = self.clients.rename(placeholder, conn);
+
+        for id in client.consumers.values().chain(client.revoked.keys()).chain(&client.exclusive) {
+            let Some(queue) = self.map.get_mut(id) else {
+                debug_assert!(false, "the deletion of a queue removes it from its clients");
+                continue;
+            };
+            queue.consumers.rename(placeholder, conn);
+            if queue.owner == Some(placeholder) {
+                queue.owner = Some(conn);
+            }
+        }
+        true
+    }
+
+    /// Returns `true` if any connection of the previous leader is still represented.
+    pub(crate) fn has_placeholders(&self) -> bool {
+        !self.placeholders.by_key.is_empty() || !self.placeholders.abandoned.is_empty()
+    }
+
+    /// Stops waiting for the connections that have not returned, and returns their number.
+    pub(crate) fn abandon_placeholders(&mut self) -> usize {
+        let waiting = std::mem::take(&mut self.placeholders.by_key);
+        self.placeholders.abandoned.extend(waiting.values());
+        waiting.len()
+    }
+
+    /// Takes a placeholder whose connection will not return. The caller must disconnect it.
+    pub(crate) fn take_abandoned(&mut self) -> Option<ConnId> {
+        self.placeholders.abandoned.pop()
+    }
+}

@@ -1,0 +1,229 @@
+//! The state of a queue whose consumers do not all accept every message, because of selectors or
+//! message groups. Other queues have no such state, and deliver only from their head.
+//!
+//! The messages stay in the backlog, and everything here refers to them by their positions. Each
+//! consumer finds its next message in one of two ways:
+//!
+//! ```text
+//! a selector that lists correlation ids   index    finds a message at any depth
+//! any other selector, or none             cursor   skips at most LOOK_AHEAD messages
+//! ```
+//!
+//! None of this is stored. After a restart, the cursors and the index read the messages again.
+
+mod cursor;
+mod dispatch;
+mod groups;
+mod index;
+pub(crate) mod matching;
+mod records;
+
+use std::collections::BTreeMap;
+
+use model::budget::slot_bytes;
+use selector::Selector;
+
+use self::cursor::Cursor;
+use self::groups::MessageGroups;
+use self::index::CorrelationIndex;
+use self::records::RecordBuffer;
+use super::backlog::{Backlog, Change};
+use super::consumers::{QueueConsumer, Rank};
+use super::{Queue, Queues};
+
+/// The number of ready messages that a consumer with a cursor can skip.
+const LOOK_AHEAD: usize = 10_000;
+/// The number of changes times the number of cursors above which the cursors restart instead.
+const CURSOR_UPDATES_MAX: usize = 1 << 18;
+/// The number of trims for which an index outlives its last consumer. A requestor has a new
+/// consumer for each reply, which must not read the whole queue again.
+const INDEX_IDLE_TRIMS: u32 = 60;
+
+#[derive(Debug)]
+pub(super) struct Selection {
+    cursors: BTreeMap<Rank, Cursor>,
+    index: Option<CorrelationIndex>,
+    groups: MessageGroups,
+    records: RecordBuffer,
+    /// The memory of the consumers' selectors in bytes.
+    selector_bytes: usize,
+    /// The part of `Queues::selection_bytes` that stands for this queue.
+    pub(super) charged_bytes: usize,
+}
+
+impl Selection {
+    pub(super) fn add_consumer(&mut self, consumer: &QueueConsumer) {
+        self.selector_bytes += consumer.selector_memory();
+        match consumer.selector.as_deref().and_then(Selector::correlation_ids) {
+            Some(ids) => self.index.get_or_insert_default().add_consumer(consumer.rank(), &ids),
+            None => {
+                self.cursors.insert(consumer.rank(), Cursor::with_limit(LOOK_AHEAD));
+            }
+        }
+    }
+
+    /// Removes a consumer that leaves the queue.
+    pub(super) fn remove_consumer(&mut self, consumer: &QueueConsumer) {
+        self.remove_selector(consumer);
+        self.groups.remove_consumer(consumer.rank());
+    }
+
+    /// Reverses [`Self::add_consumer`]. The consumer keeps its message groups.
+    pub(super) fn remove_selector(&mut self, consumer: &QueueConsumer) {
+        self.selector_bytes -= consumer.selector_memory();
+        self.cursors.remove(&consumer.rank());
+        if let Some(index) = &mut self.index {
+            index.remove_consumer(consumer.rank());
+        }
+    }
+
+    /// Notes that the credit of a consumer can have grown.
+    pub(super) fn on_credit(&mut self, rank: Rank) {
+        if let Some(index) = &mut self.index {
+            index.resume(rank);
+        }
+    }
+
+    /// Notes that the delivery of the message with this position has ended.
+    pub(super) fn on_settled(&mut self, position: u64) {
+        self.groups.on_settled(position);
+    }
+
+    /// Returns `true` if a consumer has yet to examine a ready message within its reach.
+    pub(super) fn has_candidates(&self, rank: Rank, backlog: &Backlog) -> bool {
+        match self.cursors.get(&rank) {
+            Some(cursor) => !cursor.is_at_limit() && cursor.has_unexamined(backlog),
+            None => self.index.as_ref().is_some_and(|index| index.has_candidates(rank, backlog)),
+        }
+    }
+
+    /// Returns `true` if the look-ahead keeps a consumer from examining further messages.
+    pub(super) fn is_blocked(&self, rank: Rank, backlog: &Backlog) -> bool {
+        let cursor = self.cursors.get(&rank);
+        cursor.is_some_and(|cursor| cursor.is_at_limit() && cursor.has_unexamined(backlog))
+    }
+
+    /// Applies the changes of the backlog since the last call.
+    fn update(&mut self, backlog: &mut Backlog) {
+        let changes = backlog.changes.replace(Vec::new()).unwrap_or_default();
+        for change in &changes {
+            if let Some(index) = &mut self.index {
+                index.apply(*change);
+            }
+            // An assigned message can return without a settlement.
+            if let Change::Ready(position) = *change {
+                self.groups.on_settled(position);
+            }
+        }
+
+        // Consumers have skipped the messages of a group that they can now get.
+        let has_freed_groups = self.groups.take_freed();
+        if has_freed_groups && let Some(index) = &mut self.index {
+            index.restart_consumers();
+        }
+        if has_freed_groups || changes.len() * self.cursors.len() > CURSOR_UPDATES_MAX {
+            self.cursors.values_mut().for_each(Cursor::restart);
+        } else if !changes.is_empty() {
+            for cursor in self.cursors.values_mut() {
+                changes.iter().for_each(|change| cursor.apply(*change));
+                cursor.restart_if_far_behind();
+            }
+        }
+    }
+
+    /// Frees the memory of the index. Its consumers read the whole backlog instead.
+    fn replace_index_by_cursors(&mut self) {
+        if let Some(index) = self.index.take() {
+            self.cursors.extend(index.consumers().map(|rank| (rank, Cursor::default())));
+        }
+    }
+
+    /// Measures the memory in bytes, and updates the total of all queues.
+    fn charge(&mut self, total: &mut usize) {
+        let cursors = self.cursors.values().map(|it| slot_bytes::<(Rank, Cursor)>() + it.memory());
+        let bytes = size_of::<Self>()
+            + self.selector_bytes
+            + cursors.sum::<usize>()
+            + self.index.as_ref().map_or(0, CorrelationIndex::memory)
+            + self.groups.memory();
+        *total = *total + bytes - self.charged_bytes;
+        self.charged_bytes = bytes;
+    }
+}
+
+impl Queue {
+    /// Includes a new or replaced consumer in the selection, and starts one if that needs it.
+    pub(super) fn select_for(&mut self, rank: Rank) {
+        let consumer = self.consumers.by_rank(rank);
+        match &mut self.selection {
+            Some(selection) => selection.add_consumer(consumer),
+            None if consumer.selector.is_some() || self.selector.is_some() => {
+                self.start_selection()
+            }
+            None => {}
+        }
+    }
+
+    /// Returns the message groups that must keep their consumers through a handover.
+    pub(super) fn unsettled_groups(&self) -> BTreeMap<Rank, Vec<u64>> {
+        self.selection.as_ref().map(|it| it.groups.unsettled_by_owner()).unwrap_or_default()
+    }
+
+    /// Gives a consumer the message groups that it had before a handover.
+    pub(super) fn restore_groups(&mut self, owner: Rank, groups: &[u64]) {
+        if self.selection.is_none() && !groups.is_empty() {
+            self.start_selection();
+        }
+        if let Some(selection) = &mut self.selection {
+            groups.iter().for_each(|group| selection.groups.restore(*group, owner));
+        }
+    }
+
+    /// Makes the queue choose a consumer for each message by its content.
+    pub(super) fn start_selection(&mut self) {
+        debug_assert!(self.selection.is_none());
+        let mut selection = Selection {
+            cursors: BTreeMap::new(),
+            index: None,
+            groups: MessageGroups::default(),
+            records: RecordBuffer::new(&self.backlog.cached.cache),
+            selector_bytes: 0,
+            charged_bytes: 0,
+        };
+        for index in 0..self.consumers.len() {
+            selection.add_consumer(self.consumers.get(index));
+        }
+        self.backlog.changes = Some(Vec::new());
+        self.selection = Some(Box::new(selection));
+    }
+}
+
+impl Queues {
+    /// Frees the state that no consumer needs any more. It runs on every tenth maintenance tick.
+    pub(super) fn trim_selections(&mut self) {
+        if self.selection_bytes == 0 {
+            return;
+        }
+
+        for queue in self.map.values_mut() {
+            let Some(selection) = &mut queue.selection else { continue };
+            selection.records.clear();
+            if let Some(index) = &mut selection.index
+                && index.count_idle_trim() > INDEX_IDLE_TRIMS
+            {
+                selection.index = None;
+            }
+            selection.charge(&mut self.selection_bytes);
+
+            let is_needed = selection.selector_bytes > 0
+                || selection.index.is_some()
+                || !selection.groups.is_empty()
+                || (queue.selector.is_some() && queue.consumers.len() > 0);
+            if !is_needed {
+                self.selection_bytes -= selection.charged_bytes;
+                queue.selection = None;
+                queue.backlog.changes = None;
+            }
+        }
+    }
+}

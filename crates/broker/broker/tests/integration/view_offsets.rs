@@ -1,0 +1,202 @@
+//! The start and end offsets of views, which must ignore the other subjects of their log (ADR 156).
+
+use broker_api::{
+    Position, PurgeSelector, PurgeStream, ReadRequest, Reply, RequestError, Retention,
+    StreamRequest, ViewDeclaration, WriteRequest,
+};
+use model::filter::Filter;
+use model::record::DeliveryGuarantee::AtLeastOnce;
+
+use crate::harness::{TestBroker, conn};
+use crate::publish::{describe, destroy, name, read_from, records};
+use crate::retention::{advance_secs, declare, setup};
+
+const DOOR: &str = "site.door";
+const MAX_RECORDS: u64 = 20;
+
+/// Returns the start and end offsets of a partition.
+pub(crate) fn offsets(broker: &mut TestBroker, topic: &str, partition: u32) -> [u64; 2] {
+    [Position::Earliest, Position::Latest].map(|position| {
+        match broker.request(conn(9), ReadRequest::ListOffset(name(topic), partition, position)) {
+            Some(Reply::Located(Some(found))) => found.offset,
+            other => panic!("{topic}: {other:?}"),
+        }
+    })
+}
+
+fn publish(broker: &mut TestBroker, subject: &str, count: u64) {
+    for _ in 0..count {
+        broker.publish(conn(1), subject, "reading", AtLeastOnce);
+    }
+}
+
+fn limited() -> Retention {
+    Retention { max_records: Some(MAX_RECORDS), ..Retention::default() }
+}
+
+/// Returns a broker on which a client has seen the view [`DOOR`], with one record at offset 3.
+fn with_door(retention: Retention) -> TestBroker {
+    let mut broker = setup();
+    declare(&mut broker, "site", "site/#", retention);
+    publish(&mut broker, "site/busy", 3);
+    publish(&mut broker, "site/door", 1);
+    describe(&mut broker, name(DOOR), false);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 4]);
+    broker
+}
+
+fn fetch_error(broker: &mut TestBroker, offset: u64) -> Option<RequestError> {
+    match broker.request(conn(9), read_from(name(DOOR), offset, 0)) {
+        Some(Reply::Read(outcomes)) => outcomes[0].error.clone(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn views_start_after_their_last_removed_record() {
+    // With the longer interval, the limit removes records before the sweep has seen them.
+    for sweep_interval in [7, 90] {
+        let mut broker = with_door(limited());
+        let filter = Filter::mqtt(&"+/door".into()).unwrap();
+        broker.request(
+            conn(9),
+            StreamRequest::DeclareView(ViewDeclaration { name: "doors".into(), filter }),
+        );
+        // The partitions of the default stream precede that of `site`.
+        let partition = describe(&mut broker, name("doors"), false).partitions - 1;
+
+        let mut of_door = vec![3];
+        for offset in 4..400_u64 {
+            if offset % 47 == 0 || offset % 61 < 2 {
+                of_door.push(offset);
+                publish(&mut broker, "site/door", 1);
+            } else {
+                publish(&mut broker, "site/busy", 1);
+            }
+            if offset % sweep_interval == 0 {
+                advance_secs(&mut broker, 1);
+            }
+            if offset % 100 == 0 {
+                broker = broker.restarted();
+            }
+
+            let removed = of_door.iter().rfind(|own| **own + MAX_RECORDS <= offset);
+            let expected = [removed, of_door.last()].map(|own| own.map_or(0, |own| own + 1));
+            assert_eq!(offsets(&mut broker, DOOR, 0), expected, "at {offset}");
+            assert_eq!(offsets(&mut broker, "doors", partition), expected, "at {offset}");
+        }
+    }
+}
+
+#[test]
+fn fetch_is_out_of_range_only_when_a_record_of_the_view_was_lost() {
+    let mut broker = with_door(limited());
+    publish(&mut broker, "site/busy", 50);
+    publish(&mut broker, "site/door", 1);
+
+    assert_eq!(fetch_error(&mut broker, 3), Some(RequestError::OutOfRange));
+    let found = records(broker.request(conn(9), read_from(name(DOOR), 4, 0)));
+    assert_eq!(found, [(54, "reading".to_owned())]);
+}
+
+#[test]
+fn first_fetch_of_a_view_keeps_an_earlier_position() {
+    let mut broker = setup();
+    declare(&mut broker, "site", "site/#", limited());
+    for _ in 0..2 {
+        publish(&mut broker, "site/door", 1);
+        publish(&mut broker, "site/busy", 15);
+    }
+    describe(&mut broker, name(DOOR), false);
+    assert_eq!(fetch_error(&mut broker, 1), None);
+}
+
+#[test]
+fn fetch_of_a_view_skips_superseded_records() {
+    let mut broker = with_door(Retention { max_per_subject: Some(1), ..Retention::default() });
+    publish(&mut broker, "site/door", 2);
+    assert_eq!(fetch_error(&mut broker, 3), None);
+}
+
+#[test]
+fn new_view_starts_above_zero_only_when_its_subject_was_trimmed() {
+    let mut broker = with_door(limited());
+    publish(&mut broker, "site/busy", 50);
+    publish(&mut broker, "site/new", 1);
+    for (topic, expected) in [("site.new", [0, 55]), ("site.busy", [1, 54])] {
+        describe(&mut broker, name(topic), false);
+        assert_eq!(offsets(&mut broker, topic, 0), expected);
+    }
+}
+
+#[test]
+fn listed_view_keeps_its_history_after_a_restart() {
+    let mut broker = setup();
+    declare(&mut broker, "site", "site/#", Retention::default());
+    publish(&mut broker, "site/door", 1);
+    broker.request(conn(9), StreamRequest::Describe { streams: None, create: false });
+    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 1]);
+
+    let mut broker = broker.restarted();
+    advance_secs(&mut broker, 2);
+    assert_eq!(broker.engine.scan("view_histories", &[], 10).len(), 1);
+}
+
+#[test]
+fn purge_of_a_view_moves_its_start() {
+    let mut broker = with_door(Retention::default());
+    publish(&mut broker, "site/door", 3);
+    publish(&mut broker, "site/busy", 3);
+    for (below, expected) in [(Some(5), [5, 7]), (None, [7, 7])] {
+        let purge =
+            PurgeStream { stream: name(DOOR), partition: 0, selector: PurgeSelector::Below(below) };
+        broker.request(conn(9), WriteRequest::Purge(purge));
+        assert_eq!(offsets(&mut broker, DOOR, 0), expected);
+    }
+}
+
+#[test]
+fn view_keeps_its_start_when_a_stream_captures_its_subject() {
+    for (stream, filter) in [(DOOR, "site/door"), ("site", "site/#")] {
+        let mut broker = setup();
+        publish(&mut broker, "site/door", 4);
+        describe(&mut broker, name(DOOR), false);
+        assert_eq!(offsets(&mut broker, DOOR, 0), [0, 4]);
+
+        declare(&mut broker, stream, filter, Retention::default());
+        assert_eq!(offsets(&mut broker, DOOR, 0), [0, 4]);
+        advance_secs(&mut broker, 1);
+        let purge =
+            PurgeStream { stream: name(DOOR), partition: 0, selector: PurgeSelector::Below(None) };
+        broker.request(conn(9), WriteRequest::Purge(purge));
+        advance_secs(&mut broker, 1);
+        assert_eq!(offsets(&mut broker, DOOR, 0), [4, 4], "{stream}");
+
+        publish(&mut broker, "site/door", 1);
+        assert_eq!(offsets(&mut broker, DOOR, 0)[0], 4, "{stream}");
+    }
+}
+
+#[test]
+fn only_views_that_were_read_have_a_row_until_their_deletion() {
+    for deleted in [DOOR, "site"] {
+        let mut broker = with_door(Retention::default());
+        let rows = |broker: &TestBroker| broker.engine.scan("view_histories", &[], 10).len();
+        advance_secs(&mut broker, 1);
+        assert_eq!(rows(&broker), 1);
+
+        destroy(&mut broker, deleted);
+        advance_secs(&mut broker, 1);
+        assert_eq!(rows(&broker), 0, "{deleted}");
+    }
+}
+
+#[test]
+fn loss_is_reported_when_too_many_subjects_were_removed_to_remember_them() {
+    let mut broker = with_door(limited());
+    publish(&mut broker, "site/door", 1);
+    for device in 0..600 {
+        publish(&mut broker, &format!("site/{device:04000}"), 1);
+    }
+    assert_eq!(offsets(&mut broker, DOOR, 0), [585, 585]);
+}

@@ -1,0 +1,227 @@
+//! The transient state that a planned handover carries to the next leader.
+
+use broker_api::{
+    Consume, Declare, DeliveryTag, QueueDeclaration, Settle, Settlement, SubscriptionGroup,
+};
+use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
+
+use super::*;
+use crate::HandoverStep::{Finish, HoldRequests};
+
+impl Cluster {
+    /// Completes a handover. The broker node has yet to reach the next leader.
+    fn replace_leader(&mut self) {
+        assert_eq!(self.hand_over(HoldRequests), Some(HoldRequests));
+        assert_eq!(self.hand_over(Finish), Some(Finish));
+        self.lose_leader();
+        self.elect();
+    }
+
+    fn call(&mut self, conn: ConnId, request: impl Into<Request>) {
+        self.broker.request(self.now, conn, Some(1), request.into());
+        self.run();
+    }
+
+    /// Sends a request of a new client of the leader, without running the broker node.
+    fn call_leader(&mut self, request: impl Into<Request>) -> Reply {
+        let was_connected = std::mem::replace(&mut self.is_connected, false);
+        let conn = self.leader.connect(self.now, 1);
+        self.leader.request(self.now, conn, Some(1), request.into());
+        self.run();
+        self.is_connected = was_connected;
+        let Some((_, Output::Reply(_, reply))) = self.leader.worker.output.pop() else {
+            panic!("the request has no reply");
+        };
+        reply
+    }
+
+    fn enqueue(&mut self, queue: &'static str, size: usize, guarantee: DeliveryGuarantee) {
+        let mut publish = Publish { to: Address::Queue(queue.into()), ..message("a", size) };
+        publish.record.guarantee = guarantee;
+        self.call_leader(Request::Publish(publish));
+    }
+
+    fn has_queue(&mut self, queue: &'static str) -> bool {
+        let reply = self.call_leader(QueueRequest::Describe(queue.into()));
+        !matches!(reply, Reply::Error(broker_api::RequestError::NotFound))
+    }
+
+    /// Connects an AMQP client that declares a queue, and consumes one message at a time.
+    fn consumer_of(&mut self, queue: QueueDeclaration) -> ConnId {
+        let conn = self.broker.worker.new_id();
+        let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
+        client.routing.needs_handover = true;
+        assert!(self.broker.gateway.connect_resumable(self.now, conn, client));
+
+        let consume = Consume {
+            number: 1,
+            queue: queue.name.clone(),
+            no_ack: false,
+            exclusive: false,
+            priority: 0,
+            prefetch_ids: vec![1],
+            needs_credit: false,
+            selector: None,
+        };
+        self.call(conn, QueueRequest::Declare(Declare::Queue(queue)));
+        self.call(conn, QueueRequest::SetPrefetch { prefetch_id: 1, size: 1 });
+        self.call(conn, QueueRequest::Consume(consume));
+        conn
+    }
+
+    /// Connects a client with a clean session that is subscribed to `a` with QoS 1.
+    fn clean_subscriber(&mut self, group: Option<SubscriptionGroup>) -> ConnId {
+        let conn = self.resumable();
+        let name = "client".into();
+        let expiry = Expiry::After(0);
+        let attach =
+            AttachSession { name, clean: true, expiry, window: 9, will: None, claim: None };
+        self.call(conn, SessionRequest::Attach(attach));
+
+        let Request::Session(SessionRequest::Subscribe(live)) = subscribe() else { unreachable!() };
+        self.call(conn, SessionRequest::Subscribe(Subscribe { manual_ack: true, group, ..live }));
+        conn
+    }
+
+    fn settle_latest(&mut self, conn: ConnId, outcome: Settlement) {
+        let tags: Vec<DeliveryTag> =
+            vec![self.broker.worker.deliveries().last().unwrap().tag.unwrap()];
+        self.broker.request(
+            self.now,
+            conn,
+            None,
+            SessionRequest::Settle(Settle { tags, outcome }).into(),
+        );
+        self.advance(100);
+    }
+
+    fn closed_clients(&self) -> Vec<ConnId> {
+        let output = self.broker.worker.output.iter();
+        let closed = output.filter(|(_, it)| matches!(it, Output::Notice(Notice::BrokerClosed)));
+        closed.map(|(conn, _)| *conn).collect()
+    }
+}
+
+fn exclusive(name: &'static str) -> QueueDeclaration {
+    QueueDeclaration { name: name.into(), exclusive: true, ..QueueDeclaration::default() }
+}
+
+#[test]
+fn clean_session_gets_the_messages_that_precede_its_return_and_ends_in_a_crash() {
+    for group in [None, Some(SubscriptionGroup::Share("g".into()))] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.clean_subscriber(group);
+
+        for size in 1..=3 {
+            cluster.replace_leader();
+            let mut publish = message("a", size);
+            publish.record.guarantee = AtLeastOnce;
+            cluster.call_leader(Request::Publish(publish));
+            cluster.advance(1_000);
+        }
+        assert_eq!(cluster.delivered_sizes(), [1, 2, 3]);
+        assert_eq!(cluster.closed_clients(), []);
+
+        cluster.lose_leader();
+        assert_eq!(cluster.closed_clients(), [conn]);
+    }
+}
+
+#[test]
+fn queue_keeps_its_order_and_its_unacknowledged_message_through_two_handovers() {
+    let plain = QueueDeclaration { name: "q".into(), ..QueueDeclaration::default() };
+    let auto_delete = QueueDeclaration { auto_delete: true, ..plain.clone() };
+    let durable = QueueDeclaration { durable: true, ..plain.clone() };
+    for queue in [exclusive("q"), plain, auto_delete, durable] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.consumer_of(queue);
+        for (size, guarantee) in (1..).zip([AtMostOnce, AtLeastOnce, AtMostOnce, AtLeastOnce]) {
+            cluster.enqueue("q", size, guarantee);
+        }
+
+        for _ in 0..2 {
+            cluster.replace_leader();
+            cluster.advance(1_000);
+        }
+        assert_eq!(cluster.delivered_sizes(), [1]);
+
+        cluster.settle_latest(conn, Settlement::Requeue);
+        (0..4).for_each(|_| cluster.settle_latest(conn, Settlement::Ack));
+        assert_eq!(cluster.delivered_sizes(), [1, 1, 2, 3, 4]);
+    }
+}
+
+#[test]
+fn owner_that_misses_a_whole_leader_finds_its_queue_on_the_next_one() {
+    let mut cluster = Cluster::new();
+    cluster.consumer_of(exclusive("q"));
+    cluster.replace_leader();
+
+    cluster.is_connected = false;
+    cluster.enqueue("q", 1, AtMostOnce);
+    cluster.store_state();
+    cluster.lose_leader();
+    cluster.elect();
+
+    cluster.advance(1_000);
+    assert_eq!(cluster.delivered_sizes(), [1]);
+}
+
+#[test]
+fn crash_after_a_handover_restores_nothing_transient() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.consumer_of(exclusive("q"));
+    cluster.replace_leader();
+    assert!(cluster.has_queue("q"));
+
+    cluster.lose_leader();
+    cluster.elect();
+    cluster.advance(1_000);
+    assert!(!cluster.has_queue("q"));
+    assert_eq!(cluster.closed_clients(), [conn]);
+}
+
+#[test]
+fn queue_is_deleted_if_the_handover_fails_for_its_owner() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.consumer_of(exclusive("q"));
+    cluster.hand_over(HoldRequests);
+    cluster.store_state();
+    cluster.lose_leader();
+    assert_eq!(cluster.closed_clients(), [conn]);
+
+    cluster.elect();
+    cluster.advance(14_000);
+    assert!(cluster.has_queue("q"));
+    cluster.advance(2_000);
+    assert!(!cluster.has_queue("q"));
+}
+
+#[test]
+fn queue_is_deleted_at_once_if_its_owner_closes_during_the_handover() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.consumer_of(exclusive("q"));
+    cluster.hand_over(HoldRequests);
+    cluster.broker.gateway.disconnect(cluster.now, conn, &mut cluster.broker.worker);
+    cluster.hand_over(Finish);
+    cluster.lose_leader();
+
+    cluster.elect();
+    cluster.advance(1_000);
+    assert!(!cluster.has_queue("q"));
+}
+
+#[test]
+fn only_the_owner_of_the_largest_backlog_is_closed_beyond_the_limit() {
+    let mut cluster = Cluster::new();
+    let large = cluster.consumer_of(exclusive("large"));
+    cluster.consumer_of(exclusive("small"));
+    (0..96).for_each(|_| cluster.enqueue("large", 1 << 20, AtMostOnce));
+    cluster.enqueue("small", 1, AtMostOnce);
+
+    cluster.replace_leader();
+    cluster.advance(1_000);
+    assert_eq!(cluster.closed_clients(), [large]);
+    assert!(cluster.has_queue("small"));
+    assert!(!cluster.has_queue("large"));
+}

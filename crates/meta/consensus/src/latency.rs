@@ -1,0 +1,143 @@
+//! Measures the disk and the links of a voter, and exchanges the results with the other voters.
+//!
+//! Every voter asks all others, because a leader alone cannot tell whether its own links are slow
+//! or all of them. [`crate::slowness`] judges the results.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use openraft::Instant;
+use openraft::type_config::TypeConfigExt;
+use storage::replica::ReplicaHealth;
+
+use crate::backend::{Backend, RaftBackend};
+use crate::client::{Client, Target, within};
+use crate::local::{Local, lock};
+use crate::message::{Request, Response};
+use crate::raft_types::Runtime;
+use crate::slowness::{Latency, LatencyReport, ROUND, Role};
+use crate::status::ShardStatus;
+use crate::transport::{Channel, NodeId};
+
+/// An idle replica measures its disk after this many rounds.
+const IDLE_ROUNDS: u32 = 10;
+
+/// The connections to the other voters, by id and address.
+type Clients = BTreeMap<(NodeId, String), Client>;
+
+struct Answer {
+    voter: NodeId,
+    round_trip: Duration,
+    report: Option<LatencyReport>,
+}
+
+/// Measures until the shard stops.
+pub(crate) async fn run<C: Runtime>(backend: Arc<RaftBackend<C>>) {
+    let local = &backend.local;
+    let measuring = join(compare_voters(&backend), probe_idle_disk::<C>(local));
+    local.until_stopped(Box::pin(measuring)).await;
+}
+
+async fn compare_voters<C: Runtime>(backend: &RaftBackend<C>) {
+    let local = &backend.local;
+    let mut clients = Clients::new();
+    loop {
+        let round_end = C::now() + ROUND;
+        let status = backend.status();
+        clients = connect(backend, &status, clients);
+
+        let mut questions = Vec::new();
+        for ((voter, _), client) in &clients {
+            questions.push(ask::<C>(*voter, client));
+        }
+        let answers = join_all(questions).await;
+        record_round(local, &status, answers.into_iter().flatten().collect());
+        C::sleep_until(round_end).await;
+    }
+}
+
+/// Returns a client for each other voter. A learner gets none, because it cannot lead.
+fn connect<C: Runtime>(
+    backend: &RaftBackend<C>,
+    status: &ShardStatus,
+    mut existing: Clients,
+) -> Clients {
+    let local = &backend.local;
+    let mut clients = Clients::new();
+    if !status.voters().contains(&local.id) {
+        return clients;
+    }
+
+    for voter in status.members.iter().filter(|member| member.is_voter && member.id != local.id) {
+        let key = (voter.id, voter.member.address.clone());
+        let client = existing.remove(&key).unwrap_or_else(|| {
+            let target = Target::new(local, &backend.transport, voter.id, &voter.member);
+            Client::new::<C>(target, Channel::Control)
+        });
+        clients.insert(key, client);
+    }
+    clients
+}
+
+/// Returns `None` unless the voter answers within the round.
+async fn ask<C: Runtime>(voter: NodeId, client: &Client) -> Option<Answer> {
+    let asked = C::now();
+    let response = within::<C, _>(ROUND, client.call(Request::Latency)).await;
+    let Ok(Response::Latency(report)) = response else { return None };
+    Some(Answer { voter, round_trip: asked.elapsed(), report })
+}
+
+fn record_round(local: &Local, status: &ShardStatus, answers: Vec<Answer>) {
+    // This voter is part of its own quorum, and needs no round trip.
+    let mut round_trips = vec![Duration::ZERO];
+    round_trips.extend(answers.iter().map(|answer| answer.round_trip));
+    round_trips.sort_unstable();
+    let quorum_time = round_trips.get(status.voters().len() / 2);
+    let sync_time = lock(&local.sync_times).end_round();
+    let own = sync_time.zip(quorum_time).map(|(sync_time, quorum_time)| Latency {
+        sync_ms: sync_time.as_millis() as u64,
+        quorum_ms: quorum_time.as_millis() as u64,
+    });
+
+    let role = match status.leader {
+        Some(leader) if leader == local.id => Role::Leader,
+        Some(leader) => Role::FollowerOf(leader),
+        None => Role::WithoutLeader,
+    };
+    let reports = answers.into_iter().filter_map(|answer| Some((answer.voter, answer.report?)));
+    let others: BTreeMap<_, _> = reports.collect();
+    tracing::trace!(replica = local.id, ?role, ?own, ?others, "compared the voters");
+    lock(&local.slowness).record_round(role, own, others);
+}
+
+/// Measures the disk while the replica has no appends. It does so in every round while any voter
+/// has long syncs, so that only current times are compared.
+async fn probe_idle_disk<C: Runtime>(local: &Local) {
+    let mut idle_rounds: u32 = 0;
+    loop {
+        let synced_before = local.appends_synced.load(Ordering::Relaxed);
+        C::sleep(ROUND).await;
+        let is_idle = local.appends_started.load(Ordering::Relaxed) == synced_before;
+        let has_cluster = local.metadata().cluster_id.is_some();
+        if !is_idle || !has_cluster || local.replica.health() != ReplicaHealth::Good {
+            idle_rounds = 0;
+            continue;
+        }
+
+        idle_rounds += 1;
+        let has_long_syncs = lock(&local.slowness).has_long_syncs();
+        if idle_rounds < IDLE_ROUNDS && !has_long_syncs {
+            continue;
+        }
+        idle_rounds = 0;
+
+        // An update writes the metadata even if it changes nothing. A failure stops the replica.
+        let started = C::now();
+        if local.update_metadata(|_| {}).await.is_ok() {
+            lock(&local.sync_times).record(started.elapsed());
+        }
+    }
+}

@@ -1,0 +1,110 @@
+"""Selectors, browsers, message groups and delivery limits together with the disk, a cluster and other protocols."""
+
+import contextlib
+import json
+
+import pytest
+from confluent_kafka import Producer
+from proton import Delivery, Message, symbol
+from proton.reactor import Copy, DurableSubscription, LinkOption, Selector
+
+from harness.amqp10 import connect, receiver, send, sender, take
+from harness.cluster import BalancedCluster
+from harness.management import Management
+from harness.server import Server
+from harness.waiting import TIMEOUT, wait_until
+
+DEPTH = 12_000
+
+
+class JmsQueue(LinkOption):
+    def apply(self, link):
+        (link.source if link.is_receiver else link.target).capabilities.put_object(symbol("queue"))
+
+
+@pytest.fixture(scope="module", params=[Server, BalancedCluster])
+def server(request, tmp_path_factory):
+    with contextlib.closing(request.param(tmp_path_factory.mktemp("server"))) as server:
+        yield server
+        assert "panicked at" not in server.log()
+
+
+def queue(server, name):
+    return json.loads(server.http(f"/api/v1/queues/{name}")[1])
+
+
+def test_selectors_read_a_long_backlog_after_a_crash(server):
+    with connect(server.address("amqp")) as connection:
+        link = sender(connection, "replies", options=JmsQueue())
+        for number in range(DEPTH):
+            fields = {"correlation_id": f"c{number}", "properties": {"number": number}, "durable": True}
+            if number % 1000 == 999:
+                assert send(link, "x" * 1000, **fields) == "accepted"
+            else:
+                link.link.send(Message("x" * 1000, **fields))
+    server.kill_and_restart()
+
+    with connect(server.address("amqp")) as connection:
+        for options, expected in [
+            ([Selector("JMSCorrelationID = 'c11999'")], "c11999"),
+            ([Selector("number >= 9999")], "c9999"),
+            ([Selector("number > 11000"), Copy()], "c11001"),
+        ]:
+            assert take(receiver(connection, "replies", options=options))[0].correlation_id == expected
+
+        blocked = receiver(connection, "replies", options=Selector("number = 10001"), credit=1)
+        # The answer to this attach shows that the server has read the credit.
+        plain = receiver(connection, "replies")
+        wait_until(lambda: any(member["blocked"] for member in queue(server, "replies")["clients"]), "it is blocked")
+        assert "a consumer of queue replies is blocked" in server.log()
+        assert [take(link)[0].correlation_id for link in (plain, blocked)] == ["c0", "c10001"]
+
+
+def test_policy_raises_the_delivery_limit_and_replaces_the_dead_letter_queue(server):
+    definition = {"delivery-limit": 14, "dead-letter-exchange": "", "dead-letter-routing-key": "failed"}
+    policy = {"pattern": "^orders$", "definition": definition}
+    assert Management.of(server).request("PUT", "policies/%2F/orders", policy)[0] == 201
+    with connect(server.address("amqp")) as connection:
+        failed = receiver(connection, "failed")
+        send(sender(connection, "orders", options=JmsQueue()), "bad")
+        orders = receiver(connection, "orders")
+        for attempt in range(15):
+            assert orders.receive().delivery_count == attempt
+            orders.fetcher.unsettled[0].local.failed = True
+            orders.settle(Delivery.MODIFIED)
+        assert take(failed)[0].body == "bad"
+    assert "dead-lettering a message of queue orders to queue failed" in server.log()
+
+
+def test_policy_for_all_queues_gives_the_dead_letter_queue_no_delivery_limit(tmp_path):
+    with contextlib.closing(Server(tmp_path)) as server, connect(server.address("amqp")) as connection:
+        policy = {"pattern": ".*", "definition": {"delivery-limit": 2}}
+        assert Management.of(server).request("PUT", "policies/%2F/all", policy)[0] == 201
+        for name, limit in [("orders", 2), ("DLQ", None)]:
+            receiver(connection, name, options=JmsQueue())
+            assert queue(server, name)["delivery_limit"] == limit
+
+
+def test_subscription_selects_kafka_records_by_their_headers(server):
+    with connect(server.address("amqp")) as connection:
+        link = receiver(connection, "topic://readings", options=[DurableSubscription(), Selector("level > 97")])
+        producer = Producer({"bootstrap.servers": "{}:{}".format(*server.address("kafka"))})
+        for level in range(100):
+            producer.produce("readings", str(level), partition=0, headers={"level": str(level)})
+        assert producer.flush(TIMEOUT) == 0
+        assert [message.body for message in take(link, 2)] == [b"98", b"99"]
+
+
+def test_consumers_keep_their_selectors_and_groups_through_a_handover(tmp_path):
+    with contextlib.closing(BalancedCluster(tmp_path)) as server, connect(server.address("amqp")) as connection:
+        publisher = sender(connection, "jobs", options=JmsQueue())
+        first, second = (receiver(connection, "jobs", options=Selector("wanted"), credit=10) for _ in range(2))
+        for group in "ab":
+            send(publisher, group, group_id=group, properties={"wanted": True})
+        assert [first.receive().body, second.receive().body] == ["a", "b"]
+
+        server.cluster.hand_over()
+        send(publisher, "unwanted")
+        for group in "ba":
+            send(publisher, group.upper(), group_id=group, properties={"wanted": True})
+        assert [first.receive().body, second.receive().body] == ["A", "B"]
