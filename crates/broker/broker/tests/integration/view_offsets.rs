@@ -134,7 +134,7 @@ fn listed_view_keeps_its_history_after_a_restart() {
     let mut broker = setup();
     declare(&mut broker, "site", "site/#", Retention::default());
     publish(&mut broker, "site/door", 1);
-    broker.request(conn(9), StreamRequest::Describe { streams: None, create: false });
+    broker.request(conn(9), StreamRequest::Describe { streams: None, create: true });
     assert_eq!(offsets(&mut broker, DOOR, 0), [0, 1]);
 
     let mut broker = broker.restarted();
