@@ -2,6 +2,9 @@
 //!
 //! [`dispatch`] is where requests, events and timers enter. It calls [`handlers`], which coordinate
 //! the components in [`state`].
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A host is another shard
+//! that stores partitions of the tenant.
 
 pub(crate) mod admin;
 mod borrow;

@@ -10,6 +10,9 @@
 //! metrics.
 //!
 //! The spool has no pin limit, because queues have their own limits.
+//!
+//! A session's ack floor is the offset below which it needs no record. A reference is a stored
+//! queue entry, which points to a record. The home is the shard that owns the tenant's catalog.
 
 pub(crate) mod scan;
 mod session_limits;

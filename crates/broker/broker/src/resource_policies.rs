@@ -184,6 +184,7 @@ fn encode(policy: &ResourcePolicy) -> Bytes {
     row.finish()
 }
 
+/// Decodes the row of a policy, or returns `None` if it is malformed.
 fn decode(key: &[u8], row: Bytes) -> Option<ResourcePolicy> {
     let text = |row: &mut Reader| String::from_utf8(row.bytes().ok()?.to_vec()).ok();
     // The key is one letter for the kind of policy, followed by its name.

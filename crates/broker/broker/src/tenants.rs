@@ -6,6 +6,9 @@
 //! roles and bans of all tenants.
 //!
 //! A protocol can have its own tenant, which takes the place of the default tenant for its clients.
+//!
+//! The broker of the default tenant is called `first`. In a cluster, a tenant's home is the shard
+//! that owns its catalog. Shard 0 owns the list of tenants, and the others are data shards.
 
 pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
@@ -366,7 +369,8 @@ impl Tenants {
         Ok(self.open_tenant(name.into(), number, home)?)
     }
 
-    /// Opens a tenant's broker.
+    /// Opens a tenant's broker, registers it under its name and id, and announces it to worker 0
+    /// and the shard channels.
     fn open_tenant(
         &self,
         name: Arc<str>,

@@ -1,4 +1,7 @@
 //! The local clients of a cluster node whose workers run outside the driver, as in the simulation.
+//!
+//! A local client is an in-process client of the broker. It reaches other shards through its proxy,
+//! which is a connection with its login on the router of a worker.
 
 use std::io;
 use std::sync::Arc;

@@ -508,8 +508,9 @@ impl Gateway {
         can_run
     }
 
-    /// Ends an iteration: applies flow control, completes the output of the shard connections, and
-    /// checks their timeouts. Pass the bytes that have arrived to [`Gateway::receive`] first.
+    /// Ends an iteration: applies flow control, continues a failover or a handover (a planned
+    /// change of the leader), completes the output of the shard connections, and closes those that
+    /// have failed or timed out. Pass the bytes that have arrived to `receive` first.
     pub fn poll(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         self.polled_at = Some(now.instant);
         if self.leader.is_closed() {

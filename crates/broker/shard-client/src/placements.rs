@@ -1,4 +1,7 @@
 //! A router's copy of the placements: the shards of the streams that are not at their tenant's home.
+//!
+//! The home is the shard with the tenant's sessions and queues. A barrier is a request whose reply
+//! shows that a shard has started all earlier ones.
 
 use broker_api::{PlacementChange, ShardId, StreamKey, StreamPlacement};
 use bytes::Bytes;

@@ -1,4 +1,7 @@
 //! Splits a request over several shards, and merges their replies.
+//!
+//! A tail request follows the partitions of a stream from a start position. A part is the share of
+//! a request that goes to one shard.
 
 use broker_api::{
     InspectStreams, PartitionOffset, Read, ReadItem, ReadOutcome, ReadRequest, Reply, Request,

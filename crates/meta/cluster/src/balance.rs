@@ -546,9 +546,9 @@ impl<'a> Planner<'a> {
         Some((cost, target))
     }
 
-    /// Returns the useful transfers of leadership as pairs of shard and new leader, best first.
-    /// The old leader must lead two shards more than the new one, or one more with much more
-    /// traffic.
+    /// Returns the useful transfers of leadership as pairs of shard and new leader, best first. The
+    /// old leader must lead two shards more than the new one, or one more with much more traffic.
+    /// Only settled shards are considered, which are those whose members match their plans.
     pub(crate) fn transfers(&self) -> Vec<(u16, &'a str)> {
         let mut transfers = Vec::new();
         for plan in self.table.plans().filter(|plan| self.is_settled(plan)) {

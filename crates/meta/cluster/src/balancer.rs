@@ -1,4 +1,7 @@
 //! Runs the decisions about data shards while this node leads shard 0, and commits them.
+//!
+//! The shard table has a plan for each data shard, which names the nodes that should have its
+//! replicas. The view is the reported state of the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

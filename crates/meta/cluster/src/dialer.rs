@@ -62,7 +62,8 @@ impl Dialer {
         (reported_id == Some(replica_id)).then(|| node.address.clone())
     }
 
-    /// Connects to a node with TLS and exchanges the greetings, all within the timeout.
+    /// Connects to a node with TLS and exchanges the greetings, all within the timeout. Also
+    /// records the clock in the node's greeting, from which the clock skew is measured.
     pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<PeerStream> {
         let dialing = Box::pin(async {
             let socket = Socket::new(TcpStream::connect(address).await?)?;

@@ -2,6 +2,9 @@
 //!
 //! Each known address has a task, so that a node which does not answer delays no other. While there
 //! is a leader, only the task that has found it is active.
+//!
+//! A report describes one node. The leader combines the reports into the view of the cluster. An
+//! epoch numbers one period of leadership, and a later period has a higher one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -3,6 +3,8 @@
 //! An empty replica joins as a learner and can vote once it has caught up. If its node was a voter under
 //! another id, it has lost its data, and takes over that vote. The votes of shard 0 are spread over
 //! the zones. A lost node gives up its vote there, but stays a learner until an operator removes it.
+//!
+//! A lease is two election timeouts: the time for which a leader works without hearing a quorum.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -312,6 +312,8 @@ fn add_replication(node: &mut NodeView, member: &MemberStatus, shard: &ShardStat
 }
 
 /// Combines the plan of a data shard with the reports of its replicas and with its previous view.
+/// The plan names the nodes that should have the replicas. The shard is settled once its leader
+/// reports that the members match this version of the plan.
 pub(crate) fn shard_view(
     plan: &ShardPlan,
     nodes: &[NodeView],

@@ -8,6 +8,9 @@
 //! The table, which the leader of shard 0 maintains, has a plan for each data shard: the nodes that
 //! should have its replicas. The view is the reported state of the cluster. To found a shard is to
 //! create its Raft group. A shard is settled once its committed members match its plan.
+//!
+//! An epoch is one period of leadership, so this node has one only for a shard that it leads. A
+//! lease is two election timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

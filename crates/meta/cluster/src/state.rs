@@ -1,4 +1,7 @@
 //! The state that the tasks of a node share.
+//!
+//! The view is the state of the cluster according to the reports of its nodes. An epoch numbers one
+//! period of leadership, so this node has one only while it leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -257,6 +257,7 @@ impl<C: Runtime> RaftBackend<C> {
         }
     }
 
+    /// Hands the leadership to the voter `id`, and waits for the election. Fails if another wins.
     async fn transfer_leadership(&self, id: NodeId) -> Result<(), ShardError> {
         let status = self.leader_status()?;
         if id == self.local.id {

@@ -6,6 +6,8 @@
 //!
 //! A leader whose quorum has been silent for a lease is *stalled*. Its writes and confirmations wait,
 //! and the epoch continues if the quorum answers again in time and within the same term (ADR 118).
+//!
+//! A lease is two election timeouts. A group is a batch of writes that becomes one log entry.
 
 use std::collections::BTreeMap;
 use std::fmt;

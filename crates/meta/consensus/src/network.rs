@@ -146,7 +146,9 @@ impl LossCheck {
 }
 
 impl Peer {
-    /// Queues an append request at once, and returns the future of the follower's answer.
+    /// Queues an append request at once, and returns the future of the follower's answer. The
+    /// future yields the last entry that matches on the follower, or its rejection of the entries.
+    /// It also records whether the follower's disk is full.
     fn append<C: Runtime>(
         &self,
         request: AppendEntriesRequest<C>,

@@ -7,6 +7,8 @@
 //! - A replica asks the others what they have applied, and supports no candidate that lacks it.
 //! - A replica whose applied entries contradict those of the leader stops, and keeps its files.
 //!   One that is no longer a member gets no entries, so it asks the leader before it is deleted.
+//!
+//! The history of a replica describes the entries that it has applied.
 
 use std::io;
 use std::sync::Arc;

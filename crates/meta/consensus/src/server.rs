@@ -176,6 +176,7 @@ pub(crate) fn describe_import(local: &Local) -> Option<String> {
 }
 
 /// Receives chunks up to an empty frame and installs them, unless the sender's vote is outdated.
+/// Returns `Installed`, or `HigherVote` for such a sender.
 async fn receive_snapshot<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,

@@ -1,4 +1,7 @@
 //! The part of a node of the primary cluster: it marks points, and sends entries and snapshots.
+//!
+//! A point is one log position of each shard, such that the shards are consistent. The standby
+//! cluster copies the entries from one point to the next.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

@@ -10,6 +10,8 @@
 //!
 //! Separate tasks download a snapshot and apply a point, because both can take hours. The entries
 //! are pulled meanwhile, before the primary purges them.
+//!
+//! A point is one log position of each shard, such that the shards are consistent.
 
 use std::io;
 use std::sync::Arc;

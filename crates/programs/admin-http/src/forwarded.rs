@@ -1,4 +1,7 @@
 //! The leader's end of the admin connections, and the thread on which a kernel's tasks run (ADR 67).
+//!
+//! A kernel is the set of brokers and services of one shard, and runs on that shard's leader. An
+//! admin connection carries one request of a node to a kernel.
 
 use std::io;
 use std::sync::Arc;

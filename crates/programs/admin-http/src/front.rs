@@ -1,5 +1,8 @@
 //! The HTTP server of a cluster node. It answers the health probes, the metrics and `/api/v1/cluster`
 //! itself, so that they work without a quorum. All other requests go to the leader (ADR 67).
+//!
+//! This server is called the front. A kernel is the set of brokers and services of one shard, and
+//! runs on that shard's leader.
 
 use std::collections::BTreeMap;
 use std::io;

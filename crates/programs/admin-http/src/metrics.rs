@@ -3,6 +3,8 @@
 //!
 //! The number of series does not depend on the number of clients, subjects, queues or groups.
 //! Metrics with a resource name in a label cover only the largest resources, next to a total.
+//!
+//! A kernel is the set of brokers and services of one shard, and runs on that shard's leader.
 
 #[cfg(feature = "standard")]
 mod agents;

@@ -1,4 +1,6 @@
 //! The settings that a hub has for a site, and the limits that the file of the site puts on them.
+//!
+//! A *site* is an edge server that synchronizes messages with a central server, its *hub*.
 
 use std::collections::BTreeMap;
 

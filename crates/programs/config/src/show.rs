@@ -72,8 +72,8 @@ pub fn values(config: &Config, sections: &[ProtocolSection]) -> Vec<(String, Str
     all(sections).into_iter().map(text).collect()
 }
 
-/// Returns the keys whose values differ, including secrets, and the `[[stream]]` declarations that
-/// are new or changed in `other`.
+/// Returns the keys whose values differ, including secrets, and the tables that differ, such as
+/// pipelines. A `[[stream]]` is listed only if it is new or changed in `other`.
 pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]) -> Vec<String> {
     let differs = |(section, name): &(&str, &str)| match find(sections, section, name) {
         Some(Target::Key(key)) => !key.is_same(config, other),

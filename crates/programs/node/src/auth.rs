@@ -426,7 +426,8 @@ impl AuthChain {
         (attempt.done)(AuthResult::Unavailable);
     }
 
-    /// Completes an attempt, or passes it to its next stage.
+    /// Completes an attempt, or passes it to its next stage. Each stage runs in its own thread
+    /// pool.
     fn advance(self: &Arc<Self>, mut attempt: AuthAttempt) {
         let permit = match attempt.stage {
             Stage::First => {

@@ -181,7 +181,8 @@ enum Mode {
     Embedded,
 }
 
-/// Binds the ports and starts the HTTP server, which reports that the server is starting.
+/// Opens the server's state and certificates, and fits its limits to the memory budget. Then binds
+/// the ports and starts the HTTP server, which reports that the server is starting.
 fn prepare<'a>(
     sources: &'a config::ConfigSources,
     loaded: &'a LoadedConfig,
@@ -725,7 +726,7 @@ fn serve_http(
         .map_err(system("failed to start the HTTP server"))
 }
 
-/// Binds the listeners of all protocols.
+/// Binds the listeners of all protocols. A node without the role `broker` has none.
 fn bind_protocols(
     loaded: &LoadedConfig,
     protocols: &[Box<dyn Protocol>],

@@ -284,7 +284,8 @@ impl Client<'_> {
         Ok(Request::Publish(publish))
     }
 
-    /// Takes the next message of a queue. It is requeued if the connection ends before it is settled.
+    /// Takes the next message of a queue, or returns `None` if none is ready. The message is
+    /// requeued if the connection ends before it is acknowledged or rejected.
     pub async fn get(&self, queue: &str) -> Result<Option<Received>, Error> {
         let queue = stripped(&short(queue)?).into_bytes();
         let pulled = self.call(Call::pull(Pull { queue: queue.clone(), no_ack: false })).await;

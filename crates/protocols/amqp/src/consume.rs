@@ -70,6 +70,8 @@ impl OpenConnection {
         Ok(())
     }
 
+    /// Checks the tag and the consumer limit for basic.consume. Except for direct reply-to,
+    /// `consume_from` then starts the consumer.
     pub(crate) fn consume(
         &mut self,
         cx: &mut Context<'_>,

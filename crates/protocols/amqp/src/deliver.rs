@@ -176,7 +176,8 @@ impl OpenConnection {
         true
     }
 
-    /// Sends the result of basic.get.
+    /// Sends the result of basic.get, which is get-empty for `None`. Unless `no_ack` is set, the
+    /// channel also records the message as unacknowledged.
     pub(crate) fn on_pulled(
         &mut self,
         cx: &mut Context<'_>,

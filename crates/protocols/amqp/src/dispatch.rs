@@ -87,7 +87,8 @@ impl OpenConnection {
         (assembler.expected != Expected::Header).then(|| unexpected_frame(text))
     }
 
-    /// Handles a frame on a channel that is not open.
+    /// Opens a channel on channel.open. Any other frame on an unopened channel is a connection
+    /// error.
     fn on_unopened_channel(
         &mut self,
         cx: &mut Context<'_>,

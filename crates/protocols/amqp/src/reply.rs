@@ -192,6 +192,7 @@ impl OpenConnection {
         }
     }
 
+    /// Registers the consumer that the broker has accepted, or returns the error for its refusal.
     fn on_consume(
         &mut self,
         cx: &mut Context<'_>,
@@ -336,6 +337,7 @@ impl OpenConnection {
         }
     }
 
+    /// Answers queue.declare. A queue that exists with an equivalent declaration is not an error.
     fn on_declare_queue(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,6 @@
 //! basic.ack, basic.nack, basic.reject and basic.recover, and the consumer timeout.
+//!
+//! To *settle* a delivery is to acknowledge, reject or requeue it.
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,8 @@
 //!
 //! As in RabbitMQ, the bindings at the time of the publish choose the queues of a message, and its TTL
 //! starts at the commit.
+//!
+//! A *settlement* is the acknowledgement or rejection of a delivery.
 
 use amqp_codec::{ReplyCode, ShortStr, transaction as tx};
 use broker_api::{
@@ -258,7 +260,8 @@ impl OpenConnection {
         Ok(taken)
     }
 
-    /// Completes tx.commit.
+    /// Completes tx.commit: returns the unroutable mandatory messages, sends commit-ok, and gives
+    /// stream consumers the prefetch credit of the settled deliveries.
     pub(crate) fn on_committed(
         &mut self,
         cx: &mut Context<'_>,

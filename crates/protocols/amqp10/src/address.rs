@@ -71,6 +71,8 @@ impl Node {
     }
 
     /// Parses the forms that the module lists. Only those with a leading slash are percent-encoded.
+    /// Returns `None` for an invalid address. `kind` is the JMS destination type, if the client
+    /// names one.
     fn of(address: &str, kind: Option<JmsKind>) -> Option<Self> {
         let is_topic = kind == Some(JmsKind::Topic);
         let plain = |text: &str| ShortStr::new(text.as_bytes().to_vec());

@@ -263,6 +263,8 @@ impl Connection {
         Ok(())
     }
 
+    /// Handles a frame, and polls the task that it may have started. A task is the part of the work
+    /// that waits for the broker, and no input is read until it completes.
     pub(crate) fn on_frame(
         &mut self,
         cx: &mut Context<'_>,

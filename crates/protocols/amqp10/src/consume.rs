@@ -2,6 +2,9 @@
 //!
 //! The link has the delivery count and the credit, so both survive a change of the leader. The queue
 //! gets the part of the credit that no waiting message needs.
+//!
+//! A *waiting* message is buffered in its link and not yet sent. In a *drain*, the client asks the
+//! server to send the available messages and to discard the remaining credit.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -84,6 +84,7 @@ impl Lifecycle {
             || matches!(&self.stage, Stage::Open(connection) if connection.is_waiting())
     }
 
+    /// Handles the complete headers and frames in `buffer`, until one must wait for the broker.
     fn on_bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Termination> {
         // Neither a protocol header nor a frame is shorter than eight bytes.
         while !self.is_waiting() && buffer.len() >= AMQP_HEADER.len() {
@@ -182,6 +183,7 @@ impl Lifecycle {
         Ok(())
     }
 
+    /// Checks and stores the client's limits and properties, and selects its virtual host.
     fn on_open(&mut self, cx: &mut Context<'_>, open: Open) -> Result<(), Error> {
         let idle_ms = open.idle_time_out.filter(|ms| *ms > 0);
         let client = &mut self.client;
@@ -345,6 +347,7 @@ impl Lifecycle {
         Ok(())
     }
 
+    /// Enforces the handshake, consumer and idle timeouts, and sends a heartbeat if one is due.
     fn on_timeout(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let now = cx.now.instant;
         let Stage::Open(connection) = &mut self.stage else {

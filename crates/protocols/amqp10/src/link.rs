@@ -1,4 +1,7 @@
 //! Attaches and detaches links (AMQP 1.0 §2.6). Links cannot be resumed.
+//!
+//! The client names a link by a *handle* within its session, and the server by a *number* that is
+//! unique in the connection. A *terminus* is the source or the target of a link.
 
 use std::sync::Arc;
 

@@ -174,7 +174,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Adds a frame to the message of its link, and returns the message if it is complete.
+    /// Adds a frame to the message of its link, and returns the message if it is complete. Returns
+    /// `None` if more frames follow or the client has aborted it. The last frame uses one credit.
     fn assemble(
         &mut self,
         cx: &mut Context<'_>,
@@ -439,7 +440,8 @@ impl Connection {
         });
     }
 
-    /// Handles the broker's reply to a publish.
+    /// Reports the outcome of the publish `number` from the broker's reply, and renews the link's
+    /// credit. Can also detach a link whose fixed target has been deleted.
     pub(crate) fn on_published(&mut self, cx: &mut Context<'_>, number: u32, reply: &Reply) {
         let Some(pending) = self.publishes.remove(&number) else { return };
         self.publisher_bytes -= pending.memory();

@@ -199,6 +199,7 @@ impl Filters {
 }
 
 /// Finds or creates the source of a link on which the client receives.
+/// Also starts its consumer, if it needs one, and puts the opened source into `attaching.attach`.
 pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError> {
     let mut terminus = match attaching.attach.source.take() {
         Some(requested) => *requested,

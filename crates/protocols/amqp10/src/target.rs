@@ -1,4 +1,6 @@
 //! Finds the node that a link or a single message is addressed to.
+//!
+//! A *node* is a queue or an exchange, and a *route* is the broker address that it resolves to.
 
 use std::time::Instant;
 

@@ -17,6 +17,7 @@ pub(crate) enum StreamAction {
 }
 
 /// Returns the publish of the advisory for a change that a connection has made to a stream.
+/// `private` is the exchange of `$` subjects. Returns `None` if the name gives no valid subject.
 pub(crate) fn stream_action(
     peer: &Peer,
     private: &Exchange,

@@ -1,4 +1,7 @@
 //! Dispatches the requests of one connection by subject, and tracks its calls in flight.
+//!
+//! A *call* is a client's request in progress. Its *step* says how it continues after the broker's
+//! next reply.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -264,7 +267,7 @@ impl JetStream {
         self.advance(connection, call, Ok(Next::Request(request, step)));
     }
 
-    /// Continues with a request whose subject the broker has checked.
+    /// Dispatches a request that the broker has permitted, or reports the refusal to the client.
     fn on_admission_reply(
         &mut self,
         connection: &mut Connection<'_>,

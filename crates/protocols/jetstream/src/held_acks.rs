@@ -106,6 +106,7 @@ pub struct HeldAcks {
 impl HeldAcks {
     /// Decides whether the acknowledgement of a publish is sent, held or dropped. Returns the one
     /// to send now: `ack` itself, or the oldest held one if `ack` displaces it.
+    /// Returns `None` if `ack` is dropped, or is held without displacing another.
     pub fn admit(&mut self, now: Instant, reply: &Reply, mut ack: Response) -> Option<Response> {
         // The broker reports `responders` only if subscribers could answer in place of the stream.
         let Reply::Stored(stored) = reply else { return Some(ack) };

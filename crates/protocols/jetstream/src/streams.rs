@@ -212,6 +212,8 @@ pub(crate) async fn declare(
     Ok(info)
 }
 
+/// Validates and stores a new configuration, publishes the advisory, and describes the stream.
+/// `token` is the stream's name in the request's subject.
 pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
     let (name, config) = parse_config(&cx.peer.node, token, body)?;
     let (old, details) = describe_for(cx, Action::Alter, &name).await?;
@@ -322,6 +324,8 @@ fn hide_site_buffers(page: &mut StreamPage, subjects: &Filter) {
     }
 }
 
+/// Returns a page of stream names or descriptions, optionally of the streams that overlap a
+/// subject.
 pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) -> ApiResult {
     let PageRequest { offset, subject } = parse(body)?;
     let (limit, detail) =

@@ -88,7 +88,7 @@ impl Transfers {
         }
     }
 
-    /// Starts a call.
+    /// Starts a snapshot or a restore, or passes an acknowledgement or a chunk to a running one.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context<'_, '_>,

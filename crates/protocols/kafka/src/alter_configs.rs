@@ -104,6 +104,7 @@ fn mark_invalid(resources: &mut [Resource]) {
 }
 
 /// Alters resources. With [`Verb::Replace`], the configs that the request omits get their defaults.
+/// New defaults of the brokers are also applied to the topics that inherit them.
 async fn alter_all(
     mut resources: Vec<Resource>,
     verb: Verb,

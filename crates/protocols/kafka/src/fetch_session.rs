@@ -81,7 +81,8 @@ impl FetchSession {
         if fits { Ok(()) } else { Err(ErrorCode::FetchSessionIdNotFound) }
     }
 
-    /// Applies the partitions of a request. Returns `false` and ends the session if it is too large.
+    /// Adds, updates and forgets the partitions that a request lists, and advances the epoch.
+    /// Returns `false` and ends the session if it becomes too large.
     fn update(&mut self, request: &FetchRequest) -> bool {
         for topic in &request.topics {
             let name = topic.topic.detached();

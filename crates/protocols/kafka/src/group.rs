@@ -22,6 +22,8 @@
 //! Committed offsets are durable before the commit is acknowledged. Members and their assignments
 //! are stored too, so a group continues after a restart without a rebalance. Member metadata and
 //! assignments are opaque bytes.
+//!
+//! A *row* is a key and a value in the coordinator's durable state. Writing `None` deletes it.
 
 pub mod limits;
 

@@ -2,6 +2,8 @@
 //!
 //! Every broker serves every partition and group. In a cluster, a partition has the replicas of its
 //! shard, and clients are sent to the node that has the data if it serves clients.
+//!
+//! A *shard* is a replicated log that stores many partitions.
 
 use std::sync::Arc;
 

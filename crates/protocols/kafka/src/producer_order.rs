@@ -10,6 +10,9 @@
 //! A *run* is a series of batches with consecutive sequence numbers on one connection. A retry starts
 //! a new run. After a batch has failed, the rest of its run gets a retriable error. Until a batch has
 //! shown that the log knows the producer, only one is in flight.
+//!
+//! A batch is *held* while it waits here for the result of an earlier one. Its *ticket* names its
+//! producer, its partition and its run, and is handed back with its own result.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;

@@ -184,7 +184,8 @@ impl KafkaSession {
         i32::try_from(left).unwrap_or(i32::MAX)
     }
 
-    /// Starts the handler of a request, and gives the request its position among the responses.
+    /// Starts the handler of a request, and gives the request its position among the responses. A
+    /// Produce request is also charged to the byte rate of its client id.
     fn start_request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
         let violation = |error: kafka_codec::DecodeError| Close::Violation(error.to_string());
         let bytes = frame.len();
@@ -294,7 +295,9 @@ impl KafkaSession {
         self.pending.push_back(pending);
     }
 
-    /// Passes a broker reply to its handler, and encodes the response if that completes it.
+    /// Passes a broker reply to its handler, and encodes the response if that completes it. A fetch
+    /// response is also charged to the byte rate of its client id, and a completed login cancels
+    /// the login deadline.
     fn reply(
         &mut self,
         now: Now,
@@ -492,6 +495,7 @@ impl ResponseState {
 }
 
 /// Encodes the result of a handler. Produce and Fetch responses carry the throttle time (KIP-219).
+/// The encoding is empty if the request has no response. An error closes the connection.
 fn encode_response(
     header: &RequestHeader,
     api: ApiKey,

@@ -3,6 +3,8 @@
 //! A share group has one shared consumer of the broker in each partition, named after the group. The
 //! consumer decides whether a delivery is still current. A session remembers only which deliveries
 //! it has received, because acknowledgements name offsets alone.
+//!
+//! A record is *held* from its delivery to the client until the client acknowledges it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,6 +3,8 @@
 //! Acknowledgement subjects and reply aliases have no subscription in the broker. A link announces
 //! them before the first message that needs them, so that only the servers that use a consumer
 //! learn of it.
+//!
+//! *Interest* is the set of subjects for which a server asks its peer to send messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -73,7 +75,8 @@ impl Announcements {
         !self.early.is_empty()
     }
 
-    /// Announces the subjects on which a consumer's output is answered.
+    /// Announces the subjects on which a consumer's output is answered. A known consumer is only
+    /// marked as used. At the limit, the least recently used one is withdrawn.
     pub(crate) fn add_consumer(
         &mut self,
         now: Instant,

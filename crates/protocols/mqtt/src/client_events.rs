@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::fields;
 use crate::subscriptions::GrantedOptions;
 
-/// Returns the message of an event.
+/// Returns the message of an event, or `None` if the client's id gives no valid subject.
 pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Option<Publish> {
     // Use the client's name only if it is that of a session. Any client can claim any other name,
     // so the others are identified by their connections.

@@ -45,6 +45,7 @@ impl ClientRewriter {
         self.name = String::from_utf8_lossy(name).into_owned();
     }
 
+    /// Rewrites a topic or a filter in place. If a rule fails, the result is `INVALID_TOPIC`.
     fn rewrite(&self, action: TopicAction, topic: &mut MqttString) {
         // An empty topic, as in a PUBLISH that uses a topic alias, has nothing to rewrite.
         if topic.is_empty() {

@@ -526,7 +526,8 @@ impl Connected {
         }
     }
 
-    /// Delivers a batch of messages for a stream subscription.
+    /// Delivers a batch of messages for a stream subscription. A persistent session also stores its
+    /// offsets when that is due.
     fn on_tail_batch(
         &mut self,
         batch: TailBatch,

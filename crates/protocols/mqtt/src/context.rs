@@ -1,4 +1,7 @@
 //! The per-input context, the packet writer, request kinds and disconnect causes.
+//!
+//! A *tag* identifies a delivery that the broker repeats until the session *settles* it by
+//! reporting its outcome. A *row* is an entry in the stored state of a persistent session.
 
 use broker_api::{
     Close, DeliveryTag, Now, Outbox, PutSessionState, RequestId, SessionRequest, Settle, Settlement,

@@ -943,7 +943,8 @@ impl InFlight {
         );
     }
 
-    /// Converts the entry to the state in which the next connection inherits it, or drops it.
+    /// Converts the entry to the state in which the next connection inherits it. Returns `None` if
+    /// the exchange is abandoned, and the broker delivers the message as a new one.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {
             // The client has not seen the message, and `forget_unsent` deletes its row.

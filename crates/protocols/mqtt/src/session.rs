@@ -8,6 +8,8 @@
 //! ```
 //!
 //! A DISCONNECT that discards a will leads to `Detaching` first.
+//!
+//! To *attach* is to bind the connection to the broker's session for its client identifier.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -457,7 +459,8 @@ impl Session {
         Err(reject(writer, code, reason, cx))
     }
 
-    /// Handles the reply to the attach request and sends CONNACK.
+    /// Handles the reply to the attach request and sends CONNACK. It then resumes an existing
+    /// session, and adds the configured automatic subscriptions.
     fn on_attached(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         // The state remains `Ended` if the request has failed.
         let State::Attaching(attaching) = std::mem::replace(&mut self.state, State::Ended) else {

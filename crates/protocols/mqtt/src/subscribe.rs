@@ -265,7 +265,8 @@ impl PendingSubAcks {
         }
     }
 
-    /// Handles the reply for one filter (`Item`) or for the state rows of the packet (`Rows`).
+    /// Handles the reply for one filter (`Item`) or for the state rows of the packet (`Rows`). The
+    /// last reply sends the SUBACK or UNSUBACK.
     pub(crate) fn on_reply(
         &mut self,
         token: u64,

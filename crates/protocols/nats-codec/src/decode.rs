@@ -181,7 +181,8 @@ struct UsualPublish {
 }
 
 impl UsualPublish {
-    /// Finds the parts in one pass over the control line.
+    /// Finds the parts in one pass over the control line. Returns `None` for any other input,
+    /// including an incomplete or oversized PUB, which the general decoder then handles.
     #[inline(always)]
     fn parse(buffer: &[u8], limits: &Limits) -> Option<Self> {
         const VERB: &[u8] = b"PUB ";

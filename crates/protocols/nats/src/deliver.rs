@@ -44,7 +44,8 @@ pub(crate) struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Writes each message once per matching subscription of the receiver.
+    /// Writes each message once per matching subscription of the receiver. It skips expired
+    /// messages, and ends a subscription that reaches the maximum of its UNSUB.
     #[inline(never)]
     pub(crate) fn deliver(
         &self,

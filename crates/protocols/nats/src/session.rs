@@ -372,7 +372,8 @@ impl NatsSession {
             return Ok(());
         }
 
-        // A leading wildcard also matches private subjects, which are on a separate exchange.
+        // A leading wildcard also matches private subjects. These start with `$`, and are on an
+        // exchange (a namespace of subjects) that other protocols do not share.
         let has_leading_wildcard = filter.scope() != WildcardScope::All;
         let exchanges = if has_leading_wildcard { Exchanges::Both } else { Exchanges::One };
         let is_grouped = op.queue.is_some();
@@ -490,7 +491,8 @@ impl NatsSession {
         out.send_request(token, request.into());
     }
 
-    /// Handles the broker's reply to a request in `pending`.
+    /// Handles the broker's reply to a request in `pending`. It also sends a PONG that has waited
+    /// for this reply.
     fn reply(
         &mut self,
         now: Now,

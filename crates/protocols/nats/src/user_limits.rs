@@ -31,7 +31,8 @@ pub struct UserLimits {
 }
 
 impl UserLimits {
-    /// Returns the state for a login with a JWT, and lowers the limits in the connection's [`Peer`].
+    /// Returns the state for a login with a JWT, and lowers the limits in the connection's
+    /// [`Peer`]. Returns `None` for a login without a NATS user JWT.
     pub fn of_login(login: &Authenticated, peer: &mut Peer) -> Option<Box<Self>> {
         let identity = &login.login.as_ref()?.identity;
         let user = identity.account_user.as_ref()?;

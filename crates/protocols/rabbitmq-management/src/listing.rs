@@ -104,7 +104,8 @@ impl Query<'_> {
         }))
     }
 
-    /// Applies the parameters to a whole list, or `columns` to a single object.
+    /// Applies the parameters to a whole list, or `columns` to a single object. The name filter
+    /// applies only if the request asks for a page.
     pub(crate) async fn apply(self, body: Value) -> ApiResult<Value> {
         let columns = self.columns()?;
         let select = |item| select_columns(item, columns.as_deref());

@@ -35,7 +35,8 @@ pub(crate) fn start(client: &Arc<Client>, send: impl Fn(Callback) + Send + Sync 
     }
 }
 
-/// Polls the coordinator for events until the connection ends.
+/// Polls the coordinator for events and passes them to `send`, until the connection ends. A
+/// transaction check is passed on only if the producer must be asked for the outcome.
 async fn forward_events(client: Arc<Client>, send: impl Fn(Callback) + Send + Sync) {
     loop {
         let polled = commands::for_connection(client.broker(), &Command::Poll).await;

@@ -1,4 +1,7 @@
 //! The administration of consumer groups, for the admin API and the remoting protocol.
+//!
+//! A *shared consumer* is the broker's record of a group's delivered and acknowledged messages in
+//! one queue. A group's *position* is the first offset that it has not consumed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -195,7 +195,8 @@ async fn answer(
     call.finish().await;
 }
 
-/// Reads the client id of a call and verifies its signature.
+/// Copies the client id, the timeout and the client library from the headers of a call to `caller`,
+/// and authenticates the call by its signature.
 async fn identify(caller: &mut Caller, headers: &HeaderMap) -> Result<()> {
     let header =
         |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();

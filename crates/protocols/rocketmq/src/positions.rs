@@ -3,6 +3,9 @@
 //! Consumers that pull commit an offset to the coordinator, and those that acknowledge single
 //! messages have a shared consumer. The position is the later of the two. A commit moves the shared
 //! consumer too, so that its backlog is that of the group.
+//!
+//! A *shared consumer* is the broker's record of a group's delivered and acknowledged messages in
+//! one queue. A *classic* member divides the queues with the other members by itself, and pulls.
 
 use broker_api::{
     Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerState, ConsumerStatus,

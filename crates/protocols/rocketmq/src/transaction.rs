@@ -3,6 +3,10 @@
 //! A half message is a bookmark on disk, so no consumer sees it. The commit appends the message
 //! and deletes the bookmark in one write, so a repeated commit has no effect. The coordinator only
 //! keeps the index from which it asks producers for missing outcomes.
+//!
+//! A *half message* is one whose transaction is still open. A *bookmark* is a versioned key and
+//! value that can be written atomically with a partition's records. A *check* asks a producer for
+//! the outcome.
 
 use std::sync::Arc;
 

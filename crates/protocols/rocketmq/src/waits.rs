@@ -1,6 +1,9 @@
 //! Waits until one of several shared consumers has a record, without taking it.
 //!
 //! The broker keeps one wait per connection and consumer, so concurrent requests share it.
+//!
+//! A *shared consumer* is the broker's record of a group's delivered and acknowledged messages in
+//! one queue.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,7 +31,8 @@ const WAITER_BYTES: usize = 256;
 #[derive(Default)]
 pub(crate) struct Waits(Mutex<BTreeMap<ConsumerName, watch::Receiver<()>>>);
 
-/// Waits until one of the consumers may have a record. Returns its queue, if that is known.
+/// Waits until one of the consumers may have a record, and returns its queue. Returns `None` after
+/// `POLL_INTERVAL` if not all of them could be watched, so the caller must check them itself.
 pub(crate) async fn any_available(
     client: &Arc<Client>,
     consumers: Vec<ConsumerName>,

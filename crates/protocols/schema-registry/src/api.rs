@@ -578,8 +578,9 @@ impl<'a> Api<'a> {
         versions
     }
 
-    /// Analyzes `new`, and stores its canonical text, its forms and its memory estimate in it.
-    /// Returns the reason if it is incompatible with one of `compared`.
+    /// Analyzes `new`, and stores in it its canonical text, its memory estimate and its forms,
+    /// which have the digests that identify equal schemas. Returns the reason if it is incompatible
+    /// with one of `compared`, and `None` if it is compatible with all.
     fn analyze(
         &self,
         name: &str,

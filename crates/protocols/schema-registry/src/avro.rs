@@ -2,6 +2,8 @@
 //!
 //! The library validates a schema. Payloads are walked here, because its decoder has no limit on
 //! recursion or on the number of empty values.
+//!
+//! Work is counted in *steps*. `steps.take` fails once the work or the depth exceeds its limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

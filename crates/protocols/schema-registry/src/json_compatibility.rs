@@ -6,6 +6,8 @@
 //!
 //! The *writer* is the schema that the documents were written with, and the *reader* is the one
 //! that must accept them.
+//!
+//! Work is counted in *steps*. `steps.take` fails once the work or the depth exceeds its limit.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 

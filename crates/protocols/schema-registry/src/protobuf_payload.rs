@@ -1,4 +1,6 @@
 //! Checks a Protobuf payload without building its message, which can be 200 times as large.
+//!
+//! Work is counted in *steps*. `steps.take` fails once the work or the depth exceeds its limit.
 
 use prost_reflect::prost_types::field_descriptor_proto::Type;
 

@@ -74,7 +74,7 @@ impl Registry {
 
     /// Returns the job that converts to JSON the small payloads whose schema belongs to a subject for
     /// which `can_read` is `true`. A payload without a schema id is read with the schema of
-    /// `required_subject`.
+    /// `required_subject`. Returns `None` if no payload qualifies.
     pub fn decode_job(
         &self,
         stream: &str,
@@ -157,7 +157,8 @@ fn best_subject<'a>(by_key: &BTreeMap<u32, Candidate<'a>>) -> Option<&'a str> {
 }
 
 /// Returns a subject for each of the `ids`. If an id has different schemas in several contexts, the
-/// required subject decides, and else the subjects that are named after the stream.
+/// required subject decides, and else the subjects that are named after the stream. An id is left
+/// out if that leaves a tie, or if the caller can read no subject of its schema.
 fn subjects_by_id<'a>(
     state: &'a State,
     ids: &BTreeSet<u32>,

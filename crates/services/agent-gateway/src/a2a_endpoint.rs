@@ -163,7 +163,9 @@ impl Call<'_> {
         }
     }
 
-    /// Starts or continues a task. A repeated message gets the task that has taken it.
+    /// Starts or continues a task. A repeated message gets the task that has taken it. It also
+    /// stores the request's push configuration. A blocking call is answered when the task is
+    /// *settled*: it has ended or waits for the caller's input.
     async fn send(&self, params: SendParams, is_streaming: bool) -> Result<Outcome> {
         let message = params.message.validated()?;
         let metadata = params.metadata.unwrap_or_default();

@@ -75,6 +75,8 @@ impl<'a> AmqpSink<'a> {
         PropertyView { headers: Some(headers.view()), user_id, ..view }.encode()
     }
 
+    /// Publishes a batch and waits for its confirms. Returns the records that were left out because
+    /// their headers exceed a frame.
     async fn publish_all(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let mut unconfirmed = BTreeSet::new();
         let mut rejections = Vec::new();

@@ -85,7 +85,8 @@ impl<'a> MqttSink<'a> {
         })
     }
 
-    /// Publishes a range of a batch, and waits until the broker has acknowledged or read it.
+    /// Publishes a range of a batch, and waits until the broker has acknowledged or read it. Adds
+    /// the refused and the oversized messages to `rejections`.
     async fn publish(
         &mut self,
         batch: &[Outgoing],

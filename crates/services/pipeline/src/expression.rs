@@ -183,7 +183,7 @@ impl Expression {
 }
 
 /// Checks the variables and links the functions of an expression. `bound` has the variables of the
-/// enclosing macro.
+/// enclosing macro. The record's variables that the expression reads are added to `used`.
 ///
 /// Macros cannot be nested, because a publisher could otherwise cause quadratic work with long lists.
 fn link(

@@ -1,4 +1,7 @@
 //! The functions of expressions: those of the CEL library, and those that it lacks.
+//!
+//! A step is the unit in which the work for one record is counted and limited. `bound` has the
+//! variables that an enclosing macro defines.
 
 mod arithmetic;
 mod binary;

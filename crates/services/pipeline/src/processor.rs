@@ -2,6 +2,10 @@
 //!
 //! Timeouts use the input clock: the highest record timestamp so far, or the wall clock while there
 //! is no backlog. A backlog therefore gives the results that live processing would have given.
+//!
+//! An item is one element of the list that `for_each` returns. A group holds the state of the
+//! records with the same `group_by` value, which is the subject by default. A record is late if its
+//! window is already closed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -273,6 +277,7 @@ impl Processor {
     }
 
     /// Processes the items of a record. In a replay, `only` selects those that have failed before.
+    /// An error describes the failed items, and the results of the others remain.
     fn apply_to_items(
         &mut self,
         items: Vec<Json>,

@@ -567,6 +567,9 @@ impl CopyTask for Attempt {
         batch.output.bytes
     }
 
+    /// Returns the commit that stores the results, the state and the position together. Before
+    /// that, it sets the retained messages and publishes any dead letters that the commit cannot
+    /// include.
     async fn write(&mut self, batch: &mut PipelineBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Output { records, rejected, .. } = &mut batch.output;
         let dead_letters = &self.dead_letters;

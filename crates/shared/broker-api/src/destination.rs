@@ -1,6 +1,9 @@
 //! The shard that executes each request (ADR 91).
 //!
 //! A router resolves a destination with the placements that it knows, and a kernel with its catalog.
+//!
+//! A tenant's home is the shard that has its queues and subscribers, and its transaction
+//! coordinator.
 
 use bytes::Bytes;
 use model::record::Address;

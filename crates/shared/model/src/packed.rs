@@ -302,7 +302,8 @@ fn replace(page: &mut Vec<u8>, span: Range<usize>, with: &[u8]) {
     }
 }
 
-/// Moves the upper half of a page with several entries into a new page. Returns it with its key.
+/// Moves the upper half of a page into a new page, and returns that with its key. Returns `None` if
+/// the page has fewer than two entries.
 fn split(page: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
     // Find the first entry of the upper page, and rebuild the key before it in `previous`. Advance
     // to the middle, but always past the first entry and never past the last one.

@@ -204,7 +204,8 @@ fn fnv1a<'a>(bytes: impl Iterator<Item = &'a u8>) -> u32 {
 }
 
 impl Part {
-    /// Parses a token. `wildcards` has the position of each `*` of the source.
+    /// Parses a token. `wildcards` has the position of each `*` of the source. Returns `None` for
+    /// an invalid function, or a reference to a wildcard that the source lacks.
     fn parse(token: &str, wildcards: &[usize]) -> Option<Self> {
         // The destination numbers the wildcards from 1.
         let position = |number: &str| {

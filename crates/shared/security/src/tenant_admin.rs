@@ -3,6 +3,8 @@
 //! All tenants share one namespace of users and roles, also with external identity providers. The names
 //! that such an administrator creates therefore end with `@TENANT`. A role belongs to a tenant if it has
 //! such a name and all its grants apply only there.
+//!
+//! A step is the unit in which the work of checking a change is counted and limited.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -101,7 +101,8 @@ impl Clock {
         Clocks { engine_ms: now(&self.engine_ms), wall_ms: now(&self.wall_ms) }
     }
 
-    /// Compares the system clock with the trusted clock, and follows it or reports a fault.
+    /// Compares the system clock with the trusted clock. Returns the fault while an implausible
+    /// step is being ignored. Otherwise it follows the system clock and returns `None`.
     fn check(&self, on_fault: OnFault) -> Option<ClockFault> {
         let mut fault = self.lock();
         let skew_ms = (self.system_clock)().saturating_sub(self.extrapolate().wall_ms);

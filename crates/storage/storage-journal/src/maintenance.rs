@@ -14,6 +14,9 @@
 //! Maintenance frees space, so it must work on a full disk. In that case it releases the [reserve
 //! file](crate::wal::reserve), which is recreated before data writes resume. If a new file does not
 //! fit, only that file is discarded.
+//!
+//! An *extent* is a range of one log in a data file. A batch is *live* while one of its records is
+//! visible or pinned. The *sync barrier* makes the WAL durable, or returns `false`.
 
 mod adopt;
 mod damage;

@@ -3,6 +3,9 @@
 //! The running replica and recovery change the state through the same [`RaftLog`], so both reach the
 //! same result. The position of the log is stored in rows of the state. Every checkpoint therefore
 //! contains the position that belongs to it, and the frames in released segments are not needed.
+//!
+//! An *epoch* is the period in which one leader plans *groups* of writes, each on top of the one
+//! before. A *placement* is the position of an entry in this node's WAL.
 
 pub(crate) mod replay;
 pub(crate) mod rows;

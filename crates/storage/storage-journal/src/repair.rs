@@ -239,7 +239,8 @@ pub fn restore_image(
     write_directory(vfs, options, state, wal, data_files, content, &findings)
 }
 
-/// Stores a state with an empty WAL, and commits it with a new manifest.
+/// Stores a state with an empty WAL, and commits it with a new manifest. Also saves `findings` in
+/// the list of damage, and renames the damaged files.
 fn write_directory(
     vfs: &Arc<dyn Vfs>,
     options: &Options,

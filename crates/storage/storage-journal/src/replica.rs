@@ -12,6 +12,9 @@
 //!  detach   turns the directory into that of a single node
 //!  digest   a hash of the logical state
 //! ```
+//!
+//! The *front* is the locked state that the callers share with the worker. An *epoch* is the period
+//! in which one leader plans writes. An *inline* replica has no threads of its own.
 
 mod detach;
 mod digest;

@@ -1,7 +1,8 @@
 //! Copies the records in data files to the object tier, and deletes objects (ADR 69).
 //!
 //! Only a leader or a single node runs an uploader. All its decisions are ordinary writes, so an
-//! uploader that has lost its leadership changes nothing but objects that no row refers to.
+//! uploader that has lost its leadership changes nothing but objects that no row refers to. An
+//! *epoch* is a numbered run of one uploader.
 //!
 //! ```text
 //!  start   list the objects -> commit a new epoch -> claim them -> release the orphans of older epochs

@@ -6,6 +6,9 @@
 //!
 //! A recycled or zero-filled segment has been written before. Any other grows ahead of its groups. Most
 //! fsyncs then need no metadata update, and a full disk is detected before a group is partly written.
+//!
+//! A *group* holds the writes of one commit, and its *LSN* is its sequence number. A *control*
+//! write only frees space, such as a trim. All others are *data* writes.
 
 pub(crate) mod durable_mark;
 mod location;

@@ -119,7 +119,8 @@ pub(crate) struct WalWriter {
 }
 
 impl WalWriter {
-    /// Recovers the WAL and replays it on top of the checkpointed state.
+    /// Recovers the WAL and replays it on top of the checkpointed state. `oldest` is the first
+    /// segment that the manifest still needs.
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         options: &Options,
@@ -697,7 +698,8 @@ impl WalWriter {
         }
     }
 
-    /// Applies a committed group to the index, including the WAL location of each batch.
+    /// Applies a committed group to the index, including the WAL location of each batch. Also
+    /// offers the batches to the tail cache.
     fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, in_flight: &mut InFlightGroup) {
         // If large batches fill most of the group's buffer, the cache keeps it instead of copies.
         let group = &mut in_flight.group;

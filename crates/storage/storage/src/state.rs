@@ -34,6 +34,10 @@
 //!
 //! A change of a log that is not in the table is usually ignored. A dropped log leaves the table
 //! with its last record, and the replay of a damaged WAL can miss the creation of a log.
+//!
+//! A record is *expired* once it is trimmed or deleted, but stays stored while it is *pinned*: a
+//! queue references it, or it is at or above a cursor's *floor* and not unpinned. A *target* is a
+//! queue that gets a reference. A row is *dirty* if the next checkpoint must store it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -8,6 +8,9 @@
 //!   computed.
 //! - Retained messages and wills are checked again on delivery, because their publisher may have
 //!   lost its permission.
+//!
+//! A connection is restricted if it may not consume every subject, and counted if it counts towards
+//! its user's connection quota.
 
 pub(crate) mod login;
 mod policy_change;
@@ -678,7 +681,8 @@ impl Authorizer {
         can_receive(&self.permissions(conn), subject)
     }
 
-    /// Removes the subscribers from a route that have no permission for the subject.
+    /// Removes the subscribers from a route that have no permission for the subject. For an inbox,
+    /// it also removes those that may not read the inboxes of its owner.
     pub(crate) fn filter_route(&self, subject: &Subject, route: &mut Route) {
         if subject.is_inbox() {
             let owner = self.inboxes.owner(subject);

@@ -81,7 +81,8 @@ impl MatchedBytes {
 
 /// Checks that the grants of a client can be matched against one request in about 0.2 seconds.
 ///
-/// The grants of the default tenant are not limited, because only the server's administrators give them.
+/// The grants of the default tenant are not limited, because only the server's administrators give
+/// them.
 pub(crate) fn check_matching_cost(
     tenant: &str,
     permissions: &Permissions,

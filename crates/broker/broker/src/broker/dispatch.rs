@@ -1,4 +1,8 @@
 //! Dispatches each request, event and timer to its handler. All work of the broker starts here.
+//!
+//! A direct route lets a publisher's messages reach their receivers without this broker. A
+//! broadcast is a message with so many receivers that it is delivered in slices. A request is
+//! parked while it waits for the move of its partition to another shard.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -397,7 +401,8 @@ impl TenantHandle {
         }
     }
 
-    /// Handles an event from the storage engine or from another worker.
+    /// Handles an event from the storage engine or from another worker. It submits the batched
+    /// publishes first, and afterwards runs deferred work, such as publishing dead letters.
     pub fn on_event(&mut self, now: Now, event: BrokerEvent, sink: &mut dyn ConnectionSink) {
         if self.is_closed() {
             return;
@@ -911,6 +916,8 @@ impl QueueHandler<'_> {
 }
 
 impl SessionHandler<'_> {
+    /// Continues the attach, the deliveries or the removal of a session. Held deliveries are those
+    /// that queues have reserved for the session's next connection.
     fn on_session_event(&mut self, cx: &mut RequestContext<'_>, event: SessionEvent) {
         match event {
             SessionEvent::Stored { reply_to, attached, session } => {

@@ -2,6 +2,9 @@
 //!
 //! In a cluster, the home is the shard that owns the tenant's catalog. A relay carries the records
 //! of a partition between its shard and the home. An orphan is a row that is no longer needed.
+//!
+//! A handover is a planned change of the leader, which carries over the state that was only in
+//! memory (ADR 118). Its mark is the row that tells this state from the durable one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -69,7 +72,9 @@ pub(super) fn delays_writes(catalog: &Catalog) -> bool {
 }
 
 impl TenantState {
-    /// Restores all components from the catalog and the tables, and adds the built-in exchanges.
+    /// Restores all components from the catalog and the tables, and adds the built-in exchanges. It
+    /// also removes the orphans and starts the sweep timer. `handover` is `None` unless the broker
+    /// opens after one.
     pub(super) fn restore(
         &mut self,
         shared: &Arc<SharedState>,

@@ -1,4 +1,8 @@
 //! The state of one shared consumer, and the operations that change it without reading the log.
+//!
+//! A record is pending from its delivery until it is settled. It is exhausted if it stays unsettled
+//! after the delivery limit. The held records are those of both kinds. An inbox is the subject at
+//! which a client receives the consumer's output.
 
 pub(super) mod round;
 
@@ -390,7 +394,8 @@ impl Consumer {
         Some(lookup.find(self, &push.to, Some(push)))
     }
 
-    /// Adds a pull request.
+    /// Checks a pull request and adds it to the waiting ones. If these are at their limit, it first
+    /// drops some whose inboxes have no subscriber.
     pub(super) fn add_pull(
         &mut self,
         lookup: &ReceiverLookup<'_>,

@@ -1,4 +1,8 @@
 //! Creates, updates, describes and deletes shared consumers.
+//!
+//! Under interest retention, a stream keeps a record only while a reader needs it, and a scan finds
+//! the records to remove. The backlog of a consumer is the number of new records that it has yet to
+//! take. A round is one read for a consumer and the delivery of its result.
 
 use std::sync::Arc;
 

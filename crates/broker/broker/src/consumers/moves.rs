@@ -20,7 +20,8 @@ impl SharedConsumers {
         self.by_name.values().copied().filter(is_of_log).take(self.count(log)).collect()
     }
 
-    /// Writes the state of a partition's consumers, and removes them from memory.
+    /// Writes the state of a partition's consumers, removes them from memory, and ends their
+    /// waiting pull requests.
     pub(crate) fn unload(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,

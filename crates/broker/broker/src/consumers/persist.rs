@@ -105,7 +105,8 @@ impl SharedConsumers {
         }
     }
 
-    /// Writes the changes of a log's consumers, unless a write is in flight.
+    /// Removes the consumed records of a log. It then writes the changes of the log's consumers,
+    /// unless a write is in flight.
     pub(crate) fn write(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
         self.remove_consumed(cx, log);
         // The partition can have been deleted or moved since this write was scheduled.

@@ -205,8 +205,8 @@ impl ReceiverLookup<'_> {
         receivers
     }
 
-    /// Adds the `subscribers` that may use the consumer to `receivers` as one set, and notes who is
-    /// denied, ready or paused.
+    /// Adds the `subscribers` that may use the consumer to `receivers` as one set, and notes
+    /// whether any is denied, ready or paused. `push` is `None` for a pull consumer.
     #[inline]
     fn add_receiver_set(
         &self,

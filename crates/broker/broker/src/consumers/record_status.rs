@@ -12,7 +12,8 @@ const EXAMINED_MAX: usize = 10_000;
 const METADATA_BYTES: usize = 64;
 
 impl SharedConsumers {
-    /// Returns the status of a record in each consumer whose filters match it.
+    /// Returns the status of a record in each consumer whose filters match it. The result is marked
+    /// as truncated if there are more than `EXAMINED_MAX` consumers to examine.
     pub(crate) fn record_statuses(&self, lookup: &RecordLookup) -> ConsumerStatuses {
         // An empty name selects all consumers of the partition.
         let wanted = &lookup.consumer;

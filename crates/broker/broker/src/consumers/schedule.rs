@@ -276,7 +276,9 @@ impl SharedConsumers {
         Ok(())
     }
 
-    /// Begins a round. Returns the read whose result [`Self::finish_round`] needs, if there is one.
+    /// Begins a round, and returns the read whose result `finish_round` needs. Returns `None` if
+    /// the consumer is gone, cannot deliver now, or has been inactive for too long, which deletes
+    /// it. It also answers the requests that wait for a record to acquire.
     pub(crate) fn begin_round(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,

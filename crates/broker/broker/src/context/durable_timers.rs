@@ -157,7 +157,8 @@ impl DurableTimers {
         self.timer = Some(timers.schedule(cx, at, DeadlineTimer::Due));
     }
 
-    /// Returns the next page of due deadlines. If none is due, arms the timer for the next one.
+    /// Returns the next page of due deadlines. Returns `None` while the previous page is being
+    /// removed, or if none is due, in which case it arms the timer for the next one.
     pub(crate) fn take_due(
         &mut self,
         cx: &impl Context,

@@ -264,7 +264,8 @@ impl Queues {
         consume: Consume,
     ) {
         let conn = reply_to.conn;
-        // After a handover, a connection repeats the requests of the consumers that it has reclaimed.
+        // After a planned change of the leader, a returning connection takes back (reclaims) its
+        // consumers and repeats their requests. Such a request replaces the existing consumer.
         let existing = self.clients.get(conn).and_then(|it| it.consumers.get(&consume.number));
         let reclaimed = existing.copied().filter(|id| self.id(&consume.queue) == Some(*id));
         let id = match reclaimed.map_or_else(|| self.check_new_consumer(conn, &consume), Ok) {

@@ -2,6 +2,9 @@
 //!
 //! A reference is the stored form of a queue entry. It points to a record in a log, and has a
 //! delivery count and a queue offset, which is its position in the queue.
+//!
+//! A handover is a planned change of the leader. It carries over the transient messages, which have
+//! no reference.
 
 use broker_api::{ConnId, Declared, QueueDeclaration, Reply, RequestError};
 use bytes::Bytes;

@@ -86,7 +86,8 @@ pub(crate) fn settle_other_messages(cx: &impl Context, id: QueueId, from: u64) -
 
 impl Queues {
     /// Returns the operation that stores the row of a queue that is about to be deleted, and the
-    /// number of dead letters that were examined for it.
+    /// number of dead letters that were examined for it. Returns `None` if the queue does not
+    /// exist.
     pub(crate) fn deletion_op(&self, cx: &impl Context, id: QueueId) -> Option<(Op, usize)> {
         let queue = self.get(id)?;
         let mut runs: Vec<DeadLetterRun> = Vec::new();
@@ -123,7 +124,7 @@ impl Queues {
     }
 
     /// Buffers the remaining dead letters of a deleted queue after a restart. Returns the sequence
-    /// number of the last one, or 0.
+    /// number of the last one, or 0 if none remains or the row cannot be decoded.
     pub(crate) fn restore_deleted(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,

@@ -3,6 +3,9 @@
 //! The backlog of a queue has an entry for each ready message, and its head is the next one. The
 //! entry of a stored message has a reference, which is its durable form, and can be evicted, which
 //! removes the message from memory. An assignment gives an entry to a consumer on any worker.
+//!
+//! A queue has a `selection` only while it has selectors or message groups, which restrict the
+//! consumers that can get a message.
 
 use std::sync::Arc;
 
@@ -245,7 +248,8 @@ impl Queues {
         self.settled.entry(id).or_default().push(queue_offset);
     }
 
-    /// Appends a message to a queue and dispatches it.
+    /// Appends a message to a queue and dispatches it. A queue that rejects the message because it
+    /// is full discards or dead-letters it instead.
     pub(crate) fn push(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,

@@ -122,7 +122,8 @@ impl Queues {
         }
     }
 
-    /// Dead-letters the expired messages of a queue.
+    /// Dead-letters the expired messages of a queue. More can remain after `Partial`, which means
+    /// that `EXPIRE_MAX` was reached, and after `Blocked`, which means a full dead-letter buffer.
     fn expire_in_queue(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,

@@ -36,7 +36,8 @@ pub(crate) struct RetainedDelivery {
 }
 
 impl RetainedDelivery {
-    /// Delivers one page and returns the remainder, if any.
+    /// Delivers the authorized, unexpired messages of one page. Returns the state from which the
+    /// next page continues, or `None` after the last page.
     pub(crate) fn deliver_page(
         mut self,
         cx: &mut impl Context,

@@ -7,6 +7,8 @@
 //! The store keeps an index of the subjects and reads the messages from their rows. A message is
 //! *resident* in the store only while its row can differ: from the start of a write for its subject
 //! until the row is seen to store it (ADR 72).
+//!
+//! A tombstone is the index entry of a subject whose message was cleared.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -104,7 +106,12 @@ impl RetainedStore {
         self.budget.set_long_lived(MemoryClass::Retained, (values.memory - saved) as u64);
     }
 
-    /// Returns `true` if the limits allow retaining a message. Writes in flight are not counted.
+    /// Returns `true` if the limits allow setting or clearing a retained message. Writes in flight
+    /// are not counted. It first updates the memory budget with the size of the engine's rows.
+    ///
+    /// The byte limit counts the subject and the record's `size`: its key, payload and headers. The
+    /// budget counts the record's `memory`, which adds its properties and overhead. It counts the
+    /// subject both in the index (`entry_memory`) and in the key of the row.
     pub(crate) fn has_capacity(
         &self,
         exchange: &Exchange,

@@ -3,6 +3,9 @@
 //! A subject matches at most one filter of each [`FilterShape`]. The work for any subject is
 //! therefore at most the sum, over all shapes, of the walk through the index and of the weight of
 //! the heaviest filter. A million filters of the form `devices/N/+` cost as much as one.
+//!
+//! The weight of an entry is the number of steps that it adds for a matching subject. An entry is
+//! free if it has no weight and one lookup finds it.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;

@@ -1,5 +1,8 @@
 //! Counts the subscriptions and bindings that overlap each stream with partitions on other shards.
 //! The relay brings the records of such a stream to the home only while there are any (ADR 92).
+//!
+//! The home is the shard that owns the tenant's catalog, and the relay copies records between it
+//! and the shard of a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -281,7 +281,9 @@ impl Session {
 
 impl Sessions {
     /// Chooses a session's next read, given the number of reads in this iteration. The logs are
-    /// read in round-robin order, so that one busy log cannot starve the others.
+    /// read in round-robin order, so that one busy log cannot starve the others. Returns `None` if
+    /// no cursor lags, the session cannot receive on this worker now, or it must wait for a load,
+    /// the read budget or the next iteration.
     pub(crate) fn plan_catch_up(
         &mut self,
         cx: &impl Context,
@@ -361,7 +363,8 @@ impl Sessions {
         }
     }
 
-    /// Delivers the result of a read. Returns `true` if there is more to read.
+    /// Delivers the result of a read, and switches a cursor that has caught up to live delivery.
+    /// Returns `true` if more can be read now, and `false` if the session is done or must wait.
     pub(crate) fn apply_catch_up(
         &mut self,
         cx: &mut impl Context,

@@ -1,4 +1,7 @@
 //! The session lifecycle: attach, takeover, detach and expiry.
+//!
+//! The owner of a session is the connection that is attached to it. In a takeover, a new connection
+//! waits to replace the owner.
 
 use std::num::NonZero;
 
@@ -69,8 +72,8 @@ impl Sessions {
     /// Makes `conn` the owner of a session, and adds the changed rows to `ops`. The session's own
     /// row is left out if `keeps_row` is set.
     ///
-    /// Returns whether the session is persisted, and its subscriptions. Nothing is delivered before
-    /// [`Sessions::confirm_attach`].
+    /// Returns whether the session is persisted, and its subscriptions, or `None` if it does not
+    /// exist. Nothing is delivered before `confirm_attach`.
     pub(crate) fn attach(
         &mut self,
         id: SessionId,

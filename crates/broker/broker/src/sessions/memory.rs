@@ -1,4 +1,6 @@
 //! Estimates the long-lived memory of sessions.
+//!
+//! To pack an offline session is to replace it by one short byte string.
 
 use broker_api::SubscriptionGroup;
 use model::budget::{heap_bytes, slot_bytes};

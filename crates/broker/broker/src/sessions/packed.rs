@@ -5,6 +5,9 @@
 //! ```text
 //! [name][summary][cursors][subscriptions][the other fields]
 //! ```
+//!
+//! The handover of a session is the protocol state and the messages that its last connection has
+//! left for the next one. Its epoch is the version of the access policy at that time.
 
 use std::num::NonZero;
 use std::ops::Range;

@@ -1,4 +1,6 @@
 //! Restores sessions at startup, and removes the leftover rows of ended generations.
+//!
+//! A clean start begins a new generation of a session, with a new id.
 
 use std::sync::Arc;
 
@@ -141,8 +143,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Restores the cursors of sessions. The removal of those without a session is added to
-    /// `orphan_ops`.
+    /// Restores the cursors of sessions, and the deliveries that were unacknowledged at a clean
+    /// shutdown. The removal of the cursors without a session is added to `orphan_ops`.
     pub(crate) fn restore_cursors(&mut self, engine: &dyn Engine, orphan_ops: &mut Vec<Op>) {
         let mut from: Vec<u8> = Vec::new();
         let mut orphans: Vec<(Bytes, LogId)> = Vec::new();

@@ -9,6 +9,9 @@
 //! A kernel has one [`shard_channels::ShardChannels`]. The broker of each tenant has a [`Shards`],
 //! which maps its logs to shards and sends its messages. On a shard that is not the tenant's home,
 //! the broker is a *host*: it stores some partitions and has a copy of the catalog.
+//!
+//! A kernel is the set of brokers that runs on one shard. A tenant's home is the shard that owns
+//! its catalog. A stream is spread if its catalog row lists a shard for each partition.
 
 pub(crate) mod feed;
 pub(crate) mod message;

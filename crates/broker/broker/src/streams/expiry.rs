@@ -206,9 +206,11 @@ impl RecordExpiry {
         Self { logs: HashMap::new(), partitions, started_ms: None, memory: 0 }
     }
 
-    /// Starts a pass, which finds the records of a log whose deadlines have come. The pass owns
-    /// the log's index until [`Self::finish`]. Returns `None` if a pass is already running, or if
-    /// nothing is due, in which case it sets the timer for the next deadline.
+    /// Starts a pass, which finds the records of a log whose deadlines have come. The pass owns the
+    /// log's index until `finish`.
+    ///
+    /// Returns `None` if a pass is already running, if the stream has no deadlines, which drops the
+    /// index, or if nothing is due, which sets the timer for the next deadline.
     pub(crate) fn start(
         &mut self,
         cx: &impl Context,

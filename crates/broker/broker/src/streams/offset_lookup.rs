@@ -3,6 +3,9 @@
 //! The engine indexes the timestamps of a log. For a view the index gives only a starting point.
 //! Records are scanned from there, one page per event-loop iteration, so that other requests are
 //! not delayed.
+//!
+//! A view presents one subject of another stream's log as a stream. A predecessor log has the
+//! records of a subject from before its current log took over.
 
 use std::ops::ControlFlow;
 use std::ops::ControlFlow::{Break, Continue};
@@ -102,7 +105,8 @@ impl OffsetSearch {
     }
 
     /// Executes one step of the search for a time or for the highest timestamp. A view has only
-    /// committed records.
+    /// committed records. Returns `Continue` if another step is needed, and otherwise `Break` with
+    /// the answer, which is `None` if no record was found.
     fn search_timestamps(
         &mut self,
         engine: &dyn Engine,

@@ -212,7 +212,8 @@ impl PendingPurge {
 
     /// Finds or submits the next page, or replies if the purge is complete or has failed.
     ///
-    /// If the purge was the first part of a deletion, the stream is returned instead of a reply.
+    /// Returns the stream, without a reply, once a purge that precedes its deletion is complete. In
+    /// all other cases the result is `None`.
     pub(crate) fn advance(
         mut self,
         cx: &mut impl EventContext<StreamEvent>,

@@ -1,4 +1,6 @@
 //! Reads the records of a partition together with their subjects.
+//!
+//! A kernel is the set of brokers that runs on one shard.
 
 use std::sync::Arc;
 

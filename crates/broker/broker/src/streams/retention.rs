@@ -4,6 +4,9 @@
 //! log's policy. The age limit is applied here, to a limited number of logs per tick. It uses the
 //! engine's clock, so records never expire early. The same sweep finds the logs that need a
 //! [`Measurement`], and expires idle producers.
+//!
+//! A measurement gives the engine the sizes and subjects of the records that a log had before its
+//! limits were set.
 
 use broker_api::{MessageTtl, Retention};
 use bytes::Bytes;

@@ -129,7 +129,8 @@ impl PartitionReader {
         Ok(page)
     }
 
-    /// Executes one step of a search in a partition that this kernel stores.
+    /// Executes one step of a search in a partition that this shard stores. The search is complete
+    /// when the page's `next` has reached its `end`.
     fn search_here(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
         let filter = &request.filter;
         let mut scan = Scan::new(request, self.empty_search_page(request)?);

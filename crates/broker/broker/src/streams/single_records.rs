@@ -80,8 +80,9 @@ impl LoadedRecords {
         loaded
     }
 
-    /// Reads the first wanted record, and those that the same read covers. Returns the bytes
-    /// that were read or decoded, or `None` if the log is unreadable.
+    /// Reads the first wanted record, and those that the same read covers. Returns the number of
+    /// bytes that were read or decoded, or `None` if `wanted` is empty, the log is unreadable, or
+    /// the read would have to wait for the disk.
     fn read_first(
         &mut self,
         engine: &dyn Engine,

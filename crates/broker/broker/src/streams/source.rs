@@ -1,4 +1,8 @@
 //! Resolves a partition of a stream or view to the logs that hold its records.
+//!
+//! A view presents one subject of another stream's log as a stream. It is promoted when it becomes
+//! a stream with its own log. A predecessor log has the records of a subject from before its
+//! current log took over.
 
 use std::sync::Arc;
 

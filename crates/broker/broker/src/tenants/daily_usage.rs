@@ -7,6 +7,8 @@
 //! ```text
 //! key = day u32, tenant name, 0 u8, tenant id u32        value = 4 x u64 traffic, 3 x f64 hours
 //! ```
+//!
+//! A kernel is the set of brokers on one shard. A tenant's home is the shard that owns its catalog.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

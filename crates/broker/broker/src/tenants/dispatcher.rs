@@ -1,4 +1,7 @@
 //! Directs each connection's requests and events to the broker handle of its tenant.
+//!
+//! A handle is one worker's access to the broker of a tenant. `self.first` is the handle of the
+//! default tenant, and `tenants.first` is its broker.
 
 mod routers;
 
@@ -146,7 +149,9 @@ impl TenantDispatcher {
         }
     }
 
-    /// Executes a request in the connection's tenant.
+    /// Executes a request in the connection's tenant. The dispatcher itself handles shard requests
+    /// and the selection of a tenant. It also refuses the administration of users to a client that
+    /// is in a named tenant only by selection or through its port.
     pub fn request(
         &mut self,
         now: Now,
@@ -383,7 +388,8 @@ impl TenantDispatcher {
         }
     }
 
-    /// Moves a connection to the tenant of the user that it has just authenticated as.
+    /// Moves a connection to the tenant of the user that it has just authenticated as. `to` is
+    /// `None` if that tenant does not exist, which fails the login.
     fn switch_tenant(
         &mut self,
         now: Now,

@@ -2,6 +2,8 @@
 //!
 //! The rows of an update are stored in one write and applied afterwards. Opening and deleting a tenant
 //! blocks, so a reader thread does it. A tenant is deleted only if shard 0 has a tombstone for it.
+//!
+//! `self.first` is the broker of the default tenant, which stores the users of all tenants.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

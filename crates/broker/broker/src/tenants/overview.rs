@@ -1,4 +1,7 @@
 //! Monitoring statistics over all tenants: totals, and the largest entries by name.
+//!
+//! `first` is the broker of the default tenant. A tenant's home is the shard that owns its catalog,
+//! and its broker on any other shard is a host.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! The connection table as the host of a router: ids for remote connections, their counters and
 //! traces, and connection queries that include them.
+//!
+//! A router is the part of a worker that sends each request to its shard. A remote connection
+//! stands for a client of another node, and has no socket here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

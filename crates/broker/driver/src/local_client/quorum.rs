@@ -54,8 +54,8 @@ impl LocalSink {
     /// Passes output to a client now, or when a quorum has confirmed the leader.
     /// Until then, the output waits in the gate. Call it only if there is a gate.
     pub(super) fn send_gated(&mut self, conn: ConnId, output: Output) {
-        // Drop a live delivery if the gate already holds more for the client than its limit of
-        // unread events.
+        // Drop an at-most-once (live) delivery if the gate already holds more for the client than
+        // its limit of unread events.
         let gated_bytes = self.gate.as_ref().map_or(0, |gate| gate.gate.bytes_of(conn));
         if gated_bytes > 0
             && matches!(&output, Output::Delivery(delivery) if delivery.is_live())

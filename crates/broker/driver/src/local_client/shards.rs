@@ -57,9 +57,11 @@ fn can_span_shards(request: &Request) -> bool {
 }
 
 impl LocalState {
-    /// Decides where a local client's request runs. A request that can involve other shards goes to
-    /// the client's proxy in a router, and the result is `None`. Any other request is returned, for
-    /// the caller to execute on this shard.
+    /// Returns a local client's request if the caller must execute it on this shard. A change of a
+    /// subscription is also copied to the proxy.
+    ///
+    /// Returns `None` if the request can involve other shards and has gone to the proxy, or if it
+    /// was dropped during a handover, which is a planned change of the leader.
     pub(super) fn route(
         &mut self,
         conn: ConnId,

@@ -302,7 +302,8 @@ impl WorkerTracer {
         }
     }
 
-    /// Starts the span of a sampled publish, and makes it the context of the message.
+    /// Starts the span of a sampled publish, and makes it the context of the message. Returns
+    /// `None` and changes nothing if the message is not sampled or its context is invalid.
     fn publish(&self, protocol: &'static str, publish: &mut Publish) -> Option<Span> {
         let record = &mut publish.record;
         let (old_traceparent, parent) = match find(record) {

@@ -452,6 +452,7 @@ pub(crate) struct TlsWriter<'a, S> {
 }
 
 impl<S: Write> Write for TlsWriter<'_, S> {
+    /// Encrypts and sends at most one chunk, and returns the number of plaintext bytes taken.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         // Discard output after `close_notify`, because no data may follow it.

@@ -95,7 +95,8 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Ends the session. The socket stays open until the peer has read the remaining output.
+    /// Ends the session, logs and counts the reason, and tells the broker once the deferred
+    /// requests have run. The socket stays open until the peer has read the remaining output.
     pub(super) fn close(&mut self, slot: u32, reason: CloseReason, out: &mut Outbox) {
         // `Gone` means that there is no connection or session left to close.
         if matches!(reason, CloseReason::Gone) {

@@ -1,5 +1,9 @@
 //! The event loop of a worker: polling, accepting, worker queue messages, timers, shedding and
 //! shutdown.
+//!
+//! A slot is the index of a connection in this worker's table. The connection's inbox holds the
+//! broker's output, and draining it passes that output to the session. In lame duck mode, the
+//! worker disconnects its clients gradually.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -297,7 +301,8 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Registers a new connection with this worker. It is dropped if the peer has already
-    /// disconnected.
+    /// disconnected. `bridged` describes the peer if the connection was set up outside the driver,
+    /// as a QUIC stream is.
     pub(super) fn adopt(
         &mut self,
         stream: Socket,

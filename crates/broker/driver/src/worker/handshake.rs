@@ -140,8 +140,8 @@ impl<R: BrokerApi> Worker<R> {
         })
     }
 
-    /// Starts TLS if the client's first byte begins a handshake. Returns `false` until that byte
-    /// has arrived.
+    /// Starts TLS if the client's first byte begins a handshake, and creates the session unless a
+    /// WebSocket upgrade must follow. Returns `false` until that byte has arrived.
     fn detect_tls(&mut self, slot: u32) -> Result<bool, CloseReason> {
         let shared = self.table.shared.clone();
         let now = self.now.instant;
@@ -214,7 +214,8 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Responds to the WebSocket upgrade request. Returns `false` while the request is incomplete.
+    /// Responds to the WebSocket upgrade request, and creates the session if it is accepted.
+    /// Returns `false` while the request is incomplete.
     fn upgrade_websocket(&mut self, slot: u32) -> Result<bool, CloseReason> {
         let shared = self.table.shared.clone();
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
@@ -252,7 +253,8 @@ impl<R: BrokerApi> Worker<R> {
         Ok(true)
     }
 
-    /// Creates the session of a connection once no handshake remains.
+    /// Creates the session of a connection, unless TLS detection or the WebSocket upgrade remains.
+    /// Fails if the client's address is banned or the broker rejects the connection.
     fn start_session_if_ready(&mut self, slot: u32) -> Result<(), CloseReason> {
         let conn = self.id(slot);
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;

@@ -4,6 +4,9 @@
 //! A connection's inbox holds the broker's output until its session takes it. The ready queue gives
 //! each connection with input a turn, which lasts for at most one time slice. Requests that do not
 //! fit in it are deferred to the next turn.
+//!
+//! A connection is blocked while its socket or its rate limit takes no more output. It gets no time
+//! slice while the broker has suspended it.
 
 use std::io::{self, IoSlice, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -7,6 +7,10 @@
 //!
 //! A remote connection is a client of another node. Frames name it by its [`Target`], and the
 //! brokers by a [`ConnId`] of this worker. A turn is limited by a number of units of work.
+//!
+//! A connection is blocked while it is suspended or throttled, unless it is closing. A handover is
+//! a planned change of the leader. A request is late if it runs after the handover's snapshot of
+//! the state, so that the next leader can miss its effect.
 
 use std::borrow::Cow;
 

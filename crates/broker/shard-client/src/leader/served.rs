@@ -1,4 +1,7 @@
 //! The connections that the brokers of this worker serve, and the path of their output.
+//!
+//! A transient message is a live delivery that is not retained, and may be dropped. A blocked
+//! connection is suspended or throttled, so its requests wait.
 
 use std::collections::{BTreeMap, VecDeque};
 

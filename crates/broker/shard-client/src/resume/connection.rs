@@ -8,6 +8,10 @@
 //!
 //! The state consists of the effects that replies have confirmed, and of the requests without a reply. Restoring
 //! the first and then repeating the second therefore gives the state that the session expects.
+//!
+//! A held request waits on this node until the next leader can take it. A handover is a planned
+//! change of the leader. It can carry the connection's queue state to the next leader, where the
+//! connection reclaims that state with `carried_key`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;

@@ -42,7 +42,9 @@ pub(super) struct Tags {
 }
 
 impl Tags {
-    /// Records a delivery, and marks it as redelivered if a leader that has failed had made it already.
+    /// Records a delivery, and marks it as redelivered if a lost leader had made it already.
+    /// Returns whether to pass it to the session, drop it, or acknowledge it in the session's
+    /// place.
     pub(super) fn on_delivery(
         &mut self,
         tag: DeliveryTag,

@@ -229,7 +229,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection that is registered on `entry`.
+    /// Creates a connection that is registered on `entry`, the shard on which it logs in.
     pub(super) fn new(client: &Client, entry: ShardId, kind: ConnectionKind) -> Self {
         let is_resumable = kind == ConnectionKind::Resumable && entry == ShardId::META;
 

@@ -3,6 +3,9 @@
 //! A connection logs in on its entry shard, and has its session on its home. It is attached to each
 //! shard that it uses, which adopts its login. A mirror is a further shard with a copy of its
 //! subscriptions. A proxy is a connection that stands for a client inside a shard's kernel.
+//!
+//! A barrier is a request whose reply shows that a shard has started all earlier ones. The home is
+//! drained while it is down and has no write of the connection that it could still redirect.
 
 use std::time::Duration;
 
@@ -310,7 +313,8 @@ impl ShardRouter {
         }
     }
 
-    /// Records the login of a connection, and passes it on to the connection's other shards.
+    /// Records the login of a connection, and releases the requests that have waited for it. The
+    /// connection's other shards get the login too, or are detached if the tenant has changed.
     fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, mut login: Login) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         if let Some(old) = &connection.login {

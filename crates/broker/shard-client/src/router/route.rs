@@ -14,6 +14,9 @@
 //!
 //! A shard returns a request that it cannot execute, so that the router sends it elsewhere. The
 //! home is drained while it is down and has no write of the connection that it could return.
+//!
+//! A held request waits in the router. A request is essential if its connection must close when the
+//! request cannot be sent.
 
 use broker_api::{
     ConnId, Destination, ReadRequest, Reply, Request, RequestId, SessionRequest, ShardId,

@@ -4,6 +4,9 @@
 //! The first worker on the leader of a shard keeps a shard channel to every other data shard. A
 //! shard channel is one connection id on two shards, and the router copies the messages of each end
 //! to the other one.
+//!
+//! A kernel is the set of brokers and services of one shard, and runs on that shard's leader. A
+//! placement names the shard of each partition of a stream.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;

@@ -9,8 +9,12 @@ use security::{Action, Actions, Effect, Grant};
 use super::request_limits::BodyLimit;
 use super::{ApiContext, ApiResult, ROOT};
 
-/// Returns the size of the body that the caller may send. Only a caller who could be authorized for
-/// the route gets a large one. Fails at once if the path alone shows that it lacks the permission.
+/// Returns the size of the body that the caller may send: `Small` if the route takes no large body,
+/// and `Large` if the caller could be authorized for it. Otherwise `Unauthorized` still admits a
+/// small body, so that the handler's denial can name the resource. A larger one is then denied
+/// instead of being reported as too large.
+///
+/// Fails at once if the path alone shows that the caller lacks the permission.
 pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> {
     if !matches!(parts.method, Method::POST | Method::PUT | Method::PATCH) {
         return Ok(BodyLimit::Small);
@@ -20,6 +24,7 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
     let segments: Vec<_> =
         path.strip_prefix(ROOT).unwrap_or(path).split('/').skip(1).take(3).collect();
 
+    // The path decides the access to an admin area, so those arms either fail or yield `true`.
     let is_authorized = match segments[..] {
         [area @ ("backups" | "config" | "users")]
         | [area @ ("bans" | "config" | "quotas" | "roles" | "users"), _]

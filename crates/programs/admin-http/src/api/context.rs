@@ -128,6 +128,7 @@ model::thread_safe!(ApiContext {
 impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
     type Rejection = HttpError;
 
+    /// Authenticates the caller, notes it for the audit log, and selects the requested tenant.
     async fn from_request_parts(
         parts: &mut Parts,
         status: &Arc<ServerStatus>,

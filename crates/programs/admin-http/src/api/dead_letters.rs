@@ -29,6 +29,7 @@ pub(super) fn deaths(record: &Record) -> Vec<Death> {
     history(record).iter().map(death).collect()
 }
 
+/// Converts a death, the note that a queue has dead-lettered a message, to its API form.
 fn death(death: &record::Death) -> Death {
     let (exchange, routing_key) = match &death.address {
         Address::Queue(name) => ("", queue_name(name)),

@@ -156,7 +156,9 @@ impl HistoryStore {
         self.budget.release(MemoryClass::History, before.saturating_sub(*bytes));
     }
 
-    /// Stores the measurements of some resources of one kind. Returns `false` if a new one had no room.
+    /// Stores the measurements of some resources of one kind. Returns `false` if a new one had no
+    /// room. A resource gets a new series only while the history is below the memory limit for its
+    /// kind.
     fn record(
         &self,
         kind: Kind,

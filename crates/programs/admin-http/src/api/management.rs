@@ -191,7 +191,9 @@ impl Caller {
         Ok(cx)
     }
 
-    /// Calls the admin API. `kept_bytes` estimates the bytes that the request keeps of the response.
+    /// Calls the admin API in the tenant of `vhost`, and returns the body of a successful response.
+    /// A reading request also reserves memory for the part that it keeps, as `kept_bytes`
+    /// estimates.
     async fn send(
         &self,
         method: &'static str,

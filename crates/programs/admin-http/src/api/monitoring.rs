@@ -293,6 +293,7 @@ struct ConnInfo {
 }
 
 impl ConnInfo {
+    /// Describes a connection for `/connz`. Its user and tenant stay empty without `with_user`.
     fn new(connection: OpenConnection, now_ms: i64, with_user: bool) -> Self {
         let OpenConnection { snapshot, stats, client } = connection;
         let (tenant, client) = if with_user { client } else { PerTenant::<ClientInfo>::default() };

@@ -104,7 +104,8 @@ impl Paginator {
         Ok(Self { after, limit: limit as usize, spec, path, cursors })
     }
 
-    /// Like [`Self::of`], for a list that can be sorted. The scan then starts at its first item.
+    /// Parses the parameters of a page of a list that can be sorted. With `sort`, the scan starts
+    /// at the first item and holds all items up to the end of the page, at most `HELD_MAX`.
     pub(super) fn sortable(request: PageRequest, query: SortQuery) -> ApiResult<Self> {
         let mut paginator = Self::of(request)?;
         let Some(sort) = query.sort else {
@@ -238,7 +239,9 @@ impl Paginator {
         self.scan_by(fields, next_batch, move |item| name(item).into_owned()).await
     }
 
-    /// Like [`Self::scan`], for a list whose keys are not its names.
+    /// Collects one page of a list whose keys are not its names. `next_batch` returns the items
+    /// after a key, and `cursor` the key of an item. An unsorted page can be short and still have a
+    /// cursor, if the scan has spent its budget of work.
     pub(super) async fn scan_by<T>(
         &self,
         fields: Fields<T>,

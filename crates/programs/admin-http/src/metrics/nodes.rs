@@ -35,6 +35,7 @@ pub(super) fn measure_load(status: &ServerStatus, node: &NodeServices) -> NodeMe
     NodeMetrics { started_ms: status.started_ms, metrics }
 }
 
+/// Emits the load of this node: the metrics of its traffic, process, memory and storage.
 fn emit_load(
     out: &mut MetricsEncoder<'_>,
     status: &ServerStatus,

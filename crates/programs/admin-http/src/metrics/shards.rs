@@ -1,4 +1,6 @@
 //! The metrics of each shard.
+//!
+//! A kernel is the set of brokers and services of one shard, and runs on that shard's leader.
 
 use std::fmt;
 

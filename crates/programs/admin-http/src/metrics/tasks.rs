@@ -41,6 +41,7 @@ fn labels(status: &StreamTaskStatus) -> [(&str, &str); 2] {
     [("tenant", &status.tenant), ("name", &status.name)]
 }
 
+/// Emits the metrics of either the pipelines or the connectors. `kind` is the prefix of the names.
 fn encode_kind(
     out: &mut MetricsEncoder<'_>,
     kind: &str,

@@ -2,6 +2,8 @@
 //! of its kernel and its process.
 //!
 //! A kernel asks the leaders of the other shards. One that does not answer keeps its last figures.
+//!
+//! A kernel is the set of brokers and services of one shard, and runs on that shard's leader.
 
 use std::collections::BTreeMap;
 use std::fmt;

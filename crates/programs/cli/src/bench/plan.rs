@@ -65,7 +65,9 @@ pub(super) fn build(options: &Options, publish: Target, consume: Target, prefix:
     Plan { specs, publishers: number(publishers), copies: deliveries_per_message }
 }
 
-/// Plans the connections of the subscribers.
+/// Plans the connections of the subscribers. `sources` is the range of the publishers whose
+/// messages a subscriber expects. `has_kafka` means that either side uses Kafka, which has no
+/// wildcards.
 fn subscriber_specs(
     options: &Options,
     consume: &Target,

@@ -25,7 +25,8 @@ const BAR_STEPS: f64 = 1000.0;
 const RATES: usize = 30;
 const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// Collects latency histograms until all workers have ended, and returns their sum.
+/// Collects latency histograms until all workers have ended, and returns their sum. Meanwhile,
+/// updates the progress display, and writes each second's histogram to `log`.
 ///
 /// # Errors
 ///
@@ -154,7 +155,8 @@ impl<'a> ProgressView<'a> {
         self.bar.set_message(format!("{done:.0} of {total:.0} {unit}{}", self.lines));
     }
 
-    /// Records the statistics of the interval that just ended.
+    /// Records the statistics of the interval that just ended for the progress bar. In plain mode,
+    /// also prints them as one line.
     fn end_interval(&mut self, interval: &Histogram<u64>, took: Duration) {
         let (sent, arrived) = self.shared.progress();
         let seconds = took.as_secs_f64().max(f64::MIN_POSITIVE);

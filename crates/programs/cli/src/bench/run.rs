@@ -1,4 +1,7 @@
 //! Runs one benchmark: starts the workers, steps through the phases and totals the results.
+//!
+//! The *drain* is the phase after the measurement, in which publishing has stopped and the run
+//! waits for the remaining deliveries.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};

@@ -107,7 +107,8 @@ impl FromStr for Threshold {
 }
 
 impl Threshold {
-    /// Returns a description if the condition is met for `after`.
+    /// Returns a description if the result `after` meets the condition, which fails the run.
+    /// `before` is the baseline for a condition on a change.
     ///
     /// A missing metric also counts as a violation, so that a condition cannot pass unchecked.
     fn violation(&self, before: Option<&Value>, after: &Value) -> Option<String> {

@@ -294,6 +294,7 @@ impl Worker {
         }
     }
 
+    /// Connects, publishes and reads as the phase requires, until the run stops or a worker fails.
     fn run_until_stop(&mut self) -> Result<(), BenchError> {
         let mut events = Events::with_capacity(1024);
         let mut finished_publishing = false;
@@ -443,7 +444,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Publishes the messages that are due, and returns the time until the next one.
+    /// Publishes the messages that are due, and sends the publishers' buffered output. Returns the
+    /// longest time that the worker may wait before the next call.
     fn publish(&mut self, phase: Phase) -> Result<Duration, BenchError> {
         if phase == Phase::Connect {
             return Ok(CONNECT_WAIT_MAX);
@@ -477,6 +479,7 @@ impl Worker {
     }
 
     /// Reads and decodes the next bytes of a connection, and queues it again if it can have more.
+    /// Also records the decoded events in the counters, and sends the client's responses.
     fn read(&mut self, index: usize, phase: Phase) -> Result<(), BenchError> {
         let Some(connection) = self.connections.get_mut(index) else { return Ok(()) };
         let length = match connection.stream.read(&mut self.scratch) {

@@ -101,6 +101,7 @@ impl Client {
         Self { creates: !self.consumes, ..self }
     }
 
+    /// Writes a request to `out`, and queues its kind, with which the response is later decoded.
     fn send_request(&mut self, kind: RequestKind, body: &[u8], out: &mut BytesMut) {
         let (api, version) = match kind {
             RequestKind::Handshake => (ApiKey::SaslHandshake, HANDSHAKE_VERSION),

@@ -55,6 +55,7 @@ impl ContextStore {
         }
     }
 
+    /// Reads the contexts. A missing file gives an empty store.
     fn load_from(path: &Path) -> CliResult<Self> {
         let name = path.display();
         let mode = match fs::metadata(path) {

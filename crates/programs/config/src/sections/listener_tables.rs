@@ -185,6 +185,8 @@ impl Config {
         }
     }
 
+    /// Checks that a port of `table` is listed only once and has a listener, and that the table's
+    /// TLS keys and login methods fit that listener.
     fn check_port(&self, table: &Table<ListenerConfig>, port: u16) -> Result<(), ConfigError> {
         if self.customized_ports().filter(|other| *other == port).count() > 1 {
             return Err(table.invalid("ports", format!("port {port} is listed more than once")));

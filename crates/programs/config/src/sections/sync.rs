@@ -1,4 +1,7 @@
 //! `[sync]`: the synchronization of this server, as a site, with a hub.
+//!
+//! A *site* is an edge server, and its *hub* is the central one. The subjects in `up` and `urgent`
+//! go to the hub, and those in `down` come from it.
 
 use std::time::Duration;
 

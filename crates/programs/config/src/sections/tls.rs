@@ -54,6 +54,7 @@ keyword_value!(TlsVersion, Tls12 = "1.2", Tls13 = "1.3");
 
 impl LoadedConfig {
     /// Checks that certificates and keys match in number and exist for all TLS listeners.
+    /// Also validates the `[[listener]]` tables, which can override them.
     pub(crate) fn check_tls(&self, sections: &[ProtocolSection]) -> Result<(), ConfigError> {
         let config = &self.config;
         config

@@ -151,7 +151,7 @@ impl BuiltinAuthenticator {
 
     /// Verifies a password and returns the result of `accept` on success. If the same password was
     /// recently verified against the same `stored` credentials, that result is reused. Otherwise
-    /// `matches_slow_hash` decides, for which the attempt may have to move to the pool that hashes.
+    /// `matches_slow_hash` decides, or `ContinueIn` sends the attempt to the pool that may hash.
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,

@@ -2,6 +2,9 @@
 //!
 //! The throttle decides before a credential is examined, so its decision is the same for a right
 //! and a wrong one. Repeating a wrong secret is not guessing, so it counts only once.
+//!
+//! A user is *exempt* at an address for 30 days after a successful login from there. The failures
+//! of other users and at other addresses then do not count against it.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

@@ -1,4 +1,7 @@
 //! Converts the view of the cluster for sessions, the admin API and the alarms.
+//!
+//! The *home* of a tenant is the shard that runs its services. A shard is *settled* if it has a
+//! leader, and exactly its planned nodes vote.
 
 use std::time::{Duration, Instant};
 

@@ -179,6 +179,7 @@ fn log_end<T>(outcome: io::Result<T>) {
     }
 }
 
+/// Copies bytes between the worker's socket and binary WebSocket messages, until either side ends.
 async fn relay_websocket(
     websocket: WebSocketStream<Box<dyn ByteStream>>,
     worker: UnixStream,

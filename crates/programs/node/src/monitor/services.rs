@@ -1,4 +1,7 @@
 //! The alarms of edge sync, mirrors, pipelines and connectors, over all kernels of a server.
+//!
+//! A *kernel* is the brokers of all tenants on one storage engine, and a *rule* is a pipeline or a
+//! connector. A sample's *load* is 0 without a problem, and `FAULT_LOAD` raises its alarm.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

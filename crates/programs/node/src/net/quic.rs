@@ -170,6 +170,8 @@ impl FlowControl {
 }
 
 impl QuicEndpoint {
+    /// Accepts connections while the limits on handshakes and memory allow it, and refuses the
+    /// others.
     async fn accept(self, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
             let waiting = self.pending.load(Ordering::Relaxed);

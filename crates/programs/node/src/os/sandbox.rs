@@ -174,6 +174,7 @@ impl JobRunner {
         result
     }
 
+    /// Starts the child, sends it the job, and converts its output and exit status to the result.
     fn run_process<T: DeserializeOwned>(
         &self,
         kind: &str,

@@ -1,5 +1,7 @@
 //! The object tier and the backups of a server (ADR 69, 70). Without their URLs, nothing is
 //! opened.
+//!
+//! A *kernel* is the brokers of all tenants on one storage engine.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

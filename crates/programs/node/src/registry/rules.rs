@@ -317,7 +317,8 @@ impl Rules {
         });
 
         let start = |kind, name: String, tenant: String, compiled| {
-            // In a cluster, a rule runs only on its tenant's home shard.
+            // In a cluster, a rule runs only on the shard that runs its tenant's services (its
+            // home).
             if context.is_home(&tenant) {
                 rules.insert(Rule::start(context, RuleKey { kind, name, tenant }, compiled, None));
             }

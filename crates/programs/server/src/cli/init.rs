@@ -44,6 +44,8 @@ pub(super) struct PasswordSource {
     password_file: Option<PathBuf>,
 }
 
+/// Stores the administrator in the data directory, with a generated password unless one is given.
+/// With `--if-needed`, an existing user or an unsuitable configuration is not an error.
 pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.load(sections).map_err(one_line)?;
     for warning in &loaded.warnings {

@@ -78,6 +78,7 @@ impl NodeApi<'_> {
     }
 }
 
+/// Founds the cluster and creates its administrator, skipping each step that is already done.
 pub(super) fn run(args: &InitClusterArgs) -> Result<(), String> {
     let secret = std::env::var(SECRET_VARIABLE)
         .map_err(|_| format!("set {SECRET_VARIABLE} to the value of cluster.secret"))?;

@@ -64,6 +64,7 @@ impl RestoreArgs {
     }
 }
 
+/// Restores a backup or, with `--from-tier`, the object tier. `--list` only prints the choices.
 pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.clone().load(sections).map_err(one_line)?;
     let config = &loaded.config;

@@ -34,7 +34,8 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    /// Recovers the tenants from an engine and passes them to the workers. Blocks.
+    /// Starts authentication, recovers the tenants from an engine and passes them to the workers.
+    /// Blocks.
     pub(super) fn recover(
         server: &Server<'_>,
         slot: &KernelSlot,
@@ -173,7 +174,8 @@ impl Kernel {
             node.config.set_kernel(Some(KernelTargets { engine, tenants }));
         }
 
-        // Leaf links and the `$SYS` topics run only on the default tenant's home shard.
+        // Leaf links and the `$SYS` topics run only on the default tenant's home, which is the
+        // shard that runs its services.
         if self.tenants.first().is_home() {
             node::leaf_links::connect(config, &context, &server.state, workers)?;
             let engine = self.engine.clone();

@@ -151,6 +151,7 @@ fn record_fields(event: &ConsumerAdvisory) -> serde_json::Value {
 
 /// Builds the advisory for an event of a consumer. `id` is random, and `private` is the
 /// exchange of `$` subjects.
+/// Returns `None` if the names of the stream and the consumer give no valid subject.
 pub fn consumer_advisory(
     event: &ConsumerAdvisory,
     id: [u8; 16],

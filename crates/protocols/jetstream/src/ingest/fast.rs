@@ -178,6 +178,7 @@ impl Batches {
     }
 
     /// Removes the idle batches, opens a new one, and returns its key.
+    /// For the operation `Start`, it also sends the first acknowledgement.
     fn open(
         &mut self,
         cx: &mut Connection<'_>,
@@ -224,7 +225,8 @@ impl Batches {
         Ok(self.last_key)
     }
 
-    /// Handles the broker's reply to one message.
+    /// Records the offset of a stored message, or reports its error, which ends a batch that allows
+    /// no gaps. Then sends the acknowledgement of the batch, if one is due.
     pub(super) fn on_stored(&mut self, cx: &mut Connection<'_>, step: Step, reply: &Reply) {
         self.in_flight -= 1;
         let Some(batch) = self.open.get_mut(&step.batch) else { return };

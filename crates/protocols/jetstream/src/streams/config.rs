@@ -2,6 +2,8 @@
 //!
 //! The broker's settings are authoritative, because other protocols can change them. The remaining
 //! fields are stored as JSON in the stream's metadata.
+//!
+//! The *origins* of a stream are its mirror or its sources, from which it copies messages.
 
 use std::collections::BTreeMap;
 

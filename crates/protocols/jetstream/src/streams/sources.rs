@@ -1,4 +1,6 @@
 //! The `mirror` and the `sources` of a stream: their configuration and their progress.
+//!
+//! An *origin* is the stream from which a mirror or a source copies its messages.
 
 use broker_api::{
     CONSUMER_FILTERS_MAX, Call, ConsumerStart, FIND_MIRROR, REFRESH_SOURCES, RequestError,
@@ -261,7 +263,8 @@ impl Origins<'_> {
         }
     }
 
-    /// Returns the broker's definition.
+    /// Validates the mirror and the sources, and converts them to the broker's definition. Returns
+    /// `None` if the stream has neither.
     pub(super) fn to_sources(self) -> Result<Option<Box<StreamSources>>, ApiError> {
         if self.sources.len() > SOURCES_MAX {
             return Err(ErrorCode::STREAM_INVALID_CONFIG.with("a stream has at most 1,024 sources"));

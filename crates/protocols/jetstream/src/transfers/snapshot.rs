@@ -128,7 +128,8 @@ impl Snapshot {
     }
 
     /// Requests the next page of the archive from the broker. The order is: the header, the
-    /// consumers' configurations, the records, the consumers' states and the trailer.
+    /// consumers' configurations, the records, the consumers' states and the trailer. The header
+    /// and the trailer need no request and are sent at once. The trailer ends the snapshot.
     pub(super) fn next_page(&mut self, cx: &mut Context<'_, '_>) -> Progress {
         let request = match (self.stage, self.consumers.last()) {
             (Stage::Describe | Stage::Authorize, _) => return Progress::Continue(Next::Done),

@@ -1,4 +1,7 @@
 //! The descriptions of consumer groups and share groups, and the stored topics of share groups.
+//!
+//! A group has `assigned` if the coordinator assigns its partitions, as in a consumer group
+//! (KIP-848) or a share group (KIP-932).
 
 use broker_api::{Effects, Now};
 use bytes::Bytes;

@@ -1,4 +1,7 @@
 //! The ListGroups and DescribeGroups results of a group.
+//!
+//! A group has `assigned` if the coordinator assigns its partitions, as in a consumer group
+//! (KIP-848) or a share group (KIP-932).
 
 use kafka_codec::messages::ListGroupsRequest;
 use kafka_codec::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};

@@ -18,8 +18,8 @@ use crate::internal::{
 use crate::metadata::text;
 
 impl GroupCoordinator {
-    /// Executes a command that [`crate::internal`] defines, and returns its reply unless that
-    /// follows later.
+    /// Executes a command that [`crate::internal`] defines, and returns its reply. Returns `None`
+    /// if the reply follows later, or if the command is malformed or not one of those.
     pub(super) fn execute_internal(
         &mut self,
         from: Requester,

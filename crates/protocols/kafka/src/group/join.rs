@@ -3,6 +3,8 @@
 //! Static members and clients that use old versions join immediately with a new member ID. Other
 //! clients first receive their ID with `MEMBER_ID_REQUIRED` and must join again (KIP-394), so that
 //! a lost response does not leave an orphaned member in the group.
+//!
+//! A request is *parked* while it waits for other members before it gets its response.
 
 use kafka_codec::messages::join_group_response::JoinGroupResponseMember;
 use kafka_codec::messages::{JoinGroupRequest, JoinGroupResponse};
@@ -58,6 +60,8 @@ impl Group {
         }
     }
 
+    /// Handles JoinGroup. With `Ok`, the request has been answered or parked, so the caller
+    /// responds only to an error.
     fn try_join(&mut self, join: &JoinCommand, cx: &mut Context<'_>) -> Result<(), ErrorCode> {
         let request = &join.request;
         // In these groups the coordinator assigns the partitions, so there is no join phase.

@@ -3,6 +3,8 @@
 //! The first member with the new protocol converts the group. The coordinator then computes the
 //! assignments of the classic members too, and tells them to rejoin whenever theirs changes. Their
 //! generation stays the same. When only classic members remain, the group is converted back.
+//!
+//! A member's *target* has the partitions that it should own once the others have revoked them.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Describes groups and their members for the list of all consumers (ADR 139).
+//!
+//! A group has `assigned` if the coordinator assigns its partitions, as in a consumer group
+//! (KIP-848) or a share group (KIP-932).
 
 use broker_api::{ConnId, GroupInfo, Member, member_token};
 use bytes::Bytes;

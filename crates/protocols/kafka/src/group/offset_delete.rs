@@ -38,7 +38,8 @@ impl Group {
         Some(topics)
     }
 
-    /// Deletes the offsets of the topics that no member subscribes to.
+    /// Deletes the offsets of the topics that no member subscribes to. The whole request fails for
+    /// a share group, and if the members' subscriptions are unknown.
     pub(super) fn delete_offsets(
         &mut self,
         request: &OffsetDeleteRequest,

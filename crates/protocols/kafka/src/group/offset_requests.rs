@@ -1,4 +1,8 @@
 //! OffsetCommit, OffsetFetch and offset expiry in the coordinator.
+//!
+//! A group has `assigned` if the coordinator assigns its partitions, as in a consumer group
+//! (KIP-848) or a share group (KIP-932). A *row* is a key and a value in the coordinator's durable
+//! state. Writing `None` deletes it.
 
 use broker_api::AuditedChange;
 use bytes::Bytes;
@@ -155,7 +159,7 @@ impl Group {
     }
 
     /// Commits the offsets. The rows are emitted together with the response, which is sent once
-    /// they are durable.
+    /// they are durable. A commit also counts as a heartbeat of its member.
     pub(super) fn commit(
         &mut self,
         request: &OffsetCommitRequest,

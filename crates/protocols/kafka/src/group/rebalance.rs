@@ -1,4 +1,6 @@
 //! Rebalancing: waits for members to join, selects the protocol and starts the next generation.
+//!
+//! A request is *parked* while it waits for other members before it gets its response.
 
 use std::time::Duration;
 
@@ -161,7 +163,8 @@ impl Group {
     }
 
     /// Selects the protocol that most members prefer among those that all members support. The
-    /// leader's order of preference breaks ties.
+    /// leader's order of preference breaks ties. Returns `None` if the group has no members or they
+    /// have no common protocol.
     pub(super) fn select_protocol(&self) -> Option<Text> {
         let members = self.members.len();
         let leader = self.leader.as_ref().and_then(|leader| self.members.get(leader));

@@ -1,6 +1,8 @@
 //! Rebuilds the members of a group from its stored rows (ADR 119).
 //!
 //! Every timeout starts again, because no member could reach the coordinator while it was down.
+//!
+//! A member's *target* has the partitions that it should own in the group's current epoch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -78,6 +80,7 @@ impl Group {
         }
     }
 
+    /// Restores the members and the leader of a classic group, and resumes an unfinished rebalance.
     fn restore_classic(
         &mut self,
         state: GroupState,

@@ -1,4 +1,8 @@
 //! Executes the transaction APIs in the coordinator, and connects transactions with group offsets.
+//!
+//! A group has `assigned` if the coordinator assigns its partitions, as in a consumer group
+//! (KIP-848) or a share group (KIP-932). An offset is *pending* from its TxnOffsetCommit until its
+//! transaction ends.
 
 use std::collections::BTreeSet;
 
@@ -80,7 +84,8 @@ fn pending_offsets(
 }
 
 impl GroupCoordinator {
-    /// Executes a request of the transaction APIs. Returns `None` if the response follows later.
+    /// Executes a request of the transaction APIs. Returns `None` if the response follows later, or
+    /// if the request belongs to another API.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other modules handle the other APIs")]
     pub(super) fn execute_transactional(
         &mut self,

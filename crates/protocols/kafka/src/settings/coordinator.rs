@@ -90,7 +90,8 @@ impl SettingsCoordinator {
         DescribeConfigsResult { configs, ..Default::default() }
     }
 
-    /// Executes [`Verb::Alter`] or [`Verb::Replace`].
+    /// Executes [`Verb::Alter`] or [`Verb::Replace`]. The new values are stored and reported to the
+    /// audit log, except in a dry run.
     fn alter(&mut self, command: &Command, out: &mut Effects) -> Result<(), ConfigError> {
         let resource = (command.kind, command.name.to_string());
         let values = changed_values(&self.settings.read(), &resource, command)?;

@@ -12,6 +12,8 @@
 //!
 //! The leaf node is the side that has *dialed*. After the login, each side *opens* the link in its
 //! own broker, which replies with the interest to announce.
+//!
+//! A *metered* link saves traffic with fewer pings and with a compression dictionary.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

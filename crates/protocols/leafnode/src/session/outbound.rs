@@ -122,7 +122,8 @@ impl LeafLinkSession {
         Some(Publish { subject: name, reply, headers, payload: record.payload() })
     }
 
-    /// Returns the reply subject of a message, and announces it if the broker does not.
+    /// Returns the reply subject of a message, and announces it if the broker does not. Returns
+    /// `None` if the message is sent without one.
     fn reply_subject(&mut self, now: Now, message: &Message) -> Option<Bytes> {
         let control = &mut self.sender.control;
         // Only the messages of a JetStream consumer have an envelope.

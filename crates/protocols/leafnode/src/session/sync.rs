@@ -2,6 +2,8 @@
 //!
 //! They do not pass through the subjects of either server, so no client can read or forge them, and
 //! the service gets the identity of the link.
+//!
+//! A *site* is an edge server, and its *uplink* is the link that it has dialed to its hub.
 
 use std::time::{Duration, Instant};
 

@@ -96,7 +96,8 @@ fn send(
     }
 }
 
-/// Adds the properties of MQTT 5 to the packet `bare`, and sends it.
+/// Adds the properties of MQTT 5 to the packet `bare`, and sends it. Returns `false` if it cannot
+/// be sent, as when it is too large for the client.
 fn send_with_properties(
     message: &Message,
     options: &DeliveryOptions,

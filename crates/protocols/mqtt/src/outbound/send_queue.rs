@@ -83,7 +83,8 @@ impl SendQueue {
         self.entries.push_back(entry);
     }
 
-    /// Queues a stored message as its offset. Returns `false` if the offsets exceed their limit.
+    /// Queues a stored message as its offset. Returns `false` if the offsets now exceed their
+    /// limit. The offset is queued even then.
     pub(crate) fn push_offset(&mut self, position: DeliveryTag, limits: &Limits) -> bool {
         if !matches!(self.entries.back(), Some(Entry::Offsets(_))) {
             self.entries.push_back(Entry::Offsets(Vec::new()));
@@ -103,8 +104,9 @@ impl SendQueue {
             }
         }
 
-        // Extend the limit by an allowance for the queued transient messages. Each of them can
-        // force a new set of offsets behind it, and that overhead must not disconnect the client.
+        // A transient message cannot be read again, so it is queued whole and can force a new set
+        // of offsets behind it. Raise the limit, so that this overhead does not disconnect the
+        // client.
         self.offset_bytes <= limits.max_pending_bytes + 2 * self.transient_bytes
     }
 

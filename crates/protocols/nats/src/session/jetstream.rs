@@ -201,7 +201,8 @@ impl NatsSession {
         }
     }
 
-    /// Writes a copy of a response for each of this connection's subscriptions in `numbers`.
+    /// Writes a copy of a response for each of this connection's subscriptions in `numbers`. A
+    /// subscription that reaches the maximum of its UNSUB is removed.
     #[inline]
     fn write_response(&mut self, response: Response, numbers: Vec<u32>, out: &mut Outbox) {
         let Response { to, reply, headers, payload } = response;

@@ -48,7 +48,8 @@ impl Locks {
         }
     }
 
-    /// Locks the queues that no other client holds, and returns them.
+    /// Locks the queues that no other client holds, and returns them. The client's own locks are
+    /// renewed, and the expired locks of all groups are removed occasionally.
     pub(super) fn lock(
         &mut self,
         now_ms: i64,

@@ -1,4 +1,6 @@
 //! The calls of `MessagingService`, except `Telemetry`.
+//!
+//! A *charge* counts memory against the connection until it is dropped.
 
 use futures_util::future::join_all;
 use rocketmq_codec::grpc::{
@@ -59,7 +61,8 @@ fn check_count(count: usize) -> Result<()> {
 }
 
 /// Returns the queues of a topic. Their broker is the access point that the client has used, so
-/// routes are correct behind NAT and load balancers.
+/// routes are correct behind NAT and load balancers. A missing topic is created if the server
+/// allows that.
 async fn queues(
     caller: &Caller,
     resource: Option<Resource>,

@@ -1,4 +1,6 @@
 //! HTTP/2 on the session's buffers, and the messages of one call.
+//!
+//! A *charge* counts memory against the connection until it is dropped.
 
 use std::future::poll_fn;
 use std::io;
@@ -86,7 +88,8 @@ impl Call {
         Self { client, body, respond, response: None, input, output, charge }
     }
 
-    /// Returns the next request, or `None` at the end of the stream. This method is cancel safe.
+    /// Returns the next request, or `None` if the stream has ended or failed. This method is cancel
+    /// safe.
     pub(super) async fn next<M: prost::Message + Default>(&mut self) -> Result<Option<M>> {
         let limits = self.client.peer.node.limits;
         // This releases the charge of the previous request.

@@ -1,4 +1,8 @@
 //! The requests of consumers whose queues the server assigns, and their consumption by POP.
+//!
+//! With *POP*, a received message is hidden from the other members for a time, and is delivered
+//! again unless it is acknowledged. A *charge* counts memory against the connection until it is
+//! dropped.
 
 use std::sync::Arc;
 use std::time::Duration;

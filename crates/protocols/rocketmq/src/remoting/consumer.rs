@@ -390,7 +390,8 @@ fn suspend_time(request: &Command, flags: u32) -> Duration {
     Duration::from_millis(request.optional("suspendTimeoutMillis").unwrap_or(0)).min(WAIT_MAX)
 }
 
-/// Answers a pull with the messages from its offset on, or with the offset at which to continue.
+/// Answers a pull with the messages from its offset on, or with the offset at which to continue. It
+/// also commits the offset that the request carries for its group.
 pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> {
     let client = &caller.client;
     let group = request.text("consumerGroup");
@@ -446,8 +447,9 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
         () = next_reset => return Ok(respond(PULL_RETRY_IMMEDIATELY, offset)),
     };
 
-    // After a forced promotion, a queue reports its earlier end until the next write. The consumer
-    // passes the skipped offsets only with a message, because the next pull would correct it.
+    // The forced promotion of a replica (ADR 149) leaves a gap in the offsets, but a queue reports
+    // its earlier end until the next write. Move the consumer past the gap only with a message from
+    // behind it, because the next pull would otherwise be out of range.
     let has_only_skipped = next >= end + Position::SKIPPED_IN_PROMOTION
         && found.last().is_none_or(|last| last.offset < end);
     let next = if has_only_skipped { end } else { next };

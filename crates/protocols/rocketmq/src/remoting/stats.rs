@@ -1,4 +1,7 @@
 //! The statistics of topics, groups and the broker, and the reset of offsets.
+//!
+//! A *shared consumer* is the broker's record of a group's delivered and acknowledged messages in
+//! one queue. An object is *visible* if it exists and the client has the permission for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -98,6 +101,8 @@ async fn delivered(client: &Client, group: &str, topic: &Topic) -> Result<[u64; 
     commands::for_group(client.broker(), group, &command).await
 }
 
+/// Returns the offsets of each queue of a topic, and its rate of writes. A retry topic that does
+/// not exist yet is reported as one empty queue.
 pub(super) async fn topic_offsets(client: &Client, request: &Command) -> Result<Command> {
     let name = request.text("topic");
     let mut table = QueueTable::default();

@@ -18,7 +18,7 @@ pub(super) fn parse(stored: &str) -> Map<String, Value> {
 
 /// Returns the text to store: a JSON object with `fields` and with the attributes, which are those
 /// of the stored text `old` with `changes` applied. As in Apache RocketMQ, `+NAME` sets an
-/// attribute and `-NAME` removes it.
+/// attribute and `-NAME` removes it. The text is empty if there is nothing to store.
 pub(super) fn encode(
     mut fields: Map<String, Value>,
     old: &str,

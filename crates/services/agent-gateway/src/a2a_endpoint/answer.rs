@@ -1,4 +1,7 @@
 //! The responses to calls. One that waits for the agent holds only the handle of its task.
+//!
+//! A task is *finished* once its state cannot change any more. It is *settled* if it is finished or
+//! has an open *question*, which means that it waits for input from its caller.
 
 use admin_api::{RawJson, TaskState};
 use axum::http::header;
@@ -107,12 +110,13 @@ struct EventStream {
 }
 
 impl EventStream {
-    /// Responds with the task as the first event, followed by its changes.
+    /// Responds with the task as the first event, followed by its changes. `question` says whether
+    /// a question that is already open ends the stream.
     fn start(id: RawJson, watched: ObservedTask, question: OpenQuestion) -> Response {
         let ObservedTask { handle, version, history_length } = watched;
         let mut task = handle.details();
-        // Show a final task as still working in the first event, because a client can stop at a
-        // final event and would miss the results that follow.
+        // A task is final if its state ends this stream. Show it as still working in the first
+        // event, because a client can stop at a final event and would miss the results that follow.
         let is_final = task.state.is_finished()
             || (task.state.is_settled() && question == OpenQuestion::EndsStream);
         if is_final {

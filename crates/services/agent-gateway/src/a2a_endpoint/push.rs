@@ -147,6 +147,8 @@ impl PushSender {
         }
     }
 
+    /// Sends a task to a webhook once. The error is `Failed` if a retry can succeed, and otherwise
+    /// `Rejected`.
     async fn post(&self, webhook: &Webhook, task: &AgentTask) -> Result<(), NotifyError> {
         let (Settings { version, config }, headers) =
             self.prepare(webhook).map_err(NotifyError::Rejected)?;

@@ -120,7 +120,9 @@ impl Destination<'_> {
         Ok(rejections)
     }
 
-    /// Sends one request. Returns the error for each partition whose content the broker rejects.
+    /// Sends one request. Returns one entry for each of `partitions`: `None` if the broker has
+    /// accepted its records, or the code with which it rejects their content. Any other error code
+    /// fails the call.
     async fn produce(
         &self,
         connection: &mut Connection<'_>,

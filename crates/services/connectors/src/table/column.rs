@@ -125,7 +125,8 @@ impl Source {
         }
     }
 
-    /// Returns the value in a record. `part` is the result of [`PathTree::find`] for this column.
+    /// Returns the value in a record, or `None` if the record lacks it. `part` is the result of
+    /// `PathTree::find` for this column.
     pub(super) fn get<'a>(
         &self,
         input: &'a InputRecord,

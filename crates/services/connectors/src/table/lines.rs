@@ -54,9 +54,11 @@ pub(super) async fn deliver(
     Ok(rejections)
 }
 
-/// Inserts the lines between `bounds`, and returns the refused ones. The size of a request is halved
-/// after a refusal and doubled after a success, so one refused line costs a logarithmic number of
-/// requests, and each of many costs one.
+/// Inserts the lines of `text`, and returns the refused ones. `bounds` has the start of each line,
+/// and then the end of the last one.
+///
+/// The size of a request is halved after a refusal and doubled after a success, so one refused line
+/// costs a logarithmic number of requests, and each of many costs one.
 async fn insert_all(
     target: &mut impl Insert,
     text: Bytes,

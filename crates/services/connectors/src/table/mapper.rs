@@ -219,6 +219,8 @@ impl SchemaOrigin {
     }
 }
 
+/// Returns columns for the subject, the timestamp and each field of the schema. If there are no
+/// fields, one column holds the whole payload.
 fn default_columns(fields: &[(String, FieldType)]) -> Result<Vec<Column>, TaskError> {
     if fields.len() > COLUMNS_MAX {
         return Err(unusable_schema(&format!("it has over {COLUMNS_MAX} fields; set `columns`")));

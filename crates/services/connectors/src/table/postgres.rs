@@ -313,6 +313,8 @@ impl Sink for PostgresSink<'_> {
 }
 
 impl ExactlyOnce for PostgresSink<'_> {
+    /// Stores the position and commits the transaction with its rows. Rolls back and fails if
+    /// another writer has taken over.
     async fn store(&mut self, position: &ReadPosition) -> Result<(), TaskError> {
         self.database.begin().await?;
         let Self { database, positions, id, .. } = &*self;

@@ -1,4 +1,7 @@
 //! Receives the records of an origin through one of its consumers.
+//!
+//! A push consumer is one that the settings of the source name. Otherwise the source creates a pull
+//! consumer, which is stored if the origin needs acknowledgements, and else temporary.
 
 use broker_api::{ConsumerStart, Notice};
 use model::subject::Subject;

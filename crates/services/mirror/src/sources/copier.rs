@@ -9,6 +9,8 @@
 //! The origin is the stream that is copied. A gap in the delivered offsets consists of records that
 //! the filters did not select, or that the origin has removed. Only the latter can be losses.
 //! A restored origin uses offsets again, in a new epoch.
+//!
+//! A delivery is one batch from the consumer. It is stored in chunks, each of which is one commit.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -407,6 +409,9 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
     /// Returns `true` if the offsets that `records` skip can be losses. Updates the state of the
     /// origin as far as storing the records needs it.
+    ///
+    /// With `CountIfOvertaken`, `records` is never empty, and the result is `true` if the origin
+    /// has removed all records before them.
     async fn assess_gaps(
         &mut self,
         records: &[OriginRecord],

@@ -116,7 +116,8 @@ pub(super) struct NewConsumer<'a> {
 }
 
 impl NewConsumer<'_> {
-    /// Returns the configuration in the form of the JetStream API.
+    /// Returns the configuration in the form of the JetStream API. Filters that have no NATS form
+    /// are left out.
     pub(super) fn to_json(&self, source: &StreamSource) -> Value {
         let mut config = json!({
             "name": self.name,

@@ -1,4 +1,7 @@
 //! Serves the downloads of sites at the hub.
+//!
+//! A gap is a loss of an unknown number of records. A restored hub uses offsets again in a new
+//! epoch, so a position needs both the offset and the epoch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -382,7 +382,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Adds a site to the directory, unless it is listed. `stored` is `None` for a new site.
+    /// Adds a site to the directory, unless it is listed. `stored` is `None` for a new site, which
+    /// is refused if the tenant has no memory left.
     fn ensure_listed(
         &self,
         tenant: &Tenant,

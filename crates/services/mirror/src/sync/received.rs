@@ -2,6 +2,9 @@
 //!
 //! The clones and restored copies of a site have the same buffer id, and share the epochs from before
 //! the copy. The hub therefore keeps one state by epoch, and derives the position of each from it.
+//!
+//! The buffer is the stream in which the records of a site wait for their upload. The deferred
+//! ranges are older ones that the site has passed over, so that newer records go first.
 
 use std::ops::Range;
 

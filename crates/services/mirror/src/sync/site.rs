@@ -1,4 +1,8 @@
 //! The side of edge synchronization that runs at a site: its streams, its tasks and its status.
+//!
+//! A buffer is a stream in which records wait for their upload, with one for each priority. A
+//! source copies records into it from another stream, and is unfinished while it may have a backlog
+//! or dropped records that the uploader has not counted.
 
 mod downloads;
 
@@ -227,7 +231,8 @@ impl Site {
         Uplink::new(&self.context, &self.name, self.process, self.message_bytes, link, ids)
     }
 
-    /// Starts the downloads, and for each buffer a watcher and, unless it has one, an uploader.
+    /// Starts the downloads, and for each buffer an uploader, unless it has one, and a watcher,
+    /// which adapts its sources when streams change. Also notes the filters as the running ones.
     fn start_tasks(
         self: &Arc<Self>,
         settings: SiteSettings,
@@ -373,6 +378,7 @@ impl SourceWatcher {
     }
 
     /// Reconfigures the upload buffer after streams were created, deleted or given more partitions.
+    /// Also counts the messages that went to the default stream while a source stream was missing.
     ///
     /// The buffer gets a subject in one of two ways. If another stream stores it, a source copies
     /// it from there. Otherwise the buffer captures it, which means that it stores it directly.

@@ -509,7 +509,8 @@ impl Uploader {
         Ok(session)
     }
 
-    /// Updates the counts of the dropped records that never had an offset in the buffer.
+    /// Updates the counts of the gaps, and of the dropped records that never had an offset in the
+    /// buffer.
     async fn collect_drops(&mut self, buffer: &StreamDetails) -> Result<(), CopyError> {
         let target = PartitionRef { stream: self.buffer_ref(), partition: 0 };
         if let Some(declared) = &buffer.declaration.options.sources {
@@ -755,6 +756,7 @@ impl Uploader {
     }
 
     /// Updates the status, stores the position when that is due, and makes room in the buffer.
+    /// Returns the current report for the hub.
     async fn maintain(&mut self, state: UploadState) -> Result<Report, CopyError> {
         let buffer = self.buffer().await?;
         self.collect_drops(&buffer).await?;

@@ -10,6 +10,9 @@
 //!
 //! A ticket is a task's share of an agent's capacity, or its place in the queue for one. A suspect
 //! is a task that has lost so many workers that it may be the cause of their crashes.
+//!
+//! A standby is a second ticket, with which an assigned task waits for another agent. A task is
+//! unverified until it has checked that its message is still in the mailbox.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -366,7 +369,8 @@ impl Execution {
         self.stored.progress.assignee.as_ref().map(|assignee| &assignee.mailbox)
     }
 
-    /// Puts the task into the agent's mailbox.
+    /// Stores the assignment if it is new, and puts the task into the agent's mailbox. Fails if
+    /// `assignee` is `None`, which means that the target is gone or not permitted.
     async fn deliver(&mut self, assignee: Option<Assignee>) -> Result<()> {
         let gone = || Error::new(ErrorKind::NotFound, "it was deregistered or is not permitted");
         let env = self.table.env.clone();

@@ -63,7 +63,8 @@ impl ExpiryQueue {
         self.sizes.keys().next().map(|first| if self.is_full(memory_max) { 0 } else { first.at_ms })
     }
 
-    /// Removes a result that has expired or that exceeds a limit.
+    /// Removes and returns the next result to delete: an expired one or, while a limit is exceeded,
+    /// the first to expire of the user with the largest share. Returns `None` if all can stay.
     pub(super) fn pop(&mut self, now_ms: i64, memory_max: usize) -> Option<Expiring> {
         let oldest = self.sizes.keys().next()?;
         let result = if oldest.at_ms <= now_ms {

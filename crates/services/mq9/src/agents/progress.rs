@@ -205,7 +205,8 @@ impl TaskHandle {
         read(&self.progress.borrow())
     }
 
-    /// Waits for the next event. A reader that falls behind the task's buffer misses partial results.
+    /// Waits for the next event, or returns `None` once `Finished` has been returned. A reader that
+    /// falls behind the task's buffer misses partial results.
     pub async fn next(&mut self) -> Option<TaskEvent> {
         if self.has_ended {
             return None;

@@ -570,7 +570,8 @@ impl Registry {
         (is_silent || !entry.has_mailbox(now)).then_some(seen)
     }
 
-    /// Creates or replaces a registration, and creates its mailbox if necessary.
+    /// Creates or replaces a registration, creates its mailbox if necessary, and assigns waiting
+    /// tasks to it.
     pub(super) async fn register(&self, caller: &Caller, mut new: Registration) -> Result<()> {
         let _changing = self.changing.lock().await;
         let resource = new.resource();

@@ -4,6 +4,9 @@
 //! predecessors have passed with what the store has. Each attempt of a step is a task whose id
 //! derives from the run, the step and the attempt, and the execution looks for that task before it
 //! submits it. The first pass after a restart therefore neither repeats nor loses an attempt.
+//!
+//! A step is open until it ends, and has passed if it was completed or skipped. A run is ending
+//! once a failure, a timeout or a cancellation is recorded, and then starts no further attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,7 +190,8 @@ impl Execution {
     }
 
     /// Finds or starts the task of a step's current attempt, and copies its state to the step.
-    /// With `cancels`, an unfinished task is canceled. Returns when to look at the step again.
+    /// With `cancels`, an unfinished task is canceled. Returns when to look at the step again, or
+    /// `None` if it needs no more attention.
     async fn advance_task(&mut self, index: usize, target: &Target, cancels: bool) -> Result<Wake> {
         let retries = self.stored.retries[index];
         let attempt = retries.failures + 1;
@@ -297,7 +301,8 @@ impl Execution {
         self.is_at_limit
     }
 
-    /// Advances an `ask` step, which completes once its answer is stored as its output.
+    /// Advances an `ask` step, which completes once its answer is stored as its output. Returns
+    /// when to look at the step again, or `None` if it needs no more attention.
     async fn advance_question(&mut self, index: usize) -> Result<Wake> {
         if self.env.store.contains(&output_key(self.stored.id(), index)) {
             if let Some(user) = self.stored.respondents.remove(&index) {
@@ -366,7 +371,8 @@ impl Execution {
     }
 
     /// Records an unsuccessful attempt, and schedules the next one or ends the run. The next attempt
-    /// starts in a later pass, so this one is stored first.
+    /// starts in a later pass, so this one is stored first. Returns the time of that pass, or
+    /// `None` if there is no further attempt.
     fn fail(&mut self, index: usize, state: TaskState, error: String) -> Wake {
         let reason = format!("step {}: {error}", self.step(index).name);
         self.step(index).last_error = Some(error);
@@ -412,7 +418,8 @@ impl Execution {
         self.tasks.submit(&caller, id, invocation, Some(run.run_id.clone())).await
     }
 
-    /// Waits for a cancellation, an answer, a change of a task or a time.
+    /// Waits for a cancellation, an answer, a change of a task or the time `wake_ms`. A
+    /// cancellation makes the run end, and an answer is applied to its step.
     async fn wait(&mut self, wake_ms: i64) {
         let answer = tokio::select! {
             biased;

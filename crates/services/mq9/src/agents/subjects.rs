@@ -297,7 +297,9 @@ impl Call<'_> {
         Ok(with_error(object(&task), task.state, task.error))
     }
 
-    /// Waits until one of many tasks has ended or asks a question, and returns those that have.
+    /// Waits until one of many tasks is settled, which means that it has ended or asks a question.
+    /// Returns the settled tasks that fit into the reply, and the unknown ids. An unknown id
+    /// prevents the wait, and a timeout leaves both lists empty.
     async fn wait_for_any(&self, Wait { task_ids, wait_ms }: Wait) -> Result<RawObject> {
         if !(1..=WAITED_TASKS_MAX).contains(&task_ids.len()) {
             return Err(invalid(format!("task_ids must have 1 to {WAITED_TASKS_MAX} ids")));

@@ -312,7 +312,7 @@ impl Tasks {
     }
 
     /// Takes a reply from the agent. Except for a partial result, its effect is durable when this
-    /// returns. The value is the saved result of a step for which the agent has asked.
+    /// returns. Returns a value only if the agent asks for the result of a step and one is saved.
     pub(super) async fn reply(
         &self,
         caller: &Caller,

@@ -5,6 +5,10 @@
 //!
 //! The observer is the agent service, which follows the reads of the mailboxes that hold its tasks
 //! and can withhold messages.
+//!
+//! A group is of one of two kinds. With leases, each message goes to one member for a set time, and
+//! is acknowledged on its own. Without leases, the group has a cursor for each priority, and a
+//! connection holds its fetched messages, which hides them from the other members.
 
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -528,7 +532,8 @@ impl Mailboxes {
         self.store.append(&target, message, None).await.map(Some)
     }
 
-    /// Returns the next messages, highest priority first. It waits until there is one.
+    /// Returns the next messages, highest priority first. It waits until there is one, and returns
+    /// an empty list if the wait ends first.
     ///
     /// Without a lease, the same messages are returned until they are acknowledged, and the other
     /// connections of the group do not get them.
@@ -597,14 +602,20 @@ impl Mailboxes {
         }
     }
 
-    /// Returns the messages that a fetch can get now, or `None` if all selected ones were skipped.
-    /// Also returns when the group's next lease ends, which no change of the mailbox announces.
+    /// Selects the messages that a fetch can get now. Without a group it only reads them, and with
+    /// one it holds or leases them.
+    ///
+    /// An empty list means that the caller should wait. `None` means that all selected messages
+    /// were skipped, so the caller should try again at once. The second value is the time at which
+    /// the group's next lease ends, which no change of the mailbox announces.
     #[inline]
     async fn select_for_fetch(
         &self,
         request: &PreparedFetch<'_>,
     ) -> Result<(Option<Vec<Message>>, Option<i64>)> {
         let PreparedFetch { target, reader, start, lease_id, is_worker, limit } = *request;
+        // The allowance is the observer's limit for an agent's worker. It isolates the tasks that
+        // are suspected of crashing their workers.
         let allowance = if is_worker {
             self.store.observe(|observer| observer.allowance(reader)).unwrap_or_default()
         } else {
@@ -647,8 +658,9 @@ impl Mailboxes {
         self.leases.dead_letter(&source, message).await
     }
 
-    /// Creates a group at `start`, or moves it there, and returns its lease id.
-    /// A group without leases has no such id. Fails if an existing group is of the other kind.
+    /// Creates a group at `start`, or moves it there if `options.reset` is set. Returns its lease
+    /// id, which identifies its consumers at the broker, or `None` for a group without leases.
+    /// Fails if an existing group is of the other kind.
     async fn join(
         &self,
         target: &MailboxRef,

@@ -237,7 +237,8 @@ impl Index {
         let usage = mailbox.usage();
         let owner = mailbox.definition.owner.clone();
 
-        // Any client can fill an open mailbox, so a quarter stays free for the owner's other ones.
+        // A mailbox is open if clients can send to it without a grant. Any of them can fill it, so
+        // a quarter of the owner's limits stays free for other mailboxes.
         let share = |limit: u64| if mailbox.is_open() { limit - limit / 4 } else { limit };
         let owner_bytes_max = share(limits.bytes_per_user);
         let owner_memory_max = share(owner_memory_max);

@@ -147,8 +147,11 @@ impl Leases {
         Self { store, idle: Mutex::default(), pulls: Semaphore::new(PULLS_MAX) }
     }
 
-    /// Leases up to `limit` messages to a member of a group, highest priority first. Returns `None`
-    /// if every pulled message was gone or beyond its delivery limit, so the caller should retry.
+    /// Leases up to `limit` messages to a member of a group, highest priority first, from the
+    /// priorities that `allowance` permits.
+    ///
+    /// Returns an empty list if no message is available. Returns `None` if every pulled message was
+    /// gone or beyond its delivery limit, so the caller should retry.
     pub(super) async fn lease(
         &self,
         group: LeaseGroup<'_>,

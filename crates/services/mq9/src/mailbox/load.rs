@@ -1,4 +1,7 @@
 //! Rebuilds the index from the streams. Records that nothing refers to become garbage.
+//!
+//! Garbage is deleted from the broker later. A counter is a record with the next message id of a
+//! mailbox, and the lease id of a group identifies its consumers at the broker.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,7 @@
 //! The one task per tenant that handles expiry, delayed messages and the deletion of garbage. It
 //! sleeps until the earliest deadline.
+//!
+//! Garbage consists of the records and consumers that are obsolete but still exist at the broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +114,8 @@ fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
     due
 }
 
-/// Moves delayed messages into their mailboxes, in order.
+/// Moves delayed messages into their mailboxes, in order. A message that a deny grant of its sender
+/// now forbids is dropped, and one whose move fails stays for a retry.
 async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
     let reads: Vec<_> = due.iter().map(|due| store.state.read(&store.client, due.offset)).collect();
     let records = join_all(reads).await;

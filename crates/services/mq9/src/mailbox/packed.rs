@@ -1,5 +1,8 @@
 //! The form of a mailbox that has few messages and no groups, delayed messages or waiting requests
 //! (ADR 72). It exists only in memory, and all numbers are varints.
+//!
+//! `counter` is the offset of the record that stores the next message id, `sweep_ms` is the time of
+//! the next search for expired messages, and `largest` is the size of the largest message so far.
 
 use std::sync::Arc;
 
@@ -16,7 +19,8 @@ const ENTRIES_MAX: usize = 4;
 const PRIORITY_BITS: u32 = 2;
 const PRIORITY_MASK: usize = (1 << PRIORITY_BITS) - 1;
 
-/// Returns the packed form of a mailbox, if it has one. It is never empty.
+/// Returns the packed form of a mailbox, which is never empty. Returns `None` if the mailbox has
+/// options, too many messages, groups, delayed messages or waiting requests.
 pub(super) fn pack(mailbox: &Mailbox) -> Option<Vec<u8>> {
     let Definition { id, slot, owner, public, created_ms, expires_ms, options } =
         &mailbox.definition;

@@ -214,6 +214,7 @@ impl MessageRecord {
         }
     }
 
+    /// Returns `None` if the record has no valid mailbox id, or has an unreadable header.
     pub(super) fn decode(record: &Record) -> Option<Self> {
         let payload = record.payload();
         let created_ms = record.timestamp_ms;

@@ -582,7 +582,8 @@ impl TaskMonitor {
     }
 }
 
-/// Returns the number of unprocessed records and the timestamp of the oldest one.
+/// Returns the number of unprocessed records and the timestamp of the oldest one, if any. Returns
+/// `None` if a request to the broker fails.
 async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
     let mut records = 0;
     let mut oldest_ms = None;

@@ -284,12 +284,12 @@ impl<T: Deliverable> Refusals<T> {
         Ok((answers, confirmed > 0))
     }
 
-    /// Sends the records that follow the held ones, and sorts them by the answers:
+    /// Sends the records that follow the held ones, and sorts them by the answers. An accepted
+    /// record, whose answer is `None`, counts as sent.
     ///
-    /// - An accepted record, whose answer is `None`, counts as sent.
-    /// - A record that is refused before an accepted one is a dead letter if it is refused twice.
-    /// - A record that is refused after the last accepted one is held, because the destination can
-    ///   be at fault. If it is invalid or cannot wait, it is a dead letter at once.
+    /// A record is decided once the destination has accepted it or a later one. A decided record
+    /// that is refused twice is a dead letter. An undecided one is held, because the destination
+    /// can be at fault. If it is invalid or cannot wait, it is a dead letter at once.
     async fn send_or_hold(
         &mut self,
         target: &mut impl Target<T>,

@@ -98,7 +98,8 @@ struct Gap {
     reason: String,
 }
 
-/// Scans the WAL segments among the files in `names`.
+/// Scans the WAL segments among the files in `names`, and passes each group to `visit` until a gap,
+/// a corruption or an error of `visit` stops the replay.
 pub(super) fn scan(
     vfs: &dyn Vfs,
     names: &[String],

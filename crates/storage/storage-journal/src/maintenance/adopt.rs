@@ -2,6 +2,9 @@
 //!
 //! The segment gets a second name, and only its index is written. The WAL keeps its own name until
 //! it releases the segment, and then removes that name instead of recycling the file.
+//!
+//! A batch is *live* while one of its records is visible or pinned. An *erasure* removes the bytes
+//! of deleted records and of old row values from the disk.
 
 use std::io;
 use std::sync::Arc;
@@ -40,8 +43,9 @@ pub(crate) fn is_worthwhile(
         && ranges.is_sorted_by(|one, next| one.log < next.log)
 }
 
-/// Returns `true` if a segment has no row and no batch outside `ranges`, up to the position `end`.
-/// The index of an adopted file would not list them, so no erasure would find them.
+/// Returns `true` if a segment is readable up to the position `end`, and has no batch outside
+/// `ranges` and no row outside the engine's own tables. The index of an adopted file would not list
+/// them, so no erasure would find them.
 pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, end: u64) -> bool {
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;

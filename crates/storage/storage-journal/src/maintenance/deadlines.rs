@@ -1,4 +1,5 @@
-//! The time limits of uploads and erasures (ADR 114).
+//! The time limits of uploads and erasures (ADR 114). An *erasure* removes the bytes of old row
+//! values and of *dead* records, which are neither visible nor pinned, from the disk.
 //!
 //! All work of one kind and limit shares a deadline. When half of the limit has passed, a *pass*
 //! does that work, in steps between the other maintenance:

@@ -1,4 +1,7 @@
 //! Finds the data files that still store dead records.
+//!
+//! A record is *dead* if it is neither visible nor pinned by a queue or a cursor. An *extent* is a
+//! range of one log in a data file, and is *clean* if it stores no dead record.
 
 use std::io;
 

@@ -3,6 +3,9 @@
 //! The batches are sorted by log and offset and grouped into ranges without a visible gap. A large
 //! range gets a dedicated file. The other ranges go into pack files, each of which holds at most
 //! one range per log.
+//!
+//! A batch is *live* while one of its records is visible or pinned. A gap is *hidden* if all its
+//! offsets are trimmed or deleted. Once it is in a data file, a range is called an *extent*.
 
 use std::collections::BTreeMap;
 use std::io;

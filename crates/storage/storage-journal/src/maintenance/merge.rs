@@ -5,6 +5,9 @@
 //! batches without their dead records, keeping the offsets. A merge never changes visibility. Only
 //! trims and deletes do that, and a deleted offset stays in the log's deleted set for as long as it
 //! is within the log's bounds.
+//!
+//! A record is *live* while it is visible or pinned, and *dead* afterward. A *pack* is a data file
+//! for any number of logs, and an *extent* is a range of one log in a data file.
 
 use std::io;
 use std::ops::Range;
@@ -290,7 +293,8 @@ pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<Me
     sources
 }
 
-/// Writes the live records of `sources` to a new data file. Returns `None` if there are none.
+/// Writes the live records of `sources` to a new data file. Returns `None` if there are none. The
+/// unreadable records that it skips are added to `damaged`.
 pub(crate) fn write(
     vfs: &Arc<dyn Vfs>,
     read_state: &ReadState,

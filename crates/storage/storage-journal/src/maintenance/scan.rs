@@ -220,7 +220,8 @@ impl Maintenance {
         self.checkpoint.set_damaged(name, &reason);
     }
 
-    /// Verifies the header of a segment and queues its first group. Returns the bytes read.
+    /// Verifies the header of a segment, and reports its damage or queues its first group. Returns
+    /// the bytes read, or `None` if the segment has left the WAL.
     fn scan_segment_header(&mut self, sequence: u64, sync: SyncBarrier<'_>) -> Option<u64> {
         let segment = self.segments.get(sequence)?;
         // Report a missing file only for an unflushed segment, because a flushed one can be removed
@@ -303,8 +304,9 @@ impl Maintenance {
         }
     }
 
-    /// Verifies the next blocks of a data file and queues the rest. Returns their size, or `None`
-    /// if the scan of the file ends here.
+    /// Verifies the next blocks of a data file, reports any damage, and queues the rest. `verifier`
+    /// is `None` at the start of the file. Returns the size of the blocks, or `None` if the file is
+    /// finished, unreadable or no longer in the manifest.
     fn scan_data_file(&mut self, id: FileId, verifier: Option<Box<Verifier>>) -> Option<u64> {
         let kind = self.manifest.as_ref()?.content().data_files.get(&id)?.kind;
         // Try each operation twice, so that a transient error does not count as damage.

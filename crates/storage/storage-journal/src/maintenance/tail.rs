@@ -149,7 +149,8 @@ pub(crate) fn locate(state: &State<BatchLocation>, selection: &Selection) -> Vec
 }
 
 /// Copies the tails, including the records that were deleted after the checkpoint. A tail that is
-/// unreadable is left out, so a recovery reports it.
+/// unreadable is left out, so a recovery reports it. Returns the bytes of one data file, which are
+/// empty if no tail has a batch.
 pub(crate) fn pack(read_state: &ReadState, tails: &[Tail]) -> io::Result<Bytes> {
     let file = Arc::<MemoryFile>::default();
     let mut writer = DataFileWriter::on_files(FILE, DataFileKind::Pack, file.clone(), None);

@@ -1,4 +1,5 @@
-//! Queries on evicted extents, which run on the objects that hold their offsets.
+//! Queries on evicted extents, which run on the objects that hold their offsets. An *extent* is a
+//! range of one log, and is *evicted* if only the object tier stores it.
 //!
 //! Replicas flush at different offsets, so an evicted extent can cover parts of several objects.
 //! Unlike a damaged local file, an unreadable object is never skipped: it can become readable.

@@ -164,7 +164,8 @@ impl<'a> LogReader<'a> {
         self.skipped.into_inner().into_iter().filter_map(move |offsets| Some((log?, offsets)))
     }
 
-    /// Reads the batch with these offsets from the WAL or from memory.
+    /// Reads the batch with these offsets from the WAL or from memory. The error is `Moved` if its
+    /// segment has been released, and `Lost` if it is damaged and the caller should skip it.
     pub(crate) fn fetch_at(
         &self,
         location: &BatchLocation,

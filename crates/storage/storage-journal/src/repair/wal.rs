@@ -446,6 +446,7 @@ impl Replay<'_> {
 }
 
 /// Returns the usable frames of an invalid group, and `true` if those are all of its frames.
+/// `header` is `None` if the group has no valid one, and `seed` initializes the checksums.
 fn salvage_frames(
     bytes: &Bytes,
     header: Option<GroupHeader>,

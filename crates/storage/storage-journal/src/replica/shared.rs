@@ -1,4 +1,7 @@
 //! The state that the callers of a replica share with its worker.
+//!
+//! A *retained* segment is a flushed WAL segment whose entries other replicas can still read. A
+//! *span* locates consecutive applied entries in one segment.
 
 use std::collections::VecDeque;
 use std::ops::Range;

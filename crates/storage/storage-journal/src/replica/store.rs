@@ -1,4 +1,7 @@
 //! The open data directory of a replica, with its maintenance.
+//!
+//! A *span* locates consecutive applied entries in one WAL segment. An *installation* replaces the
+//! files of the directory with those of a snapshot.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};

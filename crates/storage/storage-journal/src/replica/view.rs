@@ -1,4 +1,7 @@
 //! The log as the callers of a replica see it. An operation changes the view when it is accepted.
+//!
+//! The newest entries are in a cache. Older ones are read through *spans*, each of which locates
+//! consecutive applied entries in one WAL segment.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -201,6 +204,7 @@ impl LogView {
             Some(first_cached) => first_cached.id.index.min(read.rest.end),
             None => read.rest.end,
         };
+        // `find` returns the span that contains `from` or else the next one, which can start later.
         if let Some(span) = self.spans.find(from)
             && span.indexes.start.max(from) < uncached_end
         {

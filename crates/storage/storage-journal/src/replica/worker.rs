@@ -630,7 +630,8 @@ impl Worker {
     }
 
     /// Purges durably up to `id`, but not beyond the applied entry: until a snapshot has replaced
-    /// the later entries, a restart needs them. Returns `false` if the disk is full.
+    /// the later entries, a restart needs them. Also releases the WAL segments that have no entry
+    /// left. Returns `false` if the disk is full.
     fn purge(&mut self, id: EntryId) -> Result<bool, String> {
         self.write_and_apply()?;
         let log = &self.store.log;

@@ -1,4 +1,5 @@
-//! Downloads the chunks of objects, with a limited number of parallel requests.
+//! Downloads the chunks of objects, with a limited number of parallel requests. A *chunk* is a byte
+//! range of an object that the cache keeps as one entry.
 //!
 //! Waiting chunks that are adjacent in an object share one request. The partitions of a topic are
 //! usually adjacent, so a fetch of many partitions needs few requests.

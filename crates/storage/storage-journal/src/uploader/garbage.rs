@@ -2,6 +2,9 @@
 //!
 //! An object without live records is released at once. One with few is rewritten, but only after a
 //! delay, because the rest of its records often expires soon too.
+//!
+//! A record is *live* while it is visible or pinned. To *release* an object removes its extents
+//! (its ranges of logs) and schedules its deletion. A *stale* object awaits its rewrite.
 
 use std::sync::atomic::Ordering;
 
@@ -53,8 +56,8 @@ pub(super) struct GarbageScan {
 }
 
 impl GarbageScan {
-    /// Examines the next objects, if that is due. The result ends with the first rewrite, so that
-    /// uploads do not wait long.
+    /// Returns the actions that the next objects need. The result is empty if they need none, or if
+    /// the next page is not due. It ends with the first rewrite, so that uploads do not wait long.
     pub(super) fn next_page(
         &mut self,
         engine: &dyn Engine,

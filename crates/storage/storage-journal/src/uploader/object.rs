@@ -77,8 +77,8 @@ impl ObjectBuilder {
         Self { read_state, id, file, writer, copied: HashMap::new() }
     }
 
-    /// Copies records from data files and advances `range`, until the object has `max_bytes`.
-    /// Returns `true` if the range is complete.
+    /// Copies records from data files and advances `range`. Returns `true` if the range is
+    /// complete, and `false` if the object has reached `max_bytes` first.
     pub(super) fn copy_local(
         &mut self,
         range: &mut PendingRange,

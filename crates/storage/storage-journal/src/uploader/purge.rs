@@ -2,6 +2,8 @@
 //!
 //! One write deletes the records, and removes their extent from the index of the tier or lets the
 //! repair leave them out. Queues and sessions then find a gap, which they skip.
+//!
+//! An object is *lost* if it is missing or unreadable. An *extent* is a range of one log in it.
 
 use std::sync::atomic::Ordering;
 

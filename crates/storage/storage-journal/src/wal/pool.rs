@@ -356,10 +356,12 @@ impl SegmentPool {
     }
 
     /// Creates one file if the pool lacks a reserved or a spare one, or has one that is too small.
+    /// `Idle` has the time of the next attempt, or `None` if only a change of the pool needs one.
     fn allocate_if_needed(&self) -> PoolStep {
         let now = Instant::now();
         let capacity = self.capacity();
         let state = self.state();
+        // `early_bytes` is the preferred size of the small files, if an inactive pool keeps any.
         let keeps_files = state.active || state.early_bytes.is_some();
         if !keeps_files || state.closed {
             return PoolStep::Idle(None);

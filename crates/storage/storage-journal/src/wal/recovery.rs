@@ -461,7 +461,8 @@ pub(crate) enum GroupRead {
     Invalid(String),
 }
 
-/// Reads the group that is expected at `position` with the given LSN.
+/// Reads the group that is expected at `position` with the given LSN. A missing, torn or corrupt
+/// group is `Invalid` and not an error, because it can be the end of the WAL.
 pub(crate) fn read_group(
     segment: &Segment,
     position: u64,

@@ -38,7 +38,8 @@ pub(crate) fn estimate_bytes(steps: &[PlanStep]) -> usize {
     steps.iter().map(|step| STEP_BYTES + content(step)).sum()
 }
 
-/// Appends the frames for `steps` to a group.
+/// Appends the frames for `steps` to a group, and adds each step to `framed` with the position and
+/// length of its frame.
 ///
 /// # Errors
 ///

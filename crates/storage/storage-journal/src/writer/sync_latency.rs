@@ -61,6 +61,7 @@ impl SyncLatency {
         Some(half.min(COMMIT_DELAY_MAX))
     }
 
+    /// Counts an fsync that took far longer than the median. Warns at most once per `LOG_INTERVAL`.
     fn detect_slow_sync(&mut self, time: Duration, metrics: &Metrics) {
         let threshold = SLOW_SYNC_MIN.max(self.median * SLOW_SYNC_FACTOR);
         if time < threshold || self.recent.len() < SAMPLES_MIN {

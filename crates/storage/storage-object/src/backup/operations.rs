@@ -196,7 +196,8 @@ impl Backups {
         *self.latest() = Some(status);
     }
 
-    /// Creates a backup, and returns the number of lost objects that it lacks.
+    /// Creates a backup, and returns the number of objects that it lacks because they are missing
+    /// or corrupt in the object tier. A complete scheduled backup also deletes those beyond `keep`.
     fn create(
         &self,
         source: &dyn BackupSource,

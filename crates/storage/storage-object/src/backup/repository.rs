@@ -1,4 +1,7 @@
 //! Creates, lists, verifies and deletes the backups in one store. All methods block.
+//!
+//! A backup consists of *parts*, which are objects that backups can share, and a *manifest* that
+//! lists them. An object of the tier is *lost* if it is missing or corrupt.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
@@ -165,7 +168,8 @@ impl Repository {
         Ok(objects.into_iter().map(|object| (object.name, object.length)).collect())
     }
 
-    /// Reads and verifies parts, and passes their content to `take` in order.
+    /// Reads and verifies parts, and passes their content to `take` in order. Also updates the set
+    /// of damaged parts.
     pub(super) fn read_parts<'a>(
         &self,
         parts: impl IntoIterator<Item = &'a Part>,

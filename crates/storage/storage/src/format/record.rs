@@ -483,6 +483,7 @@ mod death {
         out.freeze()
     }
 
+    /// Decodes one entry of the dead-letter history. Returns `None` if it is malformed.
     pub(super) fn read(value: &Bytes) -> Option<Death> {
         let mut rest = value.clone();
         if rest.len() < FIXED {

@@ -303,7 +303,8 @@ impl<P: Location> Planner<'_, P> {
         parts.sum()
     }
 
-    /// Returns the offset after the first `to_skip` visible records.
+    /// Returns the offset after the first `to_skip` visible records, or the end of the log if it
+    /// has fewer.
     fn skip_records(&self, id: LogId, mut to_skip: u64) -> Offset {
         let OffsetBounds { first, applied: committed_end, next } = self.offset_bounds(id);
         if to_skip == 0 {

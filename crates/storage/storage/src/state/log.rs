@@ -797,7 +797,7 @@ impl<P: Location> Log<P> {
     }
 
     /// Returns the state of a producer, creating it if necessary, and the ids of the producers
-    /// evicted for it.
+    /// evicted for it. `over_budget` selects the lower limit on the producers of a log.
     pub(super) fn producer(
         &mut self,
         id: i64,

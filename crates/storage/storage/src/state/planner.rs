@@ -4,6 +4,9 @@
 //! One planner handles the writes of one commit group. It sees the committed state with the effects
 //! of the earlier uncommitted writes on top. The single records of a log are collected in an open
 //! batch until another operation affects that log, the batch is full, or the group ends.
+//!
+//! A *target* is a queue that gets a reference to an appended record. A *volatile* batch is kept
+//! only in memory. The *window* of a producer has the sequence numbers of its latest batches.
 
 use std::borrow::Cow;
 use std::cell::RefCell;

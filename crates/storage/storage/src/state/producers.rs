@@ -78,7 +78,8 @@ impl ProducerState {
         }
     }
 
-    /// Records an appended batch. A marker only raises the epoch.
+    /// Records an appended batch. A marker, which ends a transaction, has an effect only if it
+    /// raises the epoch, which also clears the recorded batches.
     pub fn push(&mut self, producer: &Producer, base: Offset, last: Offset) {
         if producer.kind.is_marker() {
             if producer.epoch > self.epoch {

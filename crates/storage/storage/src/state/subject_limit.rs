@@ -1,5 +1,6 @@
 //! Applies the limit per subject while a commit group is planned, and keeps the histories of the
-//! subjects current (ADR 100).
+//! subjects current (ADR 100). A *history* lists the offsets of a subject that count toward the
+//! limit.
 //!
 //! A new or lower limit first counts only later records. Each [`Op::CountSubjects`] then adds the
 //! records before those, until the start of the log is reached.

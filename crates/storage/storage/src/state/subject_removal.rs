@@ -93,7 +93,8 @@ impl<P: Location> State<P> {
         self.sweep_subjects(id);
     }
 
-    /// Replaces the last offset of a slot if that record has been removed.
+    /// Replaces the last offset of a slot (a subject's entry in the table) if that record has been
+    /// removed. If the previous record is unknown, it marks the subject as unresolved instead.
     fn update_subject(&mut self, id: LogId, index: u32) {
         let Some(log) = self.logs.get_mut(id) else {
             debug_assert!(false, "the caller has found the slot in this log");

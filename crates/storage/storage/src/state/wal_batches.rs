@@ -107,7 +107,8 @@ impl<P> WalBatches<P> {
         slots.get_mut(usize::try_from(offset.checked_sub(batch.base)?).ok()?)
     }
 
-    /// Removes the batch that begins at `base`.
+    /// Removes the batch that begins at `base`. Returns its location and its column (the subjects
+    /// of its records), or `None` if there is no such batch.
     pub(super) fn remove(&mut self, base: Offset) -> Option<(P, Column)> {
         let at = self.search(base);
         let batch = self.batches.get_mut(at).filter(|batch| batch.base == base)?;

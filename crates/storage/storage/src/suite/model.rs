@@ -1,4 +1,7 @@
 //! The reference model of an engine: simple maps of records, updated one operation at a time.
+//!
+//! A function whose name ends in `difference` describes the first mismatch between an engine and
+//! the model, or returns `None` if they agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -319,7 +322,8 @@ impl Model {
     }
 
     /// Removes the records that are expired and not pinned. An engine need not keep them, even if a
-    /// cursor later moves back to their offsets.
+    /// cursor later moves back to their offsets. Also marks the records that only queues in memory
+    /// pin, which a restart loses.
     fn release(&mut self) {
         let mut referenced = BTreeSet::new();
         let mut durably_referenced = BTreeSet::new();

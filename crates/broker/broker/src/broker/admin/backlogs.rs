@@ -477,8 +477,8 @@ impl TenantBroker {
         ControlFlow::Continue(())
     }
 
-    /// Visits the shared subscriptions that have no queue, and then the sessions. It also returns
-    /// `Break` if there are too many sessions to visit.
+    /// Visits the shared subscriptions that have no queue, and then the sessions. Returns `Break`
+    /// if `visit` does, or if there are too many sessions to visit.
     fn session_backlogs(
         &self,
         scope: &BacklogScope,

@@ -2,7 +2,8 @@
 //! filtered by the caller's permissions.
 //!
 //! The caller limits the number of resources examined per call, so that the broker lock is held
-//! only briefly. A page ends earlier if its permission checks spend the steps of a turn.
+//! only briefly. A page ends earlier if the estimated cost of its permission checks, counted in
+//! steps, reaches about five milliseconds.
 
 use std::sync::Arc;
 

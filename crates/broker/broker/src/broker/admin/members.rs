@@ -1,4 +1,6 @@
 //! The members of a consumer of any protocol, and the memberships of a connection (ADR 139).
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -201,7 +201,7 @@ fn partitions_with<'a>(
 }
 
 impl RecordSearch<'_> {
-    /// Adds the consumers of all kinds.
+    /// Adds the record's status in the consumers of all kinds to `found`.
     fn add_all(&mut self, permissions: &Permissions) -> Result<(), RequestError> {
         self.add_groups(permissions);
 

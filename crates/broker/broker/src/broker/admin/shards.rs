@@ -136,7 +136,8 @@ impl TenantBroker {
 }
 
 impl TenantHandle {
-    /// Gives a connection the identity with which it has logged in on another shard.
+    /// Gives a connection the identity with which it has logged in on another shard. If that
+    /// changes its permissions, its existing activity is authorized again.
     pub(crate) fn adopt(
         &mut self,
         now: Now,

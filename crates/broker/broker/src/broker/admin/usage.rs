@@ -1,4 +1,7 @@
 //! Monitoring snapshots of shared consumers and of the sizes of streams.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A host is another shard
+//! that stores partitions of the tenant.
 
 use std::cmp::Reverse;
 

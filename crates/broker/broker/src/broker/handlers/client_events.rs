@@ -1,4 +1,6 @@
 //! Turns the reports and requests of clients into events, and applies the captures of rules (ADR 143).
+//!
+//! A direct route lets a publisher's messages reach their receivers without this broker.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -106,8 +108,8 @@ impl TenantHandle {
         }
     }
 
-    /// Remembers the name and the user of a client that has connected, if they are needed to
-    /// publish client events or to label its messages with their sender.
+    /// Registers a newly connected client for client events, and remembers its name and user to
+    /// label its messages with their sender. It does nothing if neither is needed.
     fn on_connected(&mut self, cx: &RequestContext<'_>, conn: ConnId, report: ConnectionReport) {
         let presence = &cx.shared.presence;
         refresh(cx.shared);

@@ -1,4 +1,7 @@
 //! Periodic work: the sweep, resource checks, cursor flushes, compaction and unpin scans.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A pinned record is kept
+//! only because a receiver still needs it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -88,7 +91,8 @@ impl TenantState {
         self.pins.on_event(cx, &mut self.timers, &self.commits, &mut self.sessions, event);
     }
 
-    /// Checks storage health, memory and quotas, and notifies clients of changes.
+    /// Checks storage health, memory and quotas, and notifies clients of changes. It also resumes
+    /// the retained deliveries and blocked publishes that no longer have to wait.
     pub(crate) fn check_resources(&mut self, cx: &RequestContext<'_>) {
         let stats = cx.shared.engine.stats();
         self.update_memory_budget(cx, &stats);

@@ -3,6 +3,10 @@
 //! A generation is the life of a session from one clean start to its end, and has its own id. A
 //! claim is a stored number with which a connection attaches again after a failover. Such an attach
 //! is called a replay.
+//!
+//! The owner of a session is its attached connection. Held deliveries are those that queues reserve
+//! for its next connection. A catch-up read fetches stored records that the session has yet to
+//! deliver.
 
 pub(crate) mod connection;
 pub(crate) mod leaf_link;
@@ -491,7 +495,8 @@ impl SessionHandler<'_> {
             return;
         }
 
-        // The nodes hold the detaches during a handover, except for clients that it cannot carry.
+        // Stopped timers mean that the shard is passing to its next leader. The nodes delay
+        // detaches meanwhile, except for the clients that cannot continue with that leader.
         let is_maintenance = detach.is_node_stopping || self.timers.is_stopped();
         let will_removal = self.release_will(cx, id, conn, detach.discard_will, is_maintenance);
         self.sessions.release_claim(cx, id);
@@ -718,7 +723,9 @@ impl ReadHandler<'_> {
         }
     }
 
-    /// Reads the logs in which a session lags. Returns `true` if there is more to read.
+    /// Reads the logs in which a session lags, and delivers their records. Returns `true` if the
+    /// caller should call again, and `false` if nothing can be read now or a read from disk will
+    /// continue the session.
     fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
         let mut reads = 0;
         let mut bytes = 0;

@@ -4,6 +4,8 @@
 //! match a filter. A listed view exists only in memory, as the result of a topic listing. A view is
 //! promoted when a new stream takes over its subject. A capture lease makes the broker store even
 //! the transient messages of a subject for a while.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues.
 
 pub(crate) mod add_partitions;
 pub(crate) mod alter;

@@ -1,4 +1,7 @@
 //! Turns the index entries that match a subject into a [`Route`].
+//!
+//! A slice is the group of subscribers that get a message in one step. A large route keeps sorted
+//! sets of its subscriptions, and lists them one slice at a time.
 
 use std::mem::take;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,4 +1,7 @@
 //! One end of a relay: a relay log at home, or a partition on another shard.
+//!
+//! The home is the shard that owns the tenant's catalog. A relay copies records in both directions
+//! between its ends, and a step is the records that it sends at once.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

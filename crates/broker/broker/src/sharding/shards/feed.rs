@@ -4,6 +4,8 @@
 //! A change only marks its keys. The shard channel's worker reads the values when it sends them, so
 //! a feed never sends an older value after a newer one, and its memory is bounded by the number of
 //! rows.
+//!
+//! A scope is a set of tables that one shard owns and the data shards copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

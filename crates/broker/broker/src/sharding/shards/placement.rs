@@ -1,5 +1,8 @@
 //! Decides which streams are spread, chooses the shards of new partitions, and derives what routers
 //! and data shards must learn from a write of the catalog.
+//!
+//! A stream is spread if its catalog row lists a shard for each partition. The partitions of any
+//! other stream are on the home, which is the shard that owns the tenant's catalog.
 
 use broker_api::{Request, ShardId, StreamPlacement, WriteRequest, WriteTarget};
 use bytes::Bytes;
@@ -159,7 +162,8 @@ impl Shards {
         }
     }
 
-    /// Returns what other shards must learn when a write of the home has committed.
+    /// Returns the change that other shards must learn when a write has committed. Returns `None`
+    /// if it changes no row that they copy, or if this shard is not the home in a cluster.
     pub(crate) fn change_of(&self, ops: &[Op]) -> Option<CatalogChange> {
         if !self.is_home() || !self.shard_channels.is_cluster() {
             return None;

@@ -1,5 +1,9 @@
 //! One end of a shard channel: its queue, its flow control, and the feeds and tenant channels on
 //! it.
+//!
+//! A shard channel connects the brokers of two shards, and a tenant channel carries the messages of
+//! one tenant over it. A feed sends the rows of a scope, which is a set of tables that one shard
+//! owns and the data shards copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

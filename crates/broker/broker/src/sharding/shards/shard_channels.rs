@@ -3,6 +3,10 @@
 //! Any thread can queue output. Only the worker of a shard channel's connection sends it, so it
 //! stays in order. No other lock is taken under the lock of this module, and callbacks run after it
 //! is released.
+//!
+//! A kernel is the set of brokers on one shard, and a shard channel connects two kernels. A feed
+//! sends the rows of a scope, which is a set of tables that one shard owns and the data shards
+//! copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

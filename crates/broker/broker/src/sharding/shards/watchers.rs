@@ -2,6 +2,9 @@
 //!
 //! A watcher first pages through the placements. A change is queued for it unless a later page will
 //! contain the result.
+//!
+//! A placement names the shard of each partition of a stream. A router sends each request to its
+//! shard. A tenant's home is the shard that owns its catalog.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

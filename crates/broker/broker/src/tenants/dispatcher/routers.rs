@@ -4,6 +4,13 @@
 //! A router is the part of a worker that sends each request to its shard. It watches the
 //! placements, which name the shard of each partition. It also carries the shard channels (`Pipe`
 //! in the requests), over which the brokers of two shards exchange frames.
+//!
+//! A tenant's home is the shard that owns its catalog. A tenant channel carries the messages of one
+//! tenant over a shard channel, and opens once the other shard has applied its copy of that
+//! catalog. A scope is a set of tables that is copied in this way. A kernel is the set of brokers
+//! on one shard.
+//!
+//! `self.first` is this worker's handle of the default tenant, and `tenants.first` is its broker.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -493,7 +500,9 @@ impl TenantDispatcher {
         }
     }
 
-    /// Handles an event of the shard channels.
+    /// Handles an event of the shard channels, unless the default tenant's broker has closed.
+    /// `Accepted` ends the write of the initiator's epoch, and `Applied` an update of copied rows.
+    /// The tick counts late changes, and retries unfinished openings and deletions of tenants.
     pub(super) fn on_shard_event(
         &mut self,
         now: Now,

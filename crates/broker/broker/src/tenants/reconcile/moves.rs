@@ -2,6 +2,8 @@
 //!
 //! A shard whose own catalog names it as the place of a partition has a complete log. The newest of
 //! these logs wins, and all moves that have not ended are cancelled (ADR 148).
+//!
+//! The home is the shard that owns the tenant's catalog, of which the others have copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! The shards are consistent with each other, so each is prepared alone, and unfinished moves
 //! continue. Only clients can know more than the shards do.
+//!
+//! A replica is detached if it has been taken out of its cluster to found a new one. A tenant's
+//! home is the shard that owns its catalog.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

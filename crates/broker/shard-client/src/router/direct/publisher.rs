@@ -6,6 +6,9 @@
 //! A live message is not stored and goes only to current subscribers. A connection is observed
 //! while it has a [`Publisher`], which collects its subjects. Its home is the shard with its
 //! subscriptions.
+//!
+//! A direct route carries live messages straight to the workers of their receivers, without passing
+//! through the home.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -2,6 +2,9 @@
 //!
 //! The home announces the end of a route ahead of the publisher's later messages. If the route's last
 //! message has not arrived by then, all output of the shards for that connection is delayed.
+//!
+//! A direct route carries a publisher's live messages straight to the workers of their receivers.
+//! It bypasses the home, which is the shard with the subscriptions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -170,6 +170,7 @@ impl Stream {
     }
 }
 
+/// Serves `/jsz`: the sums over the streams, and the details that the query asks for.
 pub(super) async fn show(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<JszQuery>,

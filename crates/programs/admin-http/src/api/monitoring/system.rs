@@ -111,7 +111,8 @@ impl Service for SystemService {
 }
 
 impl SystemService {
-    /// Returns the response to a call, or `None` if it is denied.
+    /// Returns the response to a call. Returns `None` if the call is denied or malformed, or if the
+    /// server's services are not running.
     async fn respond(&self, caller: &Caller, call: &ServiceCall) -> Option<Value> {
         let status = self.status.upgrade()?;
         let services = status.services()?;
@@ -195,6 +196,7 @@ fn user_info(caller: &Caller) -> Value {
     info
 }
 
+/// Returns a page of the connections of the caller's tenant, in the form of `/connz`.
 async fn connections(
     services: &Services,
     caller: &Caller,

@@ -75,6 +75,8 @@ impl Upload {
         task.await.map_err(|_| HttpError::internal())?
     }
 
+    /// Stores the chunks under a new random id, the `nuid`, and then the metadata that names them.
+    /// After a failure, removes the chunks unless the metadata may have been stored.
     async fn store_object(&self, body: Body) -> ApiResult<StoredObject> {
         let store = &self.store;
         if self.description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {

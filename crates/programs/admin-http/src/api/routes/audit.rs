@@ -1,4 +1,6 @@
 //! `/audit`: the audit log.
+//!
+//! The scan budget limits the work for one page. `spend` returns `true` once it is used up.
 
 use admin_api::{AuditEvent, AuditFilter};
 

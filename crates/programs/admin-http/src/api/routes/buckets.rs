@@ -1,4 +1,6 @@
 //! `/buckets`: the buckets of the object store and their objects.
+//!
+//! The scan budget limits the work for one page. `spend` returns `true` once it is used up.
 
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<ConfigK
     })))
 }
 
-/// Applies a configuration change on behalf of the caller and audits it.
+/// Applies a configuration change on behalf of the caller and audits it. Returns a list with only
+/// the newest entry of the history, or an empty one if there is none.
 async fn alter(
     cx: &ApiContext,
     action: String,

@@ -197,7 +197,8 @@ impl PageBuilder<'_> {
         Ok(is_full.then(|| cursor_of(&self.last)))
     }
 
-    /// Like [`Self::fill`], for all streams. The page ends early if its scan budget is spent.
+    /// Fills the page from all streams, until it is full or has spent its budget of work. Returns
+    /// the cursor of the next page, or `None` after the last stream.
     async fn fill_from_all_streams(&mut self) -> ApiResult<Option<String>> {
         // Start with the stream in which the previous page ended, because it can have more consumers.
         let first = self.last.stream.clone();

@@ -23,7 +23,8 @@ fn parse_day(text: &str) -> ApiResult<u32> {
     day.ok_or_else(|| HttpError::invalid(format!("invalid day {text:?}; write it like 2026-03-31")))
 }
 
-/// Returns the rows of one kernel. It can block.
+/// Returns the rows of the one shard that `tenants` belongs to. Takes a new sample of the usage
+/// first, so that the current day is up to date. It can block.
 pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<DailyUsage> {
     let includes = |day, tenant: &str, id: u32| {
         // The default tenant has the id 0, and sees the usage of all tenants.

@@ -1,4 +1,6 @@
 //! `/kv`: the buckets of the key-value store, their keys and their revisions.
+//!
+//! The scan budget limits the work for one page. `spend` returns `true` once it is used up.
 
 use admin_api::{
     KvBucket, KvBucketSpec, KvDeleteQuery, KvEntry, KvOperation, KvPut, KvRevisionQuery,

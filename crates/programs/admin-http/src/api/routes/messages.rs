@@ -29,6 +29,7 @@ async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json
     send(&cx, request, None).await.map(Json)
 }
 
+/// Publishes a message to a subject or a queue, and returns the counts of its receivers.
 async fn send(
     cx: &ApiContext,
     request: Publish,

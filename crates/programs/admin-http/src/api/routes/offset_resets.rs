@@ -180,6 +180,7 @@ fn consumer_at(stream: &Bytes, partition: u32, name: &str) -> ConsumerName {
 }
 
 impl OffsetStore {
+    /// Stores the new positions of the group `name` in the way that its kind requires.
     async fn write(
         self,
         cx: &ApiContext,

@@ -3,6 +3,8 @@
 //! A search leaves the queue unchanged. Republishing pulls messages as a consumer does, so other
 //! consumers cannot receive them until the request returns them. If a request ends early, dropping
 //! its context returns the messages.
+//!
+//! A ready message waits in its queue for a consumer. A held one has been taken by this request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -350,6 +352,7 @@ struct MessageCopy {
 }
 
 /// Returns the copy of a message for `to_queue`, or else for the queue in which it has failed.
+/// Returns `None` if there is neither.
 ///
 /// A *death* records that a queue has dead-lettered the message. The newest comes first.
 fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {

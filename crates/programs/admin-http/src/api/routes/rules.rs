@@ -1,4 +1,6 @@
 //! What `/pipelines` and `/connectors` have in common (ADR 145).
+//!
+//! A rule is a pipeline or a connector.
 
 use std::sync::Arc;
 

@@ -117,6 +117,7 @@ fn remainders(request: &Search, partitions: usize) -> ApiResult<VecDeque<Remaind
     }
 }
 
+/// Validates and converts the conditions that the broker checks, which exclude the expression.
 fn conditions(request: &Search) -> ApiResult<RecordFilter> {
     if request.from_ms.zip(request.to_ms).is_some_and(|(from, to)| from > to) {
         return Err(HttpError::invalid("from_ms must not be after to_ms"));
@@ -168,7 +169,7 @@ pub(super) struct Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    /// Checks the request, and waits for the caller's turn.
+    /// Checks the request, and waits for a permit to scan, which the returned step keeps.
     pub(super) async fn begin(
         cx: &'a ApiContext,
         name: &'a str,

@@ -109,7 +109,8 @@ async fn records(
     permit.respond(&page)
 }
 
-/// Returns a page of records, and their payloads.
+/// Returns a page of a subject's records from one partition, and their payloads in the same order.
+/// Both are empty if no selected partition stores the subject.
 fn read(
     cx: &ApiContext,
     request: &SubjectRecordQuery,

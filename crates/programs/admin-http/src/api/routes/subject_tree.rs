@@ -76,6 +76,8 @@ struct ChildContents {
 }
 
 impl<'a> TreeListing<'a> {
+    /// Starts a listing after the page's cursor. `prefix` is the path of the parent with a final
+    /// slash, or empty for the root.
     fn new(cx: &'a ApiContext, paginator: &'a Paginator, prefix: &'a str) -> ApiResult<Self> {
         let filter = match prefix {
             "" => Filter::everything(WildcardScope::All),

@@ -1,4 +1,6 @@
 //! `/subjects` and `/retained`: subjects with stored records, and retained messages.
+//!
+//! The scan budget limits the work for one page. `spend` returns `true` once it is used up.
 
 use std::sync::Arc;
 

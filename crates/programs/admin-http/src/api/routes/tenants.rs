@@ -86,7 +86,8 @@ fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> A
     Ok(best.map_or(default_home, |shard| shard.id))
 }
 
-/// Changes the tenants on behalf of the caller and audits the change.
+/// Changes the tenants on behalf of the caller, audits the change, and waits for the other shards
+/// to apply it.
 async fn change(
     cx: &ApiContext,
     action: String,

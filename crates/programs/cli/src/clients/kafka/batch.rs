@@ -116,6 +116,7 @@ pub(super) fn read(
 
 /// Passes the values of one batch's records to `sink`. Returns the offset after the batch, or
 /// `None` if the batch is malformed.
+/// Control batches and the records before `first_wanted_offset` are skipped.
 fn records(
     mut batch: &[u8],
     base_offset: i64,

@@ -146,6 +146,7 @@ fn write(path: &Path, text: &str, mode: u32) -> CliResult {
     replace().map_err(file_failed(path))
 }
 
+/// Returns the configuration snippet that uses the certificates in `directory`.
 fn report(directory: &Path, ca_existed: bool) -> String {
     let path = |name: &str| directory.join(name).display().to_string();
     let certificate = path("server.pem");

@@ -61,6 +61,8 @@ impl DebugCommand {
     }
 }
 
+/// Writes an archive of the API's resources, the metrics and the ends of the logs. If a resource
+/// cannot be fetched, the archive is still completed, and the command then fails.
 fn write_bundle(cx: &CommandContext, file: &Path, log_paths: &[PathBuf]) -> CliResult {
     // The logs are read first, so that a wrong path leaves no archive behind.
     let mut logs = Vec::new();

@@ -297,7 +297,8 @@ fn users(cx: &CommandContext) -> Option<Finding> {
     })
 }
 
-/// Explains a server that other machines cannot reach. This is often intended, so it is not a problem.
+/// Returns a note if the server listens, or may listen, only on loopback. This is often intended,
+/// so it does not count as a problem.
 fn loopback_note(cx: &CommandContext) -> Option<Value> {
     let note = |found: &str, advice: &str| {
         json!({

@@ -216,6 +216,7 @@ impl KeyArgs {
 }
 
 impl WatchArgs {
+    /// Prints new revisions, or those from `self.from`, until `self.count` have been printed.
     fn run(&self, cx: &CommandContext) -> CliResult {
         let mut from = self.from;
         if from.is_none() {

@@ -79,7 +79,7 @@ impl LoginArgs {
         self.log_in(options, password)
     }
 
-    /// Requests a token from the server and saves it.
+    /// Requests a token from the server, and saves it in a context, which becomes the current one.
     fn log_in(self, options: &Options, password: Secret) -> CliResult {
         let mut contexts = ContextStore::load()?;
         let name = self

@@ -298,6 +298,8 @@ fn records_of(result: &Value) -> &[Value] {
 }
 
 impl TestArgs {
+    /// Tests a pipeline with recent records or with one sample per input line, and prints its
+    /// output.
     fn run(&self, cx: &CommandContext) -> CliResult {
         let config = self.config.as_deref();
         let definition = config.map(|path| definition(path, "pipeline", &self.name)).transpose()?;

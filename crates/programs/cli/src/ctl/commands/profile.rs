@@ -30,6 +30,7 @@ type Stack<'a> = (u64, Vec<&'a str>);
 
 impl ProfileArgs {
     /// Records the profile and prints the busiest functions.
+    /// With `self.file`, it also saves the stacks there in the folded format of flame graphs.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let seconds = self.duration.as_secs().max(1);
         let resource = Resource::new(["profile"]).with("seconds", Some(seconds));

@@ -245,6 +245,7 @@ impl JwtVerifier {
 
     /// Returns the key with this id, or the only key. The key set is fetched again if it is stale
     /// or lacks the key. Only one attempt fetches at a time, and the others use the cached keys.
+    /// `None` means that there is no such key, and an error that the key set is not known yet.
     fn key(&self, kid: Option<&str>, until: Instant) -> Result<Option<Jwk>, JwtError> {
         const LOCKED: &str = "no panic under this lock";
         let now = Instant::now();

@@ -225,6 +225,7 @@ fn is_valid(entry: &str) -> bool {
 }
 
 /// Converts a name with the wildcards of NATS to the pattern of a subject or of a queue group.
+/// Returns `None` if the name is invalid.
 fn pattern(name: &str, kind: ResourceKind) -> Option<Pattern> {
     let mut text = String::new();
     let mut tokens = name.split('.').peekable();

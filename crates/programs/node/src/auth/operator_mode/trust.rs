@@ -37,6 +37,8 @@ struct OperatorKey {
 }
 
 impl Trust {
+    /// Validates the section, reads its JWTs and gives each account a tenant. An untrusted account
+    /// causes only a warning. `domain` is the server's JetStream domain.
     pub(super) fn read(config: &OperatorModeConfig, domain: &str) -> Result<Self, AuthConfigError> {
         let is_enabled = !config.operators.is_empty() || !config.account_keys.is_empty();
         if !is_enabled && !config.accounts.is_empty() {

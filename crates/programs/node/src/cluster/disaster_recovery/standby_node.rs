@@ -55,7 +55,8 @@ fn check_settings(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a stopped node an empty standby node. Returns the directory to which its data has moved.
+/// Makes a stopped node an empty standby node. Returns the directory to which its data has moved,
+/// or `None` if it had no data.
 ///
 /// # Errors
 ///

@@ -25,6 +25,7 @@ pub struct SecretKeys {
     ignores_unreadable: bool,
 }
 
+/// Reads the current and the previous encryption keys, from the settings or from the key command.
 fn read_keys(config: &SecurityConfig) -> Result<Keys, String> {
     let read = |name: &str, secret: &Secret| {
         secret

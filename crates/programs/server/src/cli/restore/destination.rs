@@ -35,6 +35,7 @@ pub(super) struct Destination<'a> {
 
 impl<'a> Destination<'a> {
     /// Excludes other restores, and removes the data of an interrupted one.
+    /// Also marks the directory as being restored. Fails if it has any other data.
     pub(super) fn claim(config: &'a Config, tier: Option<&'a RemoteStore>) -> io::Result<Self> {
         let in_use = "another process is using the data directory; wait until it has ended";
         let files = RealFs::open(&config.data_dir)?;

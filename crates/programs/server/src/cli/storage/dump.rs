@@ -227,6 +227,7 @@ impl<W: Write> Dump<'_, W> {
         writeln!(self.out, "{object}")
     }
 
+    /// Prints the rows of a table in key order, until `self.remaining` is used up.
     fn rows(&mut self, contents: &Contents, table: &str) -> Result<(), CommandError> {
         let tables = contents.tables();
         if !tables.iter().any(|(name, _)| name == table) {
@@ -266,6 +267,8 @@ impl<W: Write> Dump<'_, W> {
         }
     }
 
+    /// Prints the cursors, which are the positions of consumers in `logs`. All records below the
+    /// `floor` of a cursor are acknowledged, and `done` lists its further acknowledged ranges.
     fn cursors(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         let all = contents.cursors(b"", usize::MAX);
         for StoredCursor { name, log, state } in
@@ -301,6 +304,8 @@ impl<W: Write> Dump<'_, W> {
         Ok(())
     }
 
+    /// Prints the references of the queues among `logs`. Each points to a record by its log and
+    /// offset.
     fn references(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
         for queue in logs {
             let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX);

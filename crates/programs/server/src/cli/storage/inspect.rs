@@ -174,6 +174,8 @@ fn as_text(
     logs_as_text(inventory, owners, out)
 }
 
+/// Prints the logs, and then the tables and the leftover files. Pinned bytes have expired, but a
+/// session or a queue still needs them.
 fn logs_as_text(
     inventory: &Inventory,
     owners: &BTreeMap<LogId, LogOwner>,

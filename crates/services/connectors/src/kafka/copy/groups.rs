@@ -2,6 +2,9 @@
 //!
 //! An offset only moves forward, because its group can already have moved to this server. It never
 //! passes the end of the copy, where a consumer would be reset.
+//!
+//! A pass copies the offsets once. A periodic pass skips the groups that have members on this
+//! server, whereas the final one fails on them.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,6 @@
 //! The column part of a block, which lists its batches and the subjects of their records.
+//!
+//! A span is a range of consecutive offsets in one batch whose records have the same subject.
 
 use model::packed::put_varint;
 use storage::Offset;

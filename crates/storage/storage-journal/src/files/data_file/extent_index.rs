@@ -1,4 +1,7 @@
 //! The index of one extent: its blocks and its subject dictionary.
+//!
+//! An extent is the part of a data file that holds a range of one log, and its section is the
+//! stored form of this index. The column of a block lists its batches and their subjects.
 
 use std::ops::Range;
 

@@ -1,4 +1,7 @@
 //! An open data file. Its directory and indexes are read on demand.
+//!
+//! An extent holds a range of one log. Its index is stored as a section, which is addressed by its
+//! position and length.
 
 use std::sync::Arc;
 

@@ -2,6 +2,10 @@
 //!
 //! The filter is matched against the dictionary once. If every record of a block matches, its
 //! column is not read either.
+//!
+//! An extent is the part of a data file that holds a range of one log, and its dictionary lists its
+//! distinct subjects. The column of a block lists its batches and their subjects. A span is a run
+//! of records with one subject.
 
 use std::ops::{ControlFlow, Range};
 

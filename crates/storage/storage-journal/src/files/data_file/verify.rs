@@ -1,4 +1,7 @@
 //! Verifies every byte of a data file.
+//!
+//! An extent holds a range of one log, and its section is its stored index. The directory lists all
+//! extents of the file.
 
 use std::sync::Arc;
 

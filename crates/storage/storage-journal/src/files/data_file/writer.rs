@@ -3,6 +3,9 @@
 //! The writer keeps in memory up to [`BUFFER_BYTES`] of batches, the columns of the current extent,
 //! and the finished index. The index takes a few bytes per record, plus each distinct subject once
 //! per extent.
+//!
+//! An extent holds a range of one log, in checksummed blocks of batches. The column of a block
+//! lists its batches and their subjects, and the directory lists the extents.
 
 use std::io;
 use std::ops::Range;

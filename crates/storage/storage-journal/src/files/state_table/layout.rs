@@ -1,4 +1,7 @@
 //! The encoding of a state table's header, blocks, index and footer. This module does no I/O.
+//!
+//! The fence of a block is the prefix of its first key that separates it from the previous block in
+//! the index. The seed is the initial value of the file's checksums.
 
 use std::io;
 

@@ -201,6 +201,7 @@ impl Table {
     }
 
     /// Returns the only block that can contain `key`: the last one that starts at or before it.
+    /// Returns `None` if the key precedes all blocks.
     fn block_of(&self, key: &[u8]) -> Result<Option<usize>, ReadError> {
         // Normally this is the last block whose fence is not above the key.
         let mut end = self.index.partition_point(|block| block.fence <= key);

@@ -114,6 +114,8 @@ impl Writer {
         self.finish()
     }
 
+    /// Adds an entry, whose key must be greater than the previous one. A `value` of `None` is a
+    /// tombstone, which marks the key as deleted.
     fn push(&mut self, key: &[u8], value: Option<&Bytes>) -> io::Result<()> {
         let ascends = self.entries == 0 || self.last_key.as_slice() < key;
         let value_length = value.map_or(0, Bytes::len);

@@ -1,4 +1,7 @@
 //! The state of the simulated disk: its files and names, both durable and volatile.
+//!
+//! Volatile state is visible to the running process, and durable state survives a power loss.
+//! Garbage is stale data with which the simulation fills unwritten parts of files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,6 @@
 //! The [`Vfs`] implementation of the simulated disk.
+//!
+//! `dies` is `true` if the simulated process crashes during the current call.
 
 use std::io;
 use std::sync::{Arc, MutexGuard};
@@ -150,7 +152,6 @@ impl Vfs for SimFs {
 
     fn fsync_dir(&self, dir: &str) -> io::Result<()> {
         // `changing_names` checks the directory of a name, so pass an empty name inside `dir`.
-        // `dies` means that the simulated process crashes during this call.
         let (mut disk, dies) = self.changing_names(format!("{dir}/").trim_start_matches('/'))?;
         disk.counts.dir_syncs += 1;
         if !dies && disk.fault_fires(Fault::SyncFails) {

@@ -81,6 +81,7 @@ pub(super) fn check_op(op: &Op) -> Result<usize, SubmitError> {
 const NAME_MAX: usize = (64 << 10) + 128;
 
 /// Checks that the ranges and the pending records of a cursor are few, and ascend from its floor.
+/// The floor is the offset from which the cursor pins records.
 pub(super) fn check_cursor(state: &CursorState) -> Result<(), SubmitError> {
     if state.acked.len() > CURSOR_RANGES_MAX || state.pending.len() > CURSOR_RANGES_MAX {
         return Err(SubmitError::Bound("the cursor has more than 4,096 ranges or pending records"));

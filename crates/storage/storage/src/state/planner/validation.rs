@@ -1,4 +1,7 @@
 //! Validates a whole write before any of its operations is planned, so that writes are atomic.
+//!
+//! The *overlay* has the effects of the earlier operations of the same write. The *window* of a
+//! producer has the sequence numbers of its latest batches.
 
 use hashbrown::{HashMap, HashSet};
 use model::subject::Subject;

@@ -1,4 +1,5 @@
-//! The names and offsets of a log's subjects, by slot. A subject takes 25 bytes and its name.
+//! The names and offsets of a log's subjects, by slot. A subject takes 25 bytes and its name. A
+//! *slot* is the number of a subject, and is reused after the subject is removed.
 
 use model::packed::{put_varint, take_varint};
 

@@ -1,4 +1,5 @@
-//! The subject table of a log with more than one subject.
+//! The subject table of a log with more than one subject. A *slot* is the number of a subject in
+//! the table.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;

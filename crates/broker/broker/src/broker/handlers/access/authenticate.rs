@@ -211,7 +211,8 @@ impl TenantHandle {
         cx.reply(reply_to, Reply::Authenticated(authenticated));
     }
 
-    /// Handles the authenticator's result.
+    /// Answers a client with the authenticator's result. A success also logs the connection in, and
+    /// a denial is recorded in the audit log.
     pub(crate) fn on_auth_result(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -60,7 +60,7 @@ pub(crate) fn reject_denied(
 }
 
 impl TenantHandle {
-    /// Checks the permissions that a request needs, and records a denial in the audit log.
+    /// Checks a request's permissions. Stores them in `cx` if they suffice, or audits the denial.
     pub(crate) fn authorize(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -131,6 +131,7 @@ impl TenantHandle {
         }
     }
 
+    /// Checks the permissions of a write. The error is the denied action, for the audit log.
     fn check_write_request(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -1,5 +1,7 @@
 //! Applies a publisher's deny grants to everything that its message would reach: bound exchanges,
 //! queues and the reply address (ADR 38).
+//!
+//! The error of each check is the denied permission, as text for the audit log.
 
 use broker_api::{ConnId, Message, Publish, StreamRef};
 use bytes::Bytes;

@@ -1,4 +1,7 @@
 //! Decides whether a client can attach to an existing session or replace it (ADR 38).
+//!
+//! The owner of a session is its attached connection, and the creator is the user that it belongs
+//! to.
 
 use broker_api::ConnId;
 use security::{Action, Identity, Permissions, ResourceKind};

@@ -3,6 +3,9 @@
 //!
 //! No message is delivered before the commit. Each then continues like a publish that had its own
 //! write, and the publisher's reorder buffer keeps their order.
+//!
+//! A slot is a place in the order in which a publisher's messages enter queues. To settle a
+//! delivery is to acknowledge, reject or requeue it.
 
 use std::sync::Arc;
 
@@ -327,7 +330,8 @@ impl TenantHandle {
         Ok(pending)
     }
 
-    /// Routes one message of an [`AtomicPublish`]. Returns `None` if that has rejected the request.
+    /// Routes one message of an `AtomicPublish`. `Ok(None)` means that routing has sent a
+    /// rejection. On `Err`, the caller must send it.
     fn route_atomic_message(
         &mut self,
         cx: &mut RequestContext<'_>,

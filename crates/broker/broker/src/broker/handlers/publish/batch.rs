@@ -3,6 +3,10 @@
 //!
 //! The batch is submitted before anything else of this worker that could write, so the engine gets
 //! the worker's writes in their original order.
+//!
+//! A ticket stands for a write whose messages are not delivered yet. Until it ends, the publisher's
+//! later unstored messages are held, so that they cannot overtake it. A slot is a place in the
+//! order in which a publisher's messages enter queues.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -148,7 +152,8 @@ impl TenantHandle {
         }
     }
 
-    /// Adds a publish that [`Self::batch_target`] has accepted to the batch.
+    /// Adds a publish that `batch_target` has accepted to the batch, and submits the batch if it is
+    /// due. The publish is rejected instead if the index has no memory for its subject.
     pub(super) fn add_to_batch(
         &mut self,
         cx: &mut RequestContext<'_>,

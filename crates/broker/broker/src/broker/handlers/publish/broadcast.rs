@@ -5,8 +5,9 @@
 //! commit's worker      queue -> slice -> all workers confirm -> slice -> ... -> tickets end
 //! ```
 //!
-//! A queued message is always covered by a ticket of its publisher, so the publisher's later
-//! messages are held or come through the same queue.
+//! A ticket stands for a write whose messages are not delivered yet. Until it ends, the publisher's
+//! later unstored messages are held, so that they cannot overtake it. A queued message always has a
+//! ticket, so later ones are held or come through the same queue.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

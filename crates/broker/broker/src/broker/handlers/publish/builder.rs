@@ -5,6 +5,8 @@
 //!
 //! The spool is the internal stream that stores the records of durable queues when they cannot
 //! refer to a record in another stream.
+//!
+//! A stream is volatile if it loses its records at a restart.
 
 use std::borrow::Cow;
 use std::ops::Range;

@@ -107,7 +107,8 @@ impl TenantHandle {
     }
 
     /// Chooses the group member that receives a message, preferring members that are not paused. A
-    /// member behind a link is chosen only if no local one can be.
+    /// member behind a link is chosen only if no local one can be. Returns `None` if the group does
+    /// not accept the message, or if no member can take it.
     pub(super) fn next_member<'a>(
         &self,
         cx: &RequestContext<'_>,

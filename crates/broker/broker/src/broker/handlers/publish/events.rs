@@ -1,4 +1,8 @@
 //! Handles the results of writes (ADR 104), and the events that keep each publisher's order (ADR 42).
+//!
+//! A ticket stands for a write whose messages are not delivered yet. Until it ends, the publisher's
+//! later unstored messages are held, so that they cannot overtake it. A successor is a step that
+//! runs when all messages of a publisher have been delivered.
 
 use broker_api::{AttachSession, RequestError};
 
@@ -58,6 +62,11 @@ impl TenantHandle {
         }
     }
 
+    /// Continues the messages, attaches and wills that have waited for their place in the order.
+    ///
+    /// The worker that delivers a write gets `Deliver` for each held message that precedes it, and
+    /// on `Report` sends the write's ticket back. The publisher's worker gets that as `Delivered`,
+    /// and delivers the messages held behind it. `Release` continues those deliveries.
     pub(crate) fn on_order_event(&mut self, cx: &mut RequestContext<'_>, event: OrderEvent) {
         match event {
             OrderEvent::Deliver(held) => self.deliver_held(cx, &held, None),
@@ -65,6 +74,7 @@ impl TenantHandle {
             OrderEvent::Delivered(tickets) => {
                 for ticket in tickets {
                     self.order.end_write(ticket);
+                    // Deliver at most one held message now, and the others in a later event.
                     let has_more = self.release_held(cx, ticket.conn, 1);
                     if has_more {
                         cx.post(self.worker, OrderEvent::Release(ticket.conn));
@@ -81,6 +91,7 @@ impl TenantHandle {
                 // Publish the wills as this connection, so that they follow its earlier messages.
                 cx.requester = Some(conn);
                 wills.into_iter().for_each(|will| self.publish_will(cx, will));
+                // The session's next connection waits until these wills are delivered.
                 self.order.add_successor(conn, Successor::Session(session));
                 self.continue_release(cx, conn);
             }

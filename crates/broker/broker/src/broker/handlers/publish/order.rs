@@ -7,6 +7,8 @@
 //! A ticket stands for a write whose message has not been delivered. A successor is a step that
 //! runs when all messages of a publisher have been delivered. A drain makes the attaches of a
 //! session wait for the messages and the will of its earlier connection.
+//!
+//! Chained routes are the further routes that the headers of a message select.
 
 use std::sync::Arc;
 
@@ -113,7 +115,8 @@ impl TenantHandle {
     }
 
     /// Delivers up to `limit` of a publisher's messages that were held behind its earlier writes,
-    /// as far as those have completed. Returns `true` if the caller should call again for more.
+    /// as far as those have completed, and runs its successors if nothing is left. Returns `true`
+    /// if the caller should call again for more.
     pub(super) fn release_held(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -650,7 +650,8 @@ pub(crate) fn target_log(
         return (Some(default), LOG_DEFAULT_MODE);
     }
 
-    // A transient message is stored only while a reader of its topic holds a lease.
+    // A transient message is stored only until the subject's capture lease ends. That time is
+    // extended while a client reads the subject as a topic.
     let leased = route
         .capture_lease
         .as_ref()

@@ -248,6 +248,8 @@ impl TenantHandle {
     }
 
     /// Submits the write of a validated batch, together with the references of its durable queues.
+    /// It rejects a batch that needs too many references, and passes a transactional one to the
+    /// transaction handler.
     fn append_checked(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -343,7 +345,8 @@ impl StreamHandler<'_> {
     }
 }
 
-/// Resolves the log of the partition that a batch is written to.
+/// Authorizes a batch and finds its destination: a partition, a filter view, or a view that must be
+/// promoted first.
 fn partition_to_write(
     catalog: &Catalog,
     owners: &ResourceOwners,

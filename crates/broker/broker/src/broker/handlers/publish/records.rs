@@ -694,7 +694,9 @@ fn is_bookmark_too_large(bookmark: &Bookmark) -> bool {
         || size(&bookmark.value) + entries.sum::<usize>() > BOOKMARK_BYTES_MAX
 }
 
-/// Checks the limits that do not depend on the stream. Returns the size of the records in bytes.
+/// Checks that storage takes writes, and that the request is within the limits that do not depend
+/// on the stream. A repeated message id fails it if the record asks for that. Returns the size of
+/// the records and batches in bytes.
 fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, RequestError> {
     if let Some(error) = cx.shared.resources.storage_error() {
         return Err(error);

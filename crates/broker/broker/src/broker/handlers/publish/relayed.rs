@@ -5,6 +5,9 @@
 //!
 //! This code runs on the home, the shard with the tenant's subscriptions and queues. A step is a
 //! group of records that the relay transfers and acknowledges together.
+//!
+//! The demand says whether the records have no receivers, only live ones that take them from
+//! memory, or receivers for which the home must store them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -92,7 +95,7 @@ impl TenantHandle {
     }
 
     /// Plans records that a broker has encoded. Returns the offset of the first one that is left
-    /// for a later step.
+    /// for a later step because the write is full, or `None` if none is left.
     fn plan_records(
         &mut self,
         cx: &RequestContext<'_>,

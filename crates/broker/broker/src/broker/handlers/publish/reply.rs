@@ -45,7 +45,11 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
     cx.sink.published(reply_to.conn, request_id, published);
 }
 
-/// Returns the position of a committed record in its stream, if its publisher has asked for it.
+/// Builds the reply for a publisher that has asked for its record's position in the stream. Returns
+/// `None` if it has not asked, or if no stream has captured the record.
+///
+/// The reply can also identify responders: subscribers whose answer the publisher should get in
+/// place of this acknowledgement.
 #[inline]
 pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
     if pending.ack != AckKind::Position {
@@ -54,12 +58,14 @@ pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
 
     let (log, offset) = pending.record.position()?;
     let message = &pending.message;
+    // Streams capture messages on the shared exchange, so take the route that passes through it.
     let route = shared_route(&pending.route, pending.chained_routes());
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
 
-    // In the stream of an edge site, a message without an id can be a request to a subscriber.
-    // Report its responders too.
+    // An edge site creates its streams itself, so they must not answer requests in place of a
+    // service (ADR 112). A request looks like a JetStream publish, as both have a reply address. A
+    // message id serves deduplication, so it is taken to show that the stream is meant.
     let may_be_request = is_site_stream(&stream.name)
         && message
             .record

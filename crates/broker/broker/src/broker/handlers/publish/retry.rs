@@ -2,6 +2,8 @@
 //!
 //! The buffer of a site is the stream in which an edge server keeps messages until it has uploaded
 //! them.
+//!
+//! A blocked publish waits in memory until the broker has capacity for it.
 
 use std::sync::atomic::Ordering;
 
@@ -74,7 +76,8 @@ impl TenantHandle {
         self.publish_admitted(cx, pending.reply_to, retry, options.into_publish(&pending.message));
     }
 
-    /// Handles a failed write: the publish is blocked or rejected.
+    /// Handles a failed write: the publish is blocked or rejected, although subscribers can still
+    /// get its message. The failure of a dead letter is reported to its queue instead.
     pub(super) fn on_publish_failed(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -116,9 +116,10 @@ impl TenantHandle {
         if publish.retain_only { Arc::new(route.for_retaining()) } else { route }
     }
 
-    /// Applies a route to a message, and decides whether it is delivered at once, or must be stored
-    /// or queued. `found_queues` is the result of an earlier [`Self::find_queues`], which has also
-    /// checked the exchange.
+    /// Applies a route to a message, and decides whether it is delivered at once (`Live`), or must
+    /// be stored or queued (`Persist`). `Stopped` means that it has been blocked or rejected here.
+    /// `found_queues` is the result of an earlier `find_queues`, which has also checked the
+    /// exchange.
     #[inline(always)]
     pub(crate) fn route_publish(
         &mut self,

@@ -2,6 +2,9 @@
 //!
 //! A broadcast is a message with very many subscribers, and a slice is a part of its route. A
 //! session is parked when it has read its log up to a broadcast that is not finished.
+//!
+//! A barrier is an event that visits all workers, so that an unsubscribe cannot overtake
+//! broadcasts.
 
 use std::sync::atomic::Ordering;
 
@@ -66,7 +69,7 @@ impl TenantHandle {
         let slice_size = cx.shared.router.read().slice_size.0;
         let mut remaining_work = slice_size;
         while remaining_work > 0 && !self.broadcasts.is_empty() {
-            // The last slice can cost more than the remaining credit.
+            // The last slice can cost more than `remaining_work`.
             remaining_work = remaining_work.saturating_sub(self.deliver_next_slice(cx));
             self.finish_batch(cx);
         }

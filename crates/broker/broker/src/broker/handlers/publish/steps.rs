@@ -72,7 +72,8 @@ impl TenantHandle {
         }
     }
 
-    /// Gives a message a write of its own, which is empty if only transient queues keep it.
+    /// Gives a message a write of its own, which is empty if only transient queues keep it. It also
+    /// delivers the message and replies to the publisher, if these need not wait for the commit.
     #[inline(never)]
     fn persist_alone(
         &mut self,

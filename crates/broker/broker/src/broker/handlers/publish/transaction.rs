@@ -6,6 +6,9 @@
 //! A marker is the record that commits or aborts a transaction in one log. Transactional records
 //! are withheld from subscribers, sessions and queues, and released to them after the commit. A
 //! stored cursor keeps the first withheld offset of a log across restarts.
+//!
+//! A partition is sealed during the last part of its move to another shard, so that requests for it
+//! wait. It is frozen once it takes no more writes.
 
 use std::sync::Arc;
 
@@ -81,7 +84,8 @@ pub(crate) fn submit_marker(
 }
 
 impl TenantHandle {
-    /// Handles the completed write of a transactional batch or of a marker.
+    /// Records the result of the write of a transactional batch or of a marker. It then schedules
+    /// the release of the log's withheld records, and wakes its readers if the log has grown.
     pub(super) fn on_transactional_append(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -6,6 +6,8 @@
 //!
 //! A barrier without a subscription waits behind no queue. It follows the last broadcast, so that
 //! unsubscribe requests are still delayed while the held messages are forwarded.
+//!
+//! A broadcast is a message with so many receivers that it is queued and delivered in slices.
 
 use std::sync::atomic::Ordering;
 

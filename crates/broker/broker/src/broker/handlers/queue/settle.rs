@@ -1,4 +1,6 @@
 //! Routes each settled delivery tag to the queue or session that issued it.
+//!
+//! To settle a delivery is to acknowledge, reject or requeue it.
 
 use broker_api::{ConnId, DeliveryTag, Reply, RequestError, Settle, Settlement};
 use security::{Action, ResourceKind};

@@ -1,4 +1,7 @@
 //! Declares and deletes exchanges and bindings, and dispatches `Declare` and `Delete` requests.
+//!
+//! The creator of a binding or of an exchange's options is recorded, so that they can be authorized
+//! again after a policy change.
 
 use broker_api::{
     BindTarget, Binding, Declare, Declared, Delete, ExchangeDeclaration, ExchangeOptions, Reply,

@@ -1,4 +1,7 @@
 //! Reads stored messages again for a non-durable subscriber that could not buffer them (ADR 42).
+//!
+//! A handover passes a shard to its next leader, and stops the timers of the old one. A session is
+//! carried if it ends with its connection, and a handover has stored it.
 
 use std::sync::Arc;
 

@@ -34,7 +34,8 @@ impl SessionHandler<'_> {
         has_one.then_some(queue)
     }
 
-    /// Creates the queue of a shared subscription unless it exists.
+    /// Creates and binds the queue of a shared subscription unless it exists, and makes the members
+    /// that have had no queue its consumers. The caller must write `ops`.
     pub(crate) fn create_shared_queue(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -3,6 +3,9 @@
 //! A live subscription belongs to a connection, and a durable one to a session. A mark is a
 //! position in the order of retained messages: a new subscription gets the earlier ones from the
 //! retained store, and the later ones through its route.
+//!
+//! A carried session ends with its connection, but was stored for the shard's next leader. The
+//! overlap of a connection is the number of its subscriptions that can match one subject.
 
 use broker_api::{
     ClientEventKind, ConnId, Limit, Reply, RequestError, RequestId, SendRetained, Subscribe,
@@ -445,7 +448,8 @@ impl SessionHandler<'_> {
     }
 
     /// Adds a subscription to a session, and its rows to `ops`. Returns the mark of the retained
-    /// store at the moment when the subscription took effect.
+    /// store at the moment when the subscription took effect, or `NO_RETAINED_MARK` for a shared
+    /// subscription.
     fn subscribe_durable(
         &mut self,
         cx: &RequestContext<'_>,

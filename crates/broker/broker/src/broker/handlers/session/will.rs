@@ -46,7 +46,7 @@ impl SessionHandler<'_> {
     }
 
     /// Gives a session the will of its new connection, and returns the operation that stores it.
-    /// After a failover, the will is already in `stored_row`.
+    /// Returns `None` if it cannot be stored, or is already in `stored_row` after a failover.
     ///
     /// While storage rejects writes, the will is kept only in memory, so that the client can connect
     /// and free space by consuming.

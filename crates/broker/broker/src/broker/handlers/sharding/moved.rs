@@ -10,6 +10,8 @@
 //!
 //! A routed write is one whose records can reach subscribers and queues. A restricted writer is a
 //! connection whose routed writes a host sends through the home.
+//!
+//! A relay copies the records of a host's partition to the home, which keeps them in a relay log.
 
 use broker_api::{
     AckLevel, ConnId, Destination, Publish, Reply, Request, RequestError, RequestId, ShardId,

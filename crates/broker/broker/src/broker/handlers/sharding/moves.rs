@@ -7,6 +7,9 @@
 //!
 //! A partition keeps its `LogId` when it moves, but its copy is stored under a new id, that of its
 //! physical log. A row of `table::MOVES` names a physical log that a move can make obsolete.
+//!
+//! A ticket identifies the step or write that a move waits for. A relay carries the records of a
+//! partition on another shard to the tenant's home, the shard with its catalog and queues.
 
 mod balance;
 mod home;

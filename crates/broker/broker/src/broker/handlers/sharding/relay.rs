@@ -5,6 +5,9 @@
 //!
 //! The home is the shard with the tenant's subscriptions and queues. Each side of a relay keeps its
 //! state in an end, and sends its records in steps, one at a time.
+//!
+//! The floor of an end is the first offset that it keeps for the other side. A drain waits until
+//! the home has the present records of a partition.
 
 pub(crate) mod demand;
 pub(super) mod lifecycle;

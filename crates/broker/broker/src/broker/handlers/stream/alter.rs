@@ -1,5 +1,9 @@
 //! Validates and applies the changes of a stream's options and filters, and checks the options
 //! that protect its records.
+//!
+//! A sealed stream allows no change of its records or settings. A view presents one subject of
+//! another stream as a topic. The predecessor of a stream is the log from which views read its
+//! subjects before it was created.
 
 use broker_api::{
     Alter, Consumption, Limit, PurgeSelector, RequestError, Retention, StreamOptions,

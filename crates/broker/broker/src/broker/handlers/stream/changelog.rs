@@ -104,8 +104,8 @@ impl TransactionHandler<'_> {
         stream
     }
 
-    /// Appends records to a changelog. `conn` is the client that has caused the changes, if any.
-    /// A missing changelog is created only for a client's changes.
+    /// Appends records to a changelog, and ignores a failed write. `conn` is the client that has
+    /// caused the changes, if any. A missing changelog is created only for a client's changes.
     pub(crate) fn append_changes(
         &mut self,
         cx: &RequestContext<'_>,

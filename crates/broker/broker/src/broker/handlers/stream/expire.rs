@@ -1,4 +1,7 @@
 //! Runs the passes that act on records at their deadlines, and publishes their messages.
+//!
+//! A pass handles the due records of one log. An expiry marker is the record that replaces the last
+//! record of a subject when that expires.
 
 use bytes::Bytes;
 use storage::{LogId, Op, WriteMode};

@@ -2,6 +2,9 @@
 //!
 //! A listing stores nothing. The id of a listed view is derived from its name, so that it is the
 //! same in every listing.
+//!
+//! A view presents one subject of another stream as a topic. The home is the shard with the
+//! tenant's catalog, sessions and queues.
 
 use std::collections::BTreeMap;
 

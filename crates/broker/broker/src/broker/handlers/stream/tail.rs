@@ -1,4 +1,8 @@
 //! Handles `Tail` requests: resolves start positions and replies when records are available.
+//!
+//! A tail reader is a request that waits for new messages of a stream, and ends with its reply.
+//! Records are resident if they can be read without waiting. Others need a load, which is a read on
+//! a thread that can block.
 
 use std::sync::Arc;
 
@@ -179,8 +183,9 @@ impl ReadHandler<'_> {
         }
     }
 
-    /// Replies to a tail reader if it has new messages and its connection is not paused. Returns the
-    /// memory of these messages in bytes.
+    /// Replies to a tail reader if it has new messages and its connection is not paused. Returns
+    /// the memory of these messages in bytes, or 0 if it has read none or has left the read to a
+    /// load.
     fn poll_tail_reader(&self, cx: &mut RequestContext<'_>, key: TailKey) -> usize {
         let (conn, _) = key;
         let reader = {

@@ -1,4 +1,7 @@
 //! Starts the moves that balance a tenant's partitions, after the set of data shards has changed.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A retiring shard is being
+//! removed from the cluster.
 
 use std::collections::BTreeMap;
 
@@ -82,8 +85,9 @@ impl TenantState {
         }
     }
 
-    /// Returns the size and the traffic of every partition. The first call takes a sample, and
-    /// the result is `None` until that sample is old enough.
+    /// Returns the size and the traffic of every partition. The first call takes a sample, and the
+    /// result is `None` until that sample is old enough. `can_move` is set only with
+    /// `may_rebalance`, for streams without a manual move whose clients lose nothing by moving.
     fn measure_partition_loads(
         &mut self,
         cx: &RequestContext<'_>,

@@ -4,6 +4,9 @@
 //! the partition is sealed, so that requests for it wait. The original is then frozen at its final
 //! end, and the rest is copied. A run is the state of a move in memory, and a ticket identifies the
 //! step or write that the run waits for.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. This code runs there. A
+//! sweep is the periodic maintenance tick.
 
 use broker_api::{MovePartition, MoveStatus, Reply, RequestError, ShardId};
 use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
@@ -321,7 +324,8 @@ impl TenantState {
         self.send_move_step(cx, moving, shards.shard_of(log), step);
     }
 
-    /// Executes a step on `shard`. Its result leads to [`Self::on_step_finished`].
+    /// Executes a step on `shard`, whose result leads to `on_step_finished`. If that shard or the
+    /// target is unreachable, it only notes the problem, and the next sweep tries again.
     fn send_move_step(
         &mut self,
         cx: &RequestContext<'_>,

@@ -3,6 +3,9 @@
 //! Returning them to their routers at once would let later requests overtake them.
 //!
 //! A partition is sealed during the last part of its move to another shard.
+//!
+//! A waiting request is called parked. The home is the shard with the tenant's catalog, sessions
+//! and queues. A host is another shard that stores partitions of the tenant.
 
 use broker_api::{ConnId, Request, RequestError, WriteRequest};
 use model::log_throttle::LogThrottle;

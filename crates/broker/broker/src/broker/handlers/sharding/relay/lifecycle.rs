@@ -120,8 +120,8 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// Restores the ends and the transactions on other shards, after the router has been restored.
-    /// `orphans` receives the removal of the rows of deleted logs.
+    /// Restores the ends, after the router has been restored, and returns the transactions that are
+    /// open on other shards. `orphans` receives the removal of the rows of deleted logs.
     pub(crate) fn restore_relays(
         &mut self,
         cx: &RequestContext<'_>,

@@ -1,5 +1,8 @@
 //! Tells a router when the earlier messages of a session can no longer be overtaken, so that the next
 //! ones can change between the way through the home and the way around it (ADR 94).
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A relay carries records
+//! between it and a partition on another shard.
 
 use broker_api::{PartitionRef, PublishStage, Reply, RequestError};
 use catalog::Catalog;
@@ -42,7 +45,8 @@ impl TenantHandle {
         });
     }
 
-    /// Replies when the stored publishes of a connection have reached `stage`.
+    /// Replies when the stored publishes of a connection have reached `stage`. The request fails if
+    /// it would have to wait for a blocked publish, or for a relay that cannot forward its records.
     pub(super) fn on_publishes_stored(
         &mut self,
         cx: &mut RequestContext<'_>,

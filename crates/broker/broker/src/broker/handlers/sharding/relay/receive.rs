@@ -2,6 +2,10 @@
 //!
 //! A step is a group of records that is sent and acknowledged together. Its position is the next
 //! offset in the sender's log, and its mark records which offsets of the local log it has filled.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A relay log is the home's
+//! buffer for the records of a partition on another shard. An end is the state of one side of a
+//! relay. A handover passes a shard to its next leader, and stops the timers of the old one.
 
 use storage::{
     Append, AppendRules, Body, DiscardPolicy, Engine, LogId, Op, StoredRecord, SubmitError,

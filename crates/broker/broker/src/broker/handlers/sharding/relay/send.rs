@@ -1,4 +1,8 @@
 //! Sends the committed records of a log to the other end of its relay, one step at a time.
+//!
+//! A relay connects a tenant's home, the shard with its subscriptions and queues, to a partition on
+//! another shard. A step is a group of records that is sent and acknowledged together. The position
+//! is the first offset that the other end can still need.
 
 use broker_api::{Limit, Reply, RequestError};
 use storage::{Bounds, LogId, ReadError};
@@ -65,7 +69,7 @@ impl ReadHandler<'_> {
 
 impl RelayHandler<'_> {
     /// Returns the read of a log's next step, or `None` if there is nothing to send or it must
-    /// wait.
+    /// wait. It also reports a finished drain to the home.
     fn begin_step(
         &mut self,
         cx: &RequestContext<'_>,

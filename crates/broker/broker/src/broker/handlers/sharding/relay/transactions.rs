@@ -7,6 +7,10 @@
 //! A transaction that was open when its partition left the home is also open in the relay log. That
 //! log gets the marker after the partition, and releases the records from before the move. Until
 //! then, it tells the next coordinator that the transaction is open, so this needs no row.
+//!
+//! The home is the shard with the tenant's catalog, sessions and queues. A relay log is the home's
+//! buffer for the records of a partition on another shard. A marker is the record that commits or
+//! aborts a transaction in one log.
 
 use broker_api::{Reply, RequestError, TransactionPart};
 use bytes::Bytes;
