@@ -17,7 +17,7 @@ GRPC, REMOTING = "rocketmq", "rocketmq_remoting"
 # The example of the README.
 SUBJECT, DOTTED, TOPIC = "factory/line1/temp", "factory.line1.temp", "%SUBJECT%factory%line1%temp"
 # Request and response codes of the remoting protocol.
-HEARTBEAT, LIST_TOPICS, NO_PERMISSION, OFFSET_MOVED = 34, 206, 16, 21
+HEARTBEAT, LIST_TOPICS, NO_PERMISSION = 34, 206, 16
 
 
 @pytest.fixture
@@ -50,9 +50,7 @@ def test_classic_consumer_reads_what_mqtt_published_before_the_topic_existed(ser
     with RemotingClient(server.address(REMOTING)) as client:
         consumer = {"groupName": "readers", "subscriptionDataSet": [{"topic": TOPIC}]}
         client.call(HEARTBEAT, {"clientID": "a", "consumerDataSet": [consumer]})
-        header, _ = client.pull(TOPIC, "readers")
-        assert header["code"] == OFFSET_MOVED
-        assert pulled(client, TOPIC, int(header["extFields"]["nextBeginOffset"])) == [b"21.5"]
+        assert pulled(client, TOPIC, 0) == [b"21.5"]
 
 
 def test_other_protocols_receive_from_rocketmq(server):

@@ -63,25 +63,32 @@ impl ViewSweep {
         let view_filters: HashSet<&Filter> =
             catalog.filter_views().flat_map(|view| &view.filters).collect();
         let mut parts = Vec::new();
-        let mut removals = Vec::new();
+        let mut without_topic = Vec::new();
         for part in rows.iter().filter_map(|(key, _)| ViewPart::from_key(key)) {
             // A move copies and removes the rows of its partition itself.
             if !cx.serves(part.log) {
                 continue;
             }
-            let has_topic = view_filters.contains(&part.filter)
-                || has_subject_topic(catalog, &part)
-                || can_be_listed(cx.engine(), &part);
+            let has_topic =
+                view_filters.contains(&part.filter) || has_subject_topic(catalog, &part);
             if has_topic && cx.engine().bounds(part.log).is_some() {
                 parts.push(part);
             } else {
-                removals.push(Op::Remove { table: table::VIEW_HISTORIES, key: part.key() });
+                without_topic.push(part);
             }
         }
-        write_histories(cx, removals);
 
-        cx.load(parts.len() * HISTORY_BYTES, move |engine, _| {
-            let ops = self.update_outdated(engine, &parts);
+        cx.load(rows.len() * HISTORY_BYTES, move |engine, _| {
+            let mut ops = Vec::new();
+            for part in without_topic {
+                if can_be_listed(engine, &part) {
+                    parts.push(part);
+                } else {
+                    ops.push(Op::Remove { table: table::VIEW_HISTORIES, key: part.key() });
+                }
+            }
+
+            ops.extend(self.update_outdated(engine, &parts));
             StreamEvent::ViewsSwept(Box::new(self), ops)
         });
         None
@@ -128,8 +135,11 @@ fn has_subject_topic(catalog: &Catalog, part: &ViewPart) -> bool {
 
 /// Returns `true` if the part is one subject that can still have records. A consumer with a pattern
 /// reads it as a listed view, which the catalog lacks from a restart until the next listing.
+/// It can wait for the disk.
 fn can_be_listed(engine: &dyn Engine, part: &ViewPart) -> bool {
-    part.filter.as_literal().is_some() && !matches!(engine.last(part.log, &part.filter), Ok(None))
+    engine.bounds(part.log).is_some()
+        && part.filter.as_literal().is_some()
+        && !matches!(engine.last(part.log, &part.filter), Ok(None))
 }
 
 /// Creates the histories that a partition lacks, as far as they fit into `free_bytes` of memory.
