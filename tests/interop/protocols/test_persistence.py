@@ -184,8 +184,8 @@ def test_rejected_message_is_stored_until_its_dead_letter_is(own_server):
     declare(own_server, "full", "jobs", route | {"x-max-length": 0, "x-overflow": "reject-publish-dlx"})
     produce(own_server, "jobs", [b"x"] * 5_000)
     own_server.kill_and_restart()
-    # A message whose dead letter was not written is back in its queue.
-    assert length(own_server, "dead") + length(own_server, "full") == 5_000
+    # A message whose dead letter was not written is back in its queue, or is dead-lettered after the restart.
+    wait_until(lambda: length(own_server, "dead") + length(own_server, "full") == 5_000, "no message is missing")
 
 
 @pytest.mark.one_shard("a partition in memory on another shard reaches queues through the relay")
