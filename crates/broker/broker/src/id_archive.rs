@@ -192,6 +192,11 @@ impl IdArchive {
         pages
     }
 
+    /// Ends a step that has failed, and so has archived nothing.
+    pub(crate) fn abandon_step(&mut self) {
+        self.is_busy = false;
+    }
+
     /// Ends a step that has archived these ids.
     pub(crate) fn end_step(&mut self, archived: &[IdleId]) {
         self.is_busy = false;

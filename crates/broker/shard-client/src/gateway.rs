@@ -521,7 +521,14 @@ impl Gateway {
         self.leader.update_flow(now, &mut self.resumption.intercept(worker));
         self.continue_failover(now, worker);
         self.continue_handover();
+        self.poll_shard_conns(now);
+        self.update_memory_charge();
+    }
 
+    /// Completes the output of the shard connections, collects their counters, and closes those
+    /// that have failed or timed out.
+    #[inline]
+    fn poll_shard_conns(&mut self, now: Now) {
         let mut failed = Vec::new();
         for (id, shard_conn) in self.leader.shard_conns_mut() {
             if let Err(error) = shard_conn.poll(now) {
@@ -538,8 +545,6 @@ impl Gateway {
         for (shard_conn, error) in failed {
             self.close_shard_conn(shard_conn, error);
         }
-
-        self.update_memory_charge();
     }
 
     /// Charges the memory in steps of `CHARGE_BYTES`, so that the account rarely changes.

@@ -76,7 +76,10 @@ impl Expression {
         })?;
 
         let mut root = program.expression().clone();
-        let size = link(&mut root, &[], used, 1).and_then(|()| cost::instrument(&mut root));
+        let macro_variables = &[];
+        let depth = 1;
+        let size = link(&mut root, macro_variables, used, depth)
+            .and_then(|()| cost::instrument(&mut root));
         let size = size.map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
         Ok(Self { source: source.to_owned(), root, size })
     }

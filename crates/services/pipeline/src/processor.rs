@@ -440,7 +440,7 @@ impl Processor {
     }
 
     /// Returns a group, and creates it if the limits allow that.
-    fn group(&mut self, name: &str) -> Result<&mut Group, String> {
+    fn find_or_create_group(&mut self, name: &str) -> Result<&mut Group, String> {
         let definition = &self.plan.definition;
         if !self.state.groups.contains_key(name) {
             if name.len() > GROUP_BYTES_MAX || name.contains(char::is_control) {
@@ -501,7 +501,7 @@ impl Processor {
 
         // A lack of room is an error only if the value grows.
         let room = self.check_room(Growth::ExistingKey, 0);
-        let group = self.group(name)?;
+        let group = self.find_or_create_group(name)?;
         if group.last.as_ref().is_some_and(|(last, _)| value.len() > last.len()) {
             room?;
         }
@@ -539,7 +539,7 @@ impl Processor {
             self.output_subject(no_input_subject, name)?;
         }
         let InputClock { ms: clock_ms, steps, .. } = self.state.clock;
-        let group = self.group(name)?;
+        let group = self.find_or_create_group(name)?;
         if group.windows.as_ref().is_some_and(|windows| windows.grows(plan.geometry, time, &values))
         {
             state_limit_check?;

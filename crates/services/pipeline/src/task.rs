@@ -156,10 +156,12 @@ struct Attempt {
     /// `true` if the output stream also stores the dead letters, which are then part of the commit.
     commits_dead_letters: bool,
     layout: String,
+    /// The input position of the last commit, or `None` before the first one of this attempt.
     committed: Option<ReadPosition>,
-    committed_at: Instant,
-    /// The time after `committed_at` for which results wait.
-    pause: Duration,
+    /// The time at which the batch of the last commit was put together.
+    commit_began: Instant,
+    /// The time after `commit_began` for which results wait.
+    commit_delay: Duration,
     /// The last reading of the wall clock, and its monotonic time.
     clock: Option<(i64, Instant)>,
     /// The time to which the windows were advancing when the output became full.
@@ -225,8 +227,8 @@ impl Attempt {
             output: Output::default(),
             target: target.id,
             committed: None,
-            committed_at: Instant::now(),
-            pause: Duration::ZERO,
+            commit_began: Instant::now(),
+            commit_delay: Duration::ZERO,
             clock: None,
             advancing_to_ms: None,
             has_buffered: false,
@@ -457,10 +459,10 @@ impl Attempt {
             return self.look_ahead_until;
         }
         if !self.output.is_empty() {
-            return Some(self.committed_at + self.pause);
+            return Some(self.commit_began + self.commit_delay);
         }
         let has_moved = self.committed.as_ref() != Some(&self.reader.position());
-        (has_moved || self.processor.has_changes()).then(|| self.committed_at + COMMIT_INTERVAL_MAX)
+        (has_moved || self.processor.has_changes()).then(|| self.commit_began + COMMIT_INTERVAL_MAX)
     }
 
     /// Fails if another stream has replaced the output stream.
@@ -516,9 +518,10 @@ impl Attempt {
         self.refusals.check_order(&self.monitor)?;
         self.refusals.report(&self.monitor, delivery.sent)?;
 
-        let is_decided = delivery.sent > 0 || !delivery.rejected.is_empty();
+        let has_accepted_result = delivery.sent > 0;
+        let is_decided = has_accepted_result || !delivery.rejected.is_empty();
         if is_decided {
-            self.refusals.clear(delivery.sent > 0);
+            self.refusals.clear(has_accepted_result);
         }
         Ok(is_decided)
     }
@@ -529,6 +532,25 @@ impl Attempt {
         self.output = Output::default();
         drop(self.processor.take_changes());
         self.refusals.skip();
+    }
+
+    /// Updates the backlog and the counters after a commit, and finishes any replay in it.
+    fn report_commit(&mut self, output: &Output) {
+        self.reader.report_position();
+        if let Some(replay) = self.replay.take() {
+            replay.finish();
+        }
+        self.dead_letters.count(output.rejected.len());
+        self.monitor.update(|status| status.sent += output.records.len() as u64);
+    }
+
+    /// Reports that the pipeline runs, and counts the gaps that the reader found when it opened. A
+    /// gap is a loss of an unknown number of input records, such as a deleted stream.
+    ///
+    /// This must follow the first commit, because an attempt that fails earlier finds them again.
+    fn report_running(&mut self) {
+        self.reader.count_gaps();
+        self.monitor.set_state(StreamTaskState::Running);
     }
 
     fn output_check(&self) -> OutputCheck<'_> {
@@ -634,37 +656,35 @@ impl CopyTask for Attempt {
         Ok(())
     }
 
+    /// Completes a batch that is now committed: reports it, and schedules the next commit.
     async fn acknowledge(&mut self, batch: PipelineBatch) -> Result<(), TaskError> {
-        let has_sent = !batch.output.records.is_empty();
-        self.refusals.clear(has_sent);
-        self.reader.report_position();
-        if let Some(replay) = self.replay.take() {
-            replay.finish();
-        }
+        // Every refused result is now stored or a dead letter. `refusals` can also know from the
+        // previous attempt that the next refusals are final, which ends once a result is stored.
+        let has_stored_result = !batch.output.records.is_empty();
+        self.refusals.clear(has_stored_result);
 
-        self.dead_letters.count(batch.output.rejected.len());
-        self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
+        self.report_commit(&batch.output);
+        self.commit_began = batch.began;
+        self.commit_delay = delay_after_writing(&batch.entries);
 
-        // Delay the next commit, to limit the rate at which large entries of the state are
-        // rewritten. The first byte of a name is the kind of its entry. Sparkplug births are left
-        // out, because ordinary records do not change them.
-        let rewritten = batch.entries.iter().filter(|(name, _)| name[0] != BIRTH);
-        let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
-        let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
-        let pause = Duration::from_secs_f64(bytes as f64 / BOOKMARK_BYTES_PER_SECOND);
-        self.pause = pause.min(COMMIT_INTERVAL_MAX);
-        self.committed_at = batch.began;
-
-        // Count the gaps before the start only once a position is stored, because an attempt that
-        // fails earlier finds them again.
         let is_first_commit = self.committed.is_none();
         self.committed = Some(batch.position);
         if is_first_commit {
-            self.reader.count_gaps();
-            self.monitor.set_state(StreamTaskState::Running);
+            self.report_running();
         }
         Ok(())
     }
+}
+
+/// Returns the delay of the next commit that limits the rate at which large entries of the state
+/// are rewritten.
+fn delay_after_writing(entries: &Entries) -> Duration {
+    // The first byte of a name is the kind of its entry. Sparkplug births are left out, because
+    // ordinary records do not change them.
+    let rewritten = entries.iter().filter(|(name, _)| name[0] != BIRTH);
+    let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
+    let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
+    Duration::from_secs_f64(bytes as f64 / BOOKMARK_BYTES_PER_SECOND).min(COMMIT_INTERVAL_MAX)
 }
 
 /// Turns the results at the indexes in `refused` into dead letters.
@@ -694,7 +714,9 @@ async fn restore(
         || TaskError("the checkpoint is invalid; rename the pipeline to start again".to_owned());
     let Some(stored) = stored else {
         // An interrupted move or deletion can have left entries.
-        slot.remove_entries(client, &[], None).await.map_err(failed)?;
+        let any_prefix = &[];
+        let bookmark_value = None;
+        slot.remove_entries(client, any_prefix, bookmark_value).await.map_err(failed)?;
         return Ok((Processor::new(plan.clone(), InputClock::default(), memory), None));
     };
 

@@ -721,7 +721,11 @@ fn simulate(
     let mut previous = Vec::new();
     states.add(0);
 
-    while !states.active.is_empty() && !states.accepts_any_rest() {
+    while !states.active.is_empty() {
+        if states.accepts_any_rest() {
+            return true;
+        }
+
         // While only a `*` that ends its level is active, skip the rest of the token, because those
         // bytes change no state.
         let symbol = if states.skips_level() {

@@ -36,7 +36,7 @@ pub use inventory::{DataFileSummary, Inventory, ManifestSummary, TableSummary};
 pub use verify::VerifyReport;
 pub use wal_scan::SegmentSummary;
 
-use crate::fs::vfs::{Lock, Vfs};
+use crate::fs::vfs::{Lock, ROOT_DIR, Vfs};
 use crate::manifest;
 use crate::open::LOCK_FILE;
 
@@ -144,7 +144,8 @@ impl DataDir {
     /// Returns [`InspectError`] if the directory is in use, is unreadable or contains no journal.
     pub fn open(vfs: Arc<dyn Vfs>) -> Result<Self, InspectError> {
         let target = || "the data directory".to_owned();
-        let names = vfs.list("").map_err(|source| InspectError::Io { target: target(), source })?;
+        let names =
+            vfs.list(ROOT_DIR).map_err(|source| InspectError::Io { target: target(), source })?;
         if !names.iter().any(|name| is_journal_file(name)) {
             return Err(InspectError::NotADataDir);
         }
@@ -162,7 +163,7 @@ impl DataDir {
 
     fn names(&self) -> Result<Vec<String>, InspectError> {
         let failed = |source| InspectError::Io { target: "the data directory".to_owned(), source };
-        self.vfs.list("").map_err(failed)
+        self.vfs.list(ROOT_DIR).map_err(failed)
     }
 }
 

@@ -748,9 +748,19 @@ impl Maintenance {
             Counters::add(&self.read_state.counters.flushed_bytes, newest.bytes);
         }
         Counters::add(&self.read_state.counters.checkpoints, 1);
+        // These additions and removals of files have waited for the manifest, which now has them.
         self.unlisted.clear();
         self.dead.clear();
 
+        self.remove_obsolete_files(obsolete_files);
+        for id in obsolete_tables {
+            self.copies.remove(self.vfs.as_ref(), *id);
+        }
+        self.remove_tables(obsolete_tables);
+    }
+
+    /// Forgets and removes data files that the manifest no longer lists. Damaged ones are renamed.
+    fn remove_obsolete_files(&mut self, obsolete_files: &[(FileId, DataFileKind)]) {
         let damaged = self.read_state.quarantine.data_files();
         for (id, kind) in obsolete_files {
             self.logs.remove(id);
@@ -769,11 +779,6 @@ impl Maintenance {
                 }
             }
         }
-
-        for id in obsolete_tables {
-            self.copies.remove(self.vfs.as_ref(), *id);
-        }
-        self.remove_tables(obsolete_tables);
     }
 
     fn remove_tables(&self, ids: &[FileId]) {

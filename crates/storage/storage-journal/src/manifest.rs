@@ -76,7 +76,7 @@ use layout::{EDITS_AT, EditHeader, EditKind, Header};
 use read::{FoundManifest, ManifestLog};
 use replace::{NewManifest, ReplaceError};
 
-use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs, VfsFile};
 
 /// The default space that is preallocated for edits, enough for 256 typical edits.
 pub const LOG_BYTES: u32 = 1 << 20;
@@ -174,7 +174,7 @@ impl Manifest {
     pub fn open(vfs: Arc<dyn Vfs>) -> Result<Option<(Self, ManifestState)>, OpenError> {
         let Some(opening) = Self::begin(vfs.clone())? else { return Ok(None) };
         if !opening.proven {
-            vfs.fsync_dir("").map_err(failed(""))?;
+            vfs.fsync_dir(ROOT_DIR).map_err(failed(""))?;
         }
         let manifest = opening.finish()?;
         let content = manifest.content.clone();
@@ -196,7 +196,7 @@ impl Manifest {
             }
             FoundManifest::Unnamed(log) => {
                 let name = layout::name(log.header.number);
-                log.make_durable().and_then(|_| vfs.fsync_dir("")).map_err(failed(&name))?;
+                log.make_durable().and_then(|_| vfs.fsync_dir(ROOT_DIR)).map_err(failed(&name))?;
                 replace::point_to(vfs.as_ref(), &log.header)
                     .map_err(|error| failed(layout::CURRENT)(error.into()))?;
                 log

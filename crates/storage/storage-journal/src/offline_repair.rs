@@ -6,7 +6,7 @@ use std::sync::Arc;
 use storage::Engine;
 
 use crate::engine::JournalEngine;
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{ROOT_DIR, Vfs};
 use crate::inspect::{Corruption, DataDir, FileRole, InspectError};
 use crate::open::{self, OpenError};
 use crate::options::{OnDamage, Options};
@@ -71,7 +71,7 @@ fn rewrite_data_files(
     engine.close();
 
     // A file that has been replaced no longer exists under its name.
-    let names = vfs.list("").map_err(OpenError::NotWritable)?;
+    let names = vfs.list(ROOT_DIR).map_err(OpenError::NotWritable)?;
     match damaged.iter().find(|region| names.contains(&region.file)) {
         Some(unrepaired) => {
             let error = io::Error::other(format!("failed to rewrite {}", unrepaired.file));

@@ -8,7 +8,7 @@ use storage::state::State;
 
 use crate::files::cache::DataFileCache;
 use crate::files::state_table;
-use crate::fs::vfs::{self, Lock, Vfs};
+use crate::fs::vfs::{self, Lock, ROOT_DIR, Vfs};
 use crate::maintenance::{self, Maintenance, RecoveredFiles};
 use crate::manifest::checkpoint::Checkpoint;
 pub use crate::manifest::checkpoint::LoadError;
@@ -229,7 +229,7 @@ fn load_state(
     data_files: &DataFileCache,
 ) -> Result<(Checkpoint, State<BatchLocation>), OpenError> {
     let Some(content) = content else {
-        let names = vfs.list("").map_err(OpenError::NotWritable)?;
+        let names = vfs.list(ROOT_DIR).map_err(OpenError::NotWritable)?;
         if names.iter().any(|name| maintenance::needs_manifest(name)) {
             return Err(OpenError::Missing("the manifest".to_owned()));
         }

@@ -23,7 +23,7 @@ use storage::{Damage, LostOffsets};
 use crate::files::{FileId, data_file};
 use crate::format::codec::EntryError;
 use crate::format::frame::{put, u32_at};
-use crate::fs::vfs::{self, Vfs};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs};
 
 /// The name of the list.
 pub(crate) const REPORT: &str = "damage.report";
@@ -63,7 +63,7 @@ impl Quarantine {
     }
 
     fn read(self, vfs: &dyn Vfs, wall_ms: i64) -> io::Result<Self> {
-        if !vfs.list("")?.iter().any(|name| name == self.name()) {
+        if !vfs.list(ROOT_DIR)?.iter().any(|name| name == self.name()) {
             return Ok(self);
         }
         match decode(vfs::read_damaged(vfs.open(self.name())?.as_ref(), 0, u64::MAX)?.into()) {
@@ -154,11 +154,11 @@ impl Quarantine {
     pub(crate) fn clear(&self, vfs: &dyn Vfs) -> io::Result<()> {
         let _writing = lock(&self.writing);
         let cleared = lock(&self.entries).len();
-        for name in vfs.list("")?.iter().filter(|name| name.ends_with(SUFFIX)) {
+        for name in vfs.list(ROOT_DIR)?.iter().filter(|name| name.ends_with(SUFFIX)) {
             vfs::remove_if_there(vfs, name)?;
         }
         vfs::remove_if_there(vfs, REPORT)?;
-        vfs.fsync_dir("")?;
+        vfs.fsync_dir(ROOT_DIR)?;
 
         // Damage that was found in the meantime stays in the list.
         let mut entries = lock(&self.entries);
@@ -202,7 +202,7 @@ fn write(vfs: &dyn Vfs, name: &str, bytes: &[u8]) -> io::Result<()> {
     vfs::write_all(file.as_ref(), bytes, 0)?;
     file.fdatasync()?;
     vfs.rename(&unfinished, name)?;
-    vfs.fsync_dir("")
+    vfs.fsync_dir(ROOT_DIR)
 }
 
 fn encode(entries: &dyn wire::Wire) -> Vec<u8> {

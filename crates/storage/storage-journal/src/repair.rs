@@ -29,7 +29,7 @@ use crate::clock::Clock;
 use crate::files::cache::DataFileCache;
 use crate::files::data_file::{self, DataFileKind};
 use crate::files::{FileId, state_table};
-use crate::fs::vfs::{self, Vfs};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs};
 use crate::maintenance::{self, flush};
 use crate::manifest::checkpoint::{Checkpoint, TableMerge};
 use crate::manifest::{self, DataFileMeta, ManifestState};
@@ -132,7 +132,7 @@ impl Layout {
         options: &Options,
         findings: &mut Findings,
     ) -> Result<Self, RepairError> {
-        let names = vfs.list("")?;
+        let names = vfs.list(ROOT_DIR)?;
         let salvaged = manifest::salvage(vfs, &names)?;
 
         let has_manifest = if salvaged.content.is_some() {
@@ -296,13 +296,14 @@ fn write_directory(
         oldest: wal.sequences.start,
         is_replicated: false,
     };
-    segment::create(vfs.as_ref(), header, &[])?;
+    let no_groups = &[];
+    segment::create(vfs.as_ref(), header, no_groups)?;
 
     content.lsn = wal.last_lsn;
     content.wal_oldest = header.sequence;
     let written = manifest::rewrite(vfs.as_ref(), &content)?;
     set_aside(vfs.as_ref(), findings, &content, &written);
-    Ok(vfs.fsync_dir("")?)
+    Ok(vfs.fsync_dir(ROOT_DIR)?)
 }
 
 /// Writes the batches of the WAL to data files and the state to one table. Returns the manifest
@@ -353,7 +354,7 @@ fn write_files(
     let (checkpoint, _) =
         Checkpoint::default().with(vfs.as_ref(), &rows, TableMerge::IfDue, next_id)?;
     content.state = checkpoint.files();
-    vfs.fsync_dir("")?;
+    vfs.fsync_dir(ROOT_DIR)?;
     Ok(content)
 }
 

@@ -526,7 +526,8 @@ impl Wal {
             is_replicated: self.is_replicated,
         };
 
-        match next_segment(self.vfs.as_ref(), &self.pool, header, &[], priority) {
+        let no_groups = &[];
+        match next_segment(self.vfs.as_ref(), &self.pool, header, no_groups, priority) {
             Ok(segment) => self.switch_to(segment),
             Err(error) => return Err(self.failed_roll(&header, error)),
         }

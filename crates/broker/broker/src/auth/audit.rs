@@ -465,29 +465,56 @@ impl Section {
             return;
         }
 
-        // The user with the most rows ranks highest. In a tie, the one with the oldest row does.
-        let rank = |rows: &VecDeque<Row>| (rows.len(), Reverse(rows.front().map(|row| row.number)));
-        let mut user_rows: Vec<&mut VecDeque<Row>> = Vec::with_capacity(self.rows.len());
-        // Each tenant has its number of rows, and a heap of its users' indexes in `user_rows`.
-        let mut tenants = BTreeMap::<&str, (usize, BinaryHeap<_>)>::new();
+        let mut tenants = BTreeMap::<&str, TenantRows<'_>>::new();
         for ((tenant, _), rows) in &mut self.rows {
-            let (tenant_row_count, users_by_rank) = tenants.entry(tenant.as_str()).or_default();
-            *tenant_row_count += rows.len();
-            users_by_rank.push((rank(rows), user_rows.len()));
-            user_rows.push(rows);
+            tenants.entry(tenant.as_str()).or_default().add_user(rows);
         }
 
-        while is_over(count, self.bytes)
-            && let Some((tenant_row_count, users_by_rank)) =
-                tenants.values_mut().max_by_key(|(tenant_row_count, _)| *tenant_row_count)
-            && let Some((_, busiest_user)) = users_by_rank.pop()
-            && let Some(row) = user_rows[busiest_user].pop_front()
-        {
-            users_by_rank.push((rank(user_rows[busiest_user]), busiest_user));
-            *tenant_row_count -= 1;
+        while is_over(count, self.bytes) {
+            let busiest = tenants.values_mut().max_by_key(|tenant| tenant.row_count);
+            let Some(row) = busiest.and_then(TenantRows::take_from_busiest_user) else { break };
             count -= 1;
             self.bytes -= row.bytes;
             ops.push(row.remove_op());
         }
+    }
+}
+
+/// The rows of one tenant during a trim, with its users in the order in which they lose rows.
+#[derive(Default)]
+struct TenantRows<'a> {
+    row_count: usize,
+    rows_by_user: Vec<&'a mut VecDeque<Row>>,
+    ranks: BinaryHeap<UserRank>,
+}
+
+/// The user with the most rows ranks highest. In a tie, the one with the oldest row does.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct UserRank {
+    row_count: usize,
+    oldest_row: Reverse<Option<u64>>,
+    user_index: usize,
+}
+
+impl<'a> TenantRows<'a> {
+    fn add_user(&mut self, rows: &'a mut VecDeque<Row>) {
+        self.row_count += rows.len();
+        self.rows_by_user.push(rows);
+        self.rank_user(self.rows_by_user.len() - 1);
+    }
+
+    /// Removes and returns the oldest row of the user who ranks highest.
+    fn take_from_busiest_user(&mut self) -> Option<Row> {
+        let user_index = self.ranks.pop()?.user_index;
+        let row = self.rows_by_user[user_index].pop_front()?;
+        self.row_count -= 1;
+        self.rank_user(user_index);
+        Some(row)
+    }
+
+    fn rank_user(&mut self, user_index: usize) {
+        let rows = &self.rows_by_user[user_index];
+        let oldest_row = Reverse(rows.front().map(|row| row.number));
+        self.ranks.push(UserRank { row_count: rows.len(), oldest_row, user_index });
     }
 }

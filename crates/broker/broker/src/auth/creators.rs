@@ -166,7 +166,8 @@ impl Creators {
         each_row(engine, table::CREATORS, |key, row| {
             let principal = Principal::decode(row.clone()).map(Arc::new);
             let is_valid = row.is_empty() || principal.is_some();
-            creators.insert(Bytes::copy_from_slice(&key), &row, principal, true);
+            let is_stored = true;
+            creators.insert(Bytes::copy_from_slice(&key), &row, principal, is_stored);
             is_valid
         })?;
         Ok(creators)

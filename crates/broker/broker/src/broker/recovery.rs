@@ -73,8 +73,8 @@ pub(super) fn delays_writes(catalog: &Catalog) -> bool {
 
 impl TenantState {
     /// Restores all components from the catalog and the tables, and adds the built-in exchanges. It
-    /// also removes the orphans and starts the sweep timer. `handover` is `None` unless the broker
-    /// opens after one.
+    /// also removes the orphans (stored state whose owner is gone) and starts the sweep timer.
+    /// `handover` is `None` unless the broker opens after a planned change of the leader.
     pub(super) fn restore(
         &mut self,
         shared: &Arc<SharedState>,
@@ -258,6 +258,18 @@ impl TenantState {
             self.configure_stream(&cx, declaration)?;
         }
 
+        self.open_stream_logs(shared)?;
+
+        self.measure_memory();
+        // Each call measures some of the sessions. Repeat it until all are measured.
+        while self.sessions.sweep() {}
+        self.admission().account_memory(&cx);
+        shared.resources.measure_index(&*shared.engine);
+        Ok(())
+    }
+
+    /// Starts to track the commits of all streams, and corrects the settings of their local logs.
+    fn open_stream_logs(&mut self, shared: &SharedState) -> Result<(), OpenError> {
         let mut ops = Vec::new();
         for stream in self.catalog.streams() {
             reconcile_log_policies(
@@ -271,12 +283,6 @@ impl TenantState {
         for ops in ops.chunks(SCAN_PAGE_ROWS) {
             write_at_start(&*shared.engine, ops.to_vec())?;
         }
-
-        self.measure_memory();
-        // Each call measures some of the sessions. Repeat it until all are measured.
-        while self.sessions.sweep() {}
-        self.admission().account_memory(&cx);
-        shared.resources.measure_index(&*shared.engine);
         Ok(())
     }
 

@@ -402,6 +402,8 @@ impl ReadPlan {
         position.next = from.max(bounds.first);
         self.find_missing_snapshot(storage, &bounds, &mut position)?;
 
+        // The suspects are unsettled records that may have been removed. Redeliveries and new
+        // records share one budget of bytes, and the redeliveries come first.
         let mut removed = storage.removed_among(log, &self.suspects)?;
         let mut budget = READ_BYTES;
         let redeliveries = self.load_redeliveries(storage, &bounds, &mut budget, &mut removed)?;

@@ -207,19 +207,17 @@ impl Broadcasts {
             batch.last_served = resume_after;
             let is_route_finished = resume_after.is_none();
             if is_route_finished {
+                batch.routes.pop_front();
                 self.large_routes.pop_front();
             }
             Route { epoch: route.epoch().into(), ..slice }
         } else {
             // A small route is delivered as a single slice.
             route.subscribers().for_each(|subscriber| decrement(&mut self.subscribers, subscriber));
+            batch.routes.pop_front();
             route.to_subscribers()
         };
 
-        let has_more_slices = batch.last_served.is_some();
-        if !has_more_slices {
-            batch.routes.pop_front();
-        }
         Some(Slice { route: slice, messages: &batch.messages, is_last: batch.routes.is_empty() })
     }
 

@@ -61,7 +61,8 @@ impl SharedState {
     /// Does the work that is due once per second.
     pub(crate) fn sweep_audit(&self, unix_ms: i64) {
         self.flush_audit(unix_ms);
-        self.send_stored_audit(&[]);
+        let no_new_events = &[];
+        self.send_stored_audit(no_new_events);
         for ops in self.audit.trim(unix_ms).chunks(SCAN_PAGE_ROWS) {
             self.submit(ops.to_vec(), WriteMode::Async, 0, |_| EventKind::Noop);
         }

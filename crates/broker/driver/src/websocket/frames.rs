@@ -82,9 +82,10 @@ impl FrameDecoder {
         pongs: &mut BytesMut,
     ) -> Result<Decoded, ProtocolError> {
         let mut consumed = 0;
-        let mut payload = 0;
+        let mut payload_end = 0;
         while consumed < bytes.len() && self.closed.is_none() {
             if !self.in_frame {
+                // This sets `in_frame` and `remaining` once the header is complete.
                 consumed += self.read_head(&bytes[consumed..])?;
             }
             let is_header_incomplete = !self.in_frame;
@@ -100,8 +101,8 @@ impl FrameDecoder {
 
             let is_data = self.opcode() < CLOSE;
             if is_data {
-                bytes.copy_within(consumed..end, payload);
-                payload += count;
+                bytes.copy_within(consumed..end, payload_end);
+                payload_end += count;
             } else {
                 self.control.extend_from_slice(&bytes[consumed..end]);
             }
@@ -110,7 +111,7 @@ impl FrameDecoder {
                 self.end_frame(pongs)?;
             }
         }
-        Ok(Decoded { payload, closed: self.closed })
+        Ok(Decoded { payload: payload_end, closed: self.closed })
     }
 
     fn opcode(&self) -> u8 {

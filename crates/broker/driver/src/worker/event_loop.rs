@@ -118,14 +118,7 @@ impl<R: BrokerApi> Worker<R> {
         #[cfg(feature = "memory-transport")]
         self.poll_memory();
 
-        // Close the connections that must go: for the memory of their incomplete frames, because of
-        // lame duck mode, or because their certificates are no longer valid.
-        self.shed_incomplete();
-        self.check_lame_duck();
-        if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
-            self.close_revoked();
-        }
-
+        self.close_unwanted_connections();
         self.accept();
         self.receive();
         #[cfg(feature = "cluster")]
@@ -147,6 +140,17 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         }
         true
+    }
+
+    /// Closes the connections that must go: for the memory of their incomplete frames, because of
+    /// lame duck mode, or because their certificates are no longer valid.
+    #[inline]
+    fn close_unwanted_connections(&mut self) {
+        self.shed_incomplete();
+        self.check_lame_duck();
+        if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
+            self.close_revoked();
+        }
     }
 
     /// Looks up the memory account of the default tenant, to which new connections are charged.
@@ -215,7 +219,9 @@ impl<R: BrokerApi> Worker<R> {
         if !self.table.with_inbox.is_empty() || can_accept_now || self.announcement.is_pending() {
             return Some(Duration::ZERO);
         }
-        if !self.table.worker_queues.may_sleep(self.table.worker) {
+        // From this call on, a message in the queue of this worker wakes it.
+        let is_queue_empty = self.table.worker_queues.may_sleep(self.table.worker);
+        if !is_queue_empty {
             return Some(Duration::ZERO);
         }
         if !self.table.ready.is_empty() {
@@ -227,6 +233,13 @@ impl<R: BrokerApi> Worker<R> {
             return Some(BACKOFF);
         }
 
+        let next = self.earliest_deadline()?;
+        Some(next.saturating_duration_since(Instant::now()))
+    }
+
+    /// Returns the earliest time at which the worker has work without a new event.
+    #[inline]
+    fn earliest_deadline(&self) -> Option<Instant> {
         let accept_retry_at = self.acceptor.as_ref().and_then(Acceptor::retry_at);
         let table = &self.table;
         let incomplete_frames_check_at =
@@ -239,8 +252,7 @@ impl<R: BrokerApi> Worker<R> {
             incomplete_frames_check_at,
             self.revocation.due,
         ];
-        let next = deadlines.into_iter().flatten().min()?;
-        Some(next.saturating_duration_since(Instant::now()))
+        deadlines.into_iter().flatten().min()
     }
 
     /// Records a readiness event and queues its connection.

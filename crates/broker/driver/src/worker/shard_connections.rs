@@ -550,7 +550,8 @@ impl<R: BrokerApi> Worker<R> {
                 break;
             }
             if self.table.should_drain() {
-                self.drain_inboxes(None);
+                let skipped_slot = None;
+                self.drain_inboxes(skipped_slot);
             }
 
             let now = Instant::now();

@@ -83,6 +83,8 @@ impl Leader {
             }
             ToLeader::Hello { version } => return Err(ShardConnectionError::Version(version)),
             ToLeader::KeepAlive => {}
+            // The other node now keeps new requests for the next leader. If the state was copied
+            // before that, the copy can lack its last requests, and it must see a failover.
             ToLeader::Holding => shard_conn.holds_in_time = !has_snapshot,
             ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
             ToLeader::Pace(publisher) => worker.pace(publisher),

@@ -276,7 +276,8 @@ impl ShardRouter {
     }
 
     /// Fails a request that could not be sent, with `ShardUnavailable`. If the request is
-    /// essential, closes its connection instead, unless that is a proxy.
+    /// essential (its connection cannot continue without it), closes the connection instead. A
+    /// proxy, which only stands for a client that its home serves directly, stays open.
     fn reject(
         &mut self,
         cx: &mut Context<'_>,

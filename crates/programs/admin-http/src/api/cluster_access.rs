@@ -173,7 +173,7 @@ pub(super) async fn authorize_read(
     let request = question(client, parts, area, None);
     let approvals = &front.approvals;
     let caller = approvals.caller_keys(parts, area, client.address.ip());
-    let remember = |is_approved: bool| {
+    let remember_is_approved = |is_approved: bool| {
         if let Some(caller) = &caller {
             approvals.record(caller, is_approved);
         }
@@ -181,13 +181,13 @@ pub(super) async fn authorize_read(
 
     match decision(front.connect(0, &request).await).await {
         Decision::Approved => {
-            remember(true);
+            remember_is_approved(true);
             Ok(())
         }
         // A leader that is losing its quorum has not decided, so an earlier approval remains.
         Decision::Refused(error) if error.code == Code::Unavailable => Err(error.into()),
         Decision::Refused(error) => {
-            remember(false);
+            remember_is_approved(false);
             Err(error.into())
         }
         Decision::Unanswered(error) => {

@@ -82,6 +82,11 @@ fn describe(document: &mut OpenApi) {
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
     }
 
+    describe_operations(document);
+}
+
+/// Gives each operation an id, the error response, and a description of each other response.
+fn describe_operations(document: &mut OpenApi) {
     let problem = ResponseBuilder::new()
         .description("The request failed.")
         .content("application/json", Content::new(Some(Ref::from_schema_name("ErrorResponse"))))

@@ -59,9 +59,13 @@ impl ScanBudget {
     /// do not depend on the load of the machine.
     const SCAN_MIN: usize = 10_000;
 
-    /// Counts scanned objects. Returns `true` if the budget is spent.
-    pub(super) fn spend(&mut self, scanned: usize) -> bool {
+    /// Counts scanned objects.
+    pub(super) fn spend(&mut self, scanned: usize) {
         self.scanned += scanned;
+    }
+
+    /// Returns `true` if the request must stop scanning. A spent budget stays spent.
+    pub(super) fn is_spent(&self) -> bool {
         self.scanned > Self::SCAN_MIN && Instant::now() >= self.deadline
     }
 }
@@ -263,8 +267,9 @@ impl Paginator {
             if pager.is_full() {
                 break None;
             }
+            budget.spend(examined);
             // A sorted page depends on all items, so its scan cannot end early.
-            if !self.is_sorted() && budget.spend(examined) {
+            if !self.is_sorted() && budget.is_spent() {
                 break Some(self.opaque(String::from_utf8_lossy(&next).into_owned()));
             }
             after = next;
@@ -303,8 +308,13 @@ mod tests {
     #[test]
     fn budget_ends_only_after_deadline_and_minimum_scan() {
         let mut late = ScanBudget { deadline: Instant::now(), scanned: 0 };
-        assert!(!late.spend(ScanBudget::SCAN_MIN) && late.spend(1));
+        late.spend(ScanBudget::SCAN_MIN);
+        assert!(!late.is_spent());
+        late.spend(1);
+        assert!(late.is_spent());
         let deadline = Instant::now() + Duration::from_secs(3600);
-        assert!(!ScanBudget { deadline, scanned: 0 }.spend(1_000_000));
+        let mut early = ScanBudget { deadline, scanned: 0 };
+        early.spend(1_000_000);
+        assert!(!early.is_spent());
     }
 }

@@ -164,7 +164,9 @@ pub(super) fn position_of(physical: u64) -> MessagePosition {
 
 /// Delays a message by a level from 1. Higher levels equal the last one.
 pub(super) fn delay_by_level(system: &mut SystemFields, unix_ms: i64, level: u32) {
-    let (level, seconds) = (1..=level.max(1)).zip(DELAY_LEVELS).last().unwrap_or_default();
+    let last_level = u32::try_from(DELAY_LEVELS.len()).unwrap_or(u32::MAX);
+    let level = level.clamp(1, last_level);
+    let seconds = DELAY_LEVELS[level as usize - 1];
     system.deliver_at_ms = Some(unix_ms.saturating_add_unsigned(seconds * 1000));
     system.delay_level = Some(level);
 }

@@ -25,6 +25,7 @@ const READ_BYTES: usize = 64 << 10;
 const SCRAM_ITERATIONS_MAX: u64 = 1_000_000;
 /// The first version of SaslHandshake after which SaslAuthenticate carries the exchange (KIP-152).
 const SASL_HANDSHAKE_VERSION: i16 = 1;
+const SASL_AUTHENTICATE_VERSION: i16 = 0;
 
 pub(super) struct Connection<'a> {
     remote: &'a Remote,
@@ -141,7 +142,7 @@ impl<'a> Connection<'a> {
             let state = session.step(challenge.as_deref(), &mut message).map_err(|e| failed(&e))?;
             if state.has_sent_message() {
                 let request = SaslAuthenticateRequest { auth_bytes: message.into() };
-                let response = self.call(&request, 0).await?;
+                let response = self.call(&request, SASL_AUTHENTICATE_VERSION).await?;
                 if response.error_code != 0 {
                     return Err(failed(&"the broker rejected the user or the password"));
                 }

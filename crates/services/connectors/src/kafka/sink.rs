@@ -179,15 +179,8 @@ impl Sink for KafkaSink<'_> {
             Box::pin(self.refresh()).await?;
         }
 
-        let mut partitions = BTreeMap::<usize, Vec<usize>>::new();
-        for (index, outgoing) in batch.iter().enumerate() {
-            // Kafka's default partitioner also clears the sign bit.
-            let hash = murmur2(key(&outgoing.input)) & 0x7fff_ffff;
-            partitions.entry(hash as usize % self.leaders.len()).or_default().push(index);
-        }
-
         let mut by_leader = BTreeMap::<Arc<str>, Vec<PartitionRecords>>::new();
-        for (partition, indexes) in partitions {
+        for (partition, indexes) in indexes_by_partition(batch, self.leaders.len()) {
             let leader = self.leaders[partition].clone();
             if !self.connections.contains_key(&leader) {
                 let open = Connection::open(self.remote, &leader, &self.client_id);
@@ -206,6 +199,17 @@ impl Sink for KafkaSink<'_> {
         }
         Ok(try_join_all(requests).await?.concat())
     }
+}
+
+/// Groups the indexes of a batch by the partition to which the key of each record belongs.
+fn indexes_by_partition(batch: &[Outgoing], partition_count: usize) -> BTreeMap<usize, Vec<usize>> {
+    let mut partitions = BTreeMap::<usize, Vec<usize>>::new();
+    for (index, outgoing) in batch.iter().enumerate() {
+        // Kafka's default partitioner also clears the sign bit.
+        let hash = murmur2(key(&outgoing.input)) & 0x7fff_ffff;
+        partitions.entry(hash as usize % partition_count).or_default().push(index);
+    }
+    partitions
 }
 
 /// Without a key, the subject is the key, so that each subject keeps its order.

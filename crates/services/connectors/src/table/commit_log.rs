@@ -68,7 +68,7 @@ impl CommitLog {
         let content = content.map_err(|error| log.failed("read the position", &error))?;
         let commit = serde_json::from_slice::<Commit>(&content);
         let commit = commit.map_err(|error| log.failed("read the position", &error))?;
-        log.publish(&commit).await?;
+        log.rename_staged_files(&commit).await?;
         Ok((log, Some(commit.position)))
     }
 
@@ -114,7 +114,7 @@ impl CommitLog {
             return Err(fenced());
         }
 
-        self.publish(&commit).await?;
+        self.rename_staged_files(&commit).await?;
         self.commits = number;
         self.delete_obsolete(objects, &commit).await
     }
@@ -137,7 +137,7 @@ impl CommitLog {
     }
 
     /// Renames the files of a commit, unless that has been done.
-    async fn publish(&self, commit: &Commit) -> Result<(), TaskError> {
+    async fn rename_staged_files(&self, commit: &Commit) -> Result<(), TaskError> {
         for (staged, name) in &commit.files {
             let from = Path::from(staged.as_str());
             let to = Path::from(name.as_str());

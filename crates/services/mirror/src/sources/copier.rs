@@ -6,7 +6,7 @@
 //!         '---- after any error or gap
 //! ```
 //!
-//! The origin is the stream that is copied. A gap in the delivered offsets consists of records that
+//! The origin is the stream that is copied. The offsets that a delivery skips are of records that
 //! the filters did not select, or that the origin has removed. Only the latter can be losses.
 //! A restored origin uses offsets again, in a new epoch.
 //!
@@ -235,17 +235,17 @@ struct Delivery<T> {
     receipts: Vec<T>,
     /// Maximum number of records of the next chunk.
     chunk_records_max: usize,
-    /// See [`Writer::pass`].
-    counts_gaps: bool,
+    /// `true` if the origin can have removed its oldest records before the source read them.
+    can_be_overtaken: bool,
     /// `true` if the consumer had a backlog before this delivery.
     was_behind: bool,
     /// `true` if a request has expired, and the origin has confirmed that no record is pending.
     is_idle: bool,
 }
 
-/// Whether the gaps of a delivery can be losses.
+/// Whether the offsets that a delivery skips can be losses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum GapRule {
+enum SkipRule {
     Count,
     /// They count if the delivery begins with the origin's oldest record, which shows that
     /// retention has overtaken the consumer.
@@ -296,7 +296,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             if is_new {
                 // Records from before the source existed are not losses.
                 let initial_end = writer.stored.value.initial_end.unwrap_or(0);
-                writer.gaps.exclude(0..initial_end);
+                writer.missing_offsets.exclude(0..initial_end);
             }
             if copier.plan.counts_removals() {
                 Box::pin(writer.count_last_removals(&origin)).await?;
@@ -313,7 +313,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
                 records: Vec::new(),
                 receipts: Vec::new(),
                 chunk_records_max: usize::MAX,
-                counts_gaps: false,
+                can_be_overtaken: false,
                 was_behind: false,
                 is_idle: false,
             },
@@ -358,8 +358,8 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let first_uncopied = self.writer.stored.value.copied.next;
         let seems_idle =
             has_expired && records.is_empty() && self.consumer.kind == ConsumerKind::Temporary;
-        let rule = self.gap_rule(records.len(), was_behind);
-        let counts_gaps = self.assess_gaps(&records, rule, seems_idle).await?;
+        let rule = self.skip_rule(records.len(), was_behind);
+        let can_be_overtaken = self.assess_skipped_offsets(&records, rule, seems_idle).await?;
 
         // Confirm that nothing is pending, because a request also expires while the origin cannot
         // read its records.
@@ -373,8 +373,14 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let repeated = records.iter().take_while(|record| record.offset < first_uncopied).count();
         records.drain(..repeated);
         let chunk_records_max = usize::MAX;
-        self.delivery =
-            Delivery { records, receipts, chunk_records_max, counts_gaps, was_behind, is_idle };
+        self.delivery = Delivery {
+            records,
+            receipts,
+            chunk_records_max,
+            can_be_overtaken,
+            was_behind,
+            is_idle,
+        };
         Ok(())
     }
 
@@ -382,29 +388,33 @@ impl<'a, R: Reader> SourceTask<'a, R> {
     /// losses. It watches only a filtered local origin whose size limit can remove unread records.
     fn watch_pause(&self) -> Option<Duration> {
         let can_watch = !self.origin.is_selected_whole
-            && self.writer.can_count_gaps(&self.origin)
+            && self.writer.removals_can_be_losses(&self.origin)
             && self.writer.plan.source.is_local();
         if can_watch { self.origin.watch_pause } else { None }
     }
 
     /// Returns the rule for the delivery that has just arrived. `was_behind` is `true` if the
     /// consumer had a backlog before it.
-    fn gap_rule(&self, record_count: usize, was_behind: bool) -> GapRule {
-        if !self.writer.can_count_gaps(&self.origin) {
-            return GapRule::Ignore;
+    fn skip_rule(&self, record_count: usize, was_behind: bool) -> SkipRule {
+        if !self.writer.removals_can_be_losses(&self.origin) {
+            return SkipRule::Ignore;
         }
         // There are no other subjects, or the watch has noted their offsets.
         if self.origin.is_selected_whole || self.watch_pause().is_some() {
-            return GapRule::Count;
+            return SkipRule::Count;
         }
         if was_behind || self.consumer.state.backlog > 0 {
-            return GapRule::Count;
+            return SkipRule::Count;
         }
 
         // Assume that a consumer that keeps up has skipped only other subjects, unless a burst of
         // records can have exceeded the origin's size limit.
         let has_size_limit = self.origin.watch_pause.is_some();
-        if has_size_limit && record_count > 1 { GapRule::CountIfOvertaken } else { GapRule::Ignore }
+        if has_size_limit && record_count > 1 {
+            SkipRule::CountIfOvertaken
+        } else {
+            SkipRule::Ignore
+        }
     }
 
     /// Returns `true` if the offsets that `records` skip can be losses. Updates the state of the
@@ -412,16 +422,16 @@ impl<'a, R: Reader> SourceTask<'a, R> {
     ///
     /// With `CountIfOvertaken`, `records` is never empty, and the result is `true` if the origin
     /// has removed all records before them.
-    async fn assess_gaps(
+    async fn assess_skipped_offsets(
         &mut self,
         records: &[OriginRecord],
-        rule: GapRule,
+        rule: SkipRule,
         seems_idle: bool,
     ) -> Result<bool, CopyError> {
         let first_uncopied = self.writer.stored.value.copied.next;
         let end = records.last().map_or(first_uncopied, |last| last.offset.saturating_add(1));
-        let has_gap = end.saturating_sub(first_uncopied) > records.len() as u64;
-        let can_have_losses = has_gap && rule != GapRule::Ignore;
+        let skips_offsets = end.saturating_sub(first_uncopied) > records.len() as u64;
+        let can_have_losses = skips_offsets && rule != SkipRule::Ignore;
 
         // Describe the origin only if necessary: the position needs the epochs of the records, an
         // idle source needs the end to which it can skip, and losses depend on the oldest offset.
@@ -431,9 +441,9 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         self.expect_every_offset_if_acknowledged();
 
         Ok(match rule {
-            GapRule::Count => true,
-            GapRule::CountIfOvertaken => records[0].offset <= self.origin.history.first,
-            GapRule::Ignore => false,
+            SkipRule::Count => true,
+            SkipRule::CountIfOvertaken => records[0].offset <= self.origin.history.first,
+            SkipRule::Ignore => false,
         })
     }
 
@@ -444,7 +454,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let origin = &self.origin;
         if origin.is_selected_whole && origin.needs_acks && !origin.has_subject_limit {
             let began_at = self.writer.stored.value.initial_end.unwrap_or(0);
-            self.writer.gaps.expected = began_at..u64::MAX;
+            self.writer.missing_offsets.expected = began_at..u64::MAX;
         }
     }
 
@@ -490,7 +500,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             // is selected. Skip them, or their later removal would look like a loss.
             let end_before_request = std::mem::replace(&mut self.idle_end, self.origin.history.end);
             self.writer
-                .skip_to(&self.origin, end_before_request, self.delivery.counts_gaps)
+                .skip_to(&self.origin, end_before_request, self.delivery.can_be_overtaken)
                 .await?;
         }
 
@@ -552,8 +562,10 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         chunk.position = self.writer.stored.value.clone();
         let position = &mut chunk.position;
         let next = last.saturating_add(1);
-        chunk.missed =
-            self.writer.pass(position, origin, next, originals, self.delivery.counts_gaps).await?;
+        chunk.missed = self
+            .writer
+            .pass(position, origin, next, originals, self.delivery.can_be_overtaken)
+            .await?;
 
         let mut records = self.writer.copies_of(originals, origin, position);
         // The position passes a record that the stream cannot store, and counts it as dropped.

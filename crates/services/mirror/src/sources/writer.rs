@@ -7,6 +7,10 @@
 //! `origin.start`, and all records below `origin.history.first` are removed. Its gap mark is a
 //! number that changes when the origin itself gets a gap. A restored origin uses offsets again, in
 //! a new epoch. A buffer is the stream in which an edge site collects the records that it uploads.
+//!
+//! A source is overtaken if the origin removes its oldest records before the source has read them.
+//! A hole is a removed record after the oldest remaining one. A span is a range of offsets within
+//! one epoch.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,6 +71,14 @@ impl Counters {
     }
 }
 
+/// The values of an origin that change when it removes a record.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct OriginRemovals {
+    /// The offset below which all records are removed.
+    first: u64,
+    holes: u64,
+}
+
 /// The state of a source that outlives an attempt.
 #[derive(Debug, Default)]
 pub(super) struct SourceState {
@@ -79,8 +91,8 @@ pub(super) struct SourceState {
     pub(super) seen: SeenOffsets,
     /// See [`RemovalRules::excluded`].
     excluded: Mutex<Vec<Range<u64>>>,
-    /// The first offset and the holes of the origin at the last [`Writer::count_ahead`].
-    examined: Mutex<(u64, u64)>,
+    /// The removals at the last [`Writer::count_ahead`].
+    counted_removals: Mutex<OriginRemovals>,
 }
 
 impl SourceState {
@@ -110,6 +122,15 @@ enum WantedRecords {
     Remaining,
 }
 
+/// What the position of a source takes over from its former sources.
+#[derive(Default)]
+struct Inheritance {
+    /// The offset from which records were wanted before this source existed, if they were.
+    wanted_from: Option<u64>,
+    /// The drops of the former sources, which the hub may not know yet.
+    drops: DropCounts,
+}
+
 /// The position of a source in the receiving stream.
 pub(super) struct Writer<'a> {
     pub(super) plan: &'a Plan,
@@ -117,7 +138,7 @@ pub(super) struct Writer<'a> {
     client: LocalClient,
     pub(super) stored: Stored<Position>,
     /// Tells which offsets without a record are losses.
-    pub(super) gaps: Gaps,
+    pub(super) missing_offsets: Gaps,
     /// The former filters of a site, each with the offset below which the buffer has got its records.
     former: Vec<(Filter, u64)>,
     /// The highest gap mark of the origin that the sources with these filters have seen.
@@ -147,7 +168,7 @@ impl<'a> Writer<'a> {
             state,
             client,
             stored,
-            gaps: Gaps::default(),
+            missing_offsets: Gaps::default(),
             former: Vec::new(),
             former_gap_mark: None,
             former_consumers: Vec::new(),
@@ -165,7 +186,7 @@ impl<'a> Writer<'a> {
 
     /// Returns `false` if the origin can remove records that the source never wanted, because other
     /// consumers have acknowledged them or because a user has chosen the filters of the consumer.
-    pub(super) fn can_count_gaps(&self, origin: &Origin) -> bool {
+    pub(super) fn removals_can_be_losses(&self, origin: &Origin) -> bool {
         self.plan.source.consumer.is_none() && (origin.is_selected_whole || !origin.needs_acks)
     }
 
@@ -174,7 +195,13 @@ impl<'a> Writer<'a> {
         let Some(pause) = pause else { return Ok(()) };
         let plan = self.plan;
         let from = self.stored.value.copied.next;
-        let watch = self.gaps.watch(&self.client, plan.origin(), &plan.source.filters, from, pause);
+        let watch = self.missing_offsets.watch(
+            &self.client,
+            plan.origin(),
+            &plan.source.filters,
+            from,
+            pause,
+        );
         watch.await.map_err(CopyError::of(READ))
     }
 
@@ -184,7 +211,8 @@ impl<'a> Writer<'a> {
         if position.origin.is_empty() && position.copied.next == 0 {
             MISSING_ORIGIN.clone_into(&mut position.origin);
         }
-        self.save(position, 0).await?;
+        let missed = 0;
+        self.save(position, missed).await?;
         self.drop_backlog().await
     }
 
@@ -202,22 +230,16 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Lets the buffer of a site continue where its former filters stopped. Returns the offset from
-    /// which the origin's records were wanted before this source existed, if they were.
-    ///
-    /// Adds the drops of the former sources to `drops`, because the hub may not know them yet.
-    async fn load_former_sources(
-        &mut self,
-        origin: &Origin,
-        drops: &mut DropCounts,
-    ) -> Result<Option<u64>, CopyError> {
+    /// Reads the positions of the former sources, so that a buffer continues where they stopped.
+    /// Also fills `self.former`, `self.former_gap_mark` and `self.former_consumers`.
+    async fn load_former_sources(&mut self, origin: &Origin) -> Result<Inheritance, CopyError> {
         let Plan { source, target, .. } = self.plan;
         let Some(other_priority) = Priority::opposite_of(&self.plan.target_name) else {
             // The target is not the buffer of a site.
-            return Ok(None);
+            return Ok(Inheritance::default());
         };
         if source.filters.is_empty() {
-            return Ok(None);
+            return Ok(Inheritance::default());
         }
 
         // Search the buffer of the other priority too, because the subjects can have moved from
@@ -231,6 +253,7 @@ impl<'a> Writer<'a> {
             predecessors.push((&other_buffer, filters));
         }
 
+        let mut drops = DropCounts::default();
         for (buffer, filters) in predecessors {
             let former = StreamSource { filters, ..source.clone() };
             let position = Position::read(&self.client, buffer, &former).await?.value;
@@ -250,9 +273,9 @@ impl<'a> Writer<'a> {
         let is_added_partition = self.is_added_partition().await?;
         if lowest_end.is_none() && is_added_partition {
             // All records of such a partition are wanted.
-            return Ok(Some(origin.start));
+            return Ok(Inheritance { wanted_from: Some(origin.start), drops });
         }
-        Ok(lowest_end)
+        Ok(Inheritance { wanted_from: lowest_end, drops })
     }
 
     /// Notes how far the former source with these filters has copied the origin.
@@ -300,46 +323,44 @@ impl<'a> Writer<'a> {
         origin: &Origin,
         may_have_lost_position: bool,
     ) -> Result<(), CopyError> {
-        let plan = self.plan;
-        let history = &origin.history;
-        let mut former_drops = DropCounts::default();
-        let former_start = self.load_former_sources(origin, &mut former_drops).await?;
-        let (mut position, wanted) = self.starting_position(origin, former_start).await?;
+        let former = self.load_former_sources(origin).await?;
+        let (mut position, wanted) = self.starting_position(origin, former.wanted_from).await?;
         position.origin.clone_from(&origin.identity);
+        self.inherit_drops_and_record_ends(&mut position, &former.drops);
 
-        // Take over the state of the former sources, but no more drop counts than the hub keeps.
-        position.drops.merge(&former_drops);
-        position.drops.shorten();
-        self.inherit_record_ends(&mut position);
-
-        // After a restore of the origin, move back to where the two histories still agree. `rewind`
-        // also compares their gap marks, and reports a changed one as a gap.
-        position.copied.origin_gaps = self.known_gap_mark(origin);
-        let gaps_in_origin = position.copied.rewind(history, plan);
-
-        // Count one more gap if a repair can have lost a position among the removed records.
-        let can_have_skipped = may_have_lost_position
-            && wanted == WantedRecords::Remaining
-            && history.first > origin.start;
-        let new_gaps =
-            if can_have_skipped { gaps_in_origin.saturating_add(1) } else { gaps_in_origin };
+        let has_origin_gap = self.align_with_history(&mut position, origin);
+        // If a position was lost, it is unknown how many of the removed records were copied.
+        let has_removed_records = origin.history.first > origin.start;
+        let has_repair_gap =
+            may_have_lost_position && wanted == WantedRecords::Remaining && has_removed_records;
+        let new_gaps = u64::from(has_origin_gap) + u64::from(has_repair_gap);
         position.gaps = position.gaps.saturating_add(new_gaps);
 
         let missed = self.skip_removed(&mut position, origin, wanted).await?;
         self.save(position, missed).await?;
 
-        if gaps_in_origin > 0 {
-            log_origin_gap(plan);
+        if has_origin_gap {
+            log_origin_gap(self.plan);
         }
-        if can_have_skipped {
-            log_lost_position(plan);
+        if has_repair_gap {
+            log_lost_position(self.plan);
         }
-        self.state.counters.count_gaps(plan, new_gaps);
+        self.state.counters.count_gaps(self.plan, new_gaps);
         Ok(())
     }
 
+    /// Gives a position the origin's current gap mark and, if the origin was restored, moves it
+    /// back to where both histories agree. Returns `true` if the origin has a gap that is not
+    /// counted yet.
+    fn align_with_history(&self, position: &mut Position, origin: &Origin) -> bool {
+        // `origin_gaps` is the gap mark that `rewind` compares with the current one and replaces.
+        position.copied.origin_gaps = self.known_gap_mark(origin);
+        let new_gaps = position.copied.rewind(&origin.history, self.plan);
+        new_gaps > 0
+    }
+
     /// Returns the stored position, reset if its offsets do not apply to this origin, and the
-    /// records that are wanted. `former_start` is the result of [`Self::load_former_sources`].
+    /// records that are wanted. `former_start` is [`Inheritance::wanted_from`].
     async fn starting_position(
         &mut self,
         origin: &Origin,
@@ -389,15 +410,16 @@ impl<'a> Writer<'a> {
             WantedRecords::Remaining => history.first,
         };
         let excluded_end = unwanted_end.max(self.inherited_end(origin));
-        self.gaps.exclude(0..excluded_end);
+        self.missing_offsets.exclude(0..excluded_end);
 
         // A source that wants earlier records counts as having existed when they were written.
         position.initial_end.get_or_insert(match wanted {
             WantedRecords::FromOffset(offset) => offset,
             WantedRecords::AfterPosition | WantedRecords::Remaining => history.end,
         });
-        let counts_gaps = wanted != WantedRecords::Remaining && self.can_count_gaps(origin);
-        let missed = self.skip(position, origin, history.first, counts_gaps).await?;
+        let can_be_overtaken =
+            wanted != WantedRecords::Remaining && self.removals_can_be_losses(origin);
+        let missed = self.skip(position, origin, history.first, can_be_overtaken).await?;
 
         if self.plan.is_upload() {
             position.initial_partitions.get_or_insert(origin.partitions);
@@ -408,9 +430,14 @@ impl<'a> Writer<'a> {
         Ok(missed)
     }
 
-    /// Raises the record end of each filter to the offset that its former source has reached. The
-    /// records of that source can still wait in a buffer, so no later range may include them.
-    fn inherit_record_ends(&self, position: &mut Position) {
+    /// Adds the state of the former sources to a position. The record end of a filter is the
+    /// offset after its last copied record.
+    fn inherit_drops_and_record_ends(&self, position: &mut Position, former_drops: &DropCounts) {
+        position.drops.merge(former_drops);
+        // Keep no more drop counts than the hub does.
+        position.drops.shorten();
+
+        // A former source's records can still wait in a buffer, so no later range may include them.
         for (filter, end) in &self.former {
             if let Some(record_end) = position.record_ends.get_mut(&self.plan.filter_key(filter)) {
                 *record_end = (*end).max(*record_end);
@@ -458,35 +485,49 @@ impl<'a> Writer<'a> {
     /// Counts the records that a local origin has removed ahead of the position, and stores the
     /// count. This cannot wait until the position gets there: a full buffer stops it while the site
     /// is offline, and the origin can be deleted meanwhile.
-    ///
-    /// A hole is a removed record after the oldest remaining one.
     pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
-        let history = &origin.history;
-        let mut missed = 0;
         // A crash loses the records of an origin in memory, so remember how far they have reached.
-        position.origin_end = origin.is_in_memory.then_some(history.end);
+        position.origin_end = origin.is_in_memory.then_some(origin.history.end);
 
-        // Count only if the origin has holes and has removed records since the last call.
-        let ahead = position.copied.next..history.end;
-        let examined = (history.first, origin.holes);
-        if origin.holes > 0 && *lock(&self.state.examined) != examined {
-            self.note_excluded(ahead.clone()).await?;
-            // Holes from before the source began are no losses, and counting deducts them from
-            // `initial_holes`. Use a copy, because the position must deduct them when it gets here.
-            let mut scratch_position = position.clone();
-            for span in history.spans(ahead).collect::<Vec<_>>() {
-                let offsets = span.offsets.clone();
-                let counts_gaps = self.can_count_gaps(origin);
-                let removed =
-                    self.count_removals(&mut scratch_position, origin, offsets, &[], counts_gaps);
-                missed += position.count_ahead(self.plan, &span, removed.await?.dropped);
+        let removals = OriginRemovals { first: origin.history.first, holes: origin.holes };
+        let mut new_drops = 0;
+        if origin.holes > 0 && removals != *lock(&self.state.counted_removals) {
+            self.note_excluded(position.copied.next..origin.history.end).await?;
+            for (span, drops) in self.find_drops_ahead(&position, origin).await? {
+                // The position adds only the drops that no earlier call has counted.
+                new_drops += position.count_ahead(self.plan, &span, drops);
             }
         }
 
-        self.save(position, missed).await?;
-        *lock(&self.state.examined) = examined;
+        self.save(position, new_drops).await?;
+        *lock(&self.state.counted_removals) = removals;
         Ok(())
+    }
+
+    /// Returns each span between a position and the end of the origin, with its number of drops.
+    async fn find_drops_ahead(
+        &self,
+        position: &Position,
+        origin: &Origin,
+    ) -> Result<Vec<(Span, u64)>, CopyError> {
+        let history = &origin.history;
+        let spans: Vec<Span> = history.spans(position.copied.next..history.end).collect();
+        let can_be_overtaken = self.removals_can_be_losses(origin);
+        let none_received = &[];
+        // Holes from before the source began are no losses, and counting deducts them from
+        // `initial_holes`. Use a copy, because the position must deduct them when it gets there.
+        let mut scratch = position.clone();
+
+        let mut drops = Vec::new();
+        for span in spans {
+            let offsets = span.offsets.clone();
+            let missed = self
+                .count_removals(&mut scratch, origin, offsets, none_received, can_be_overtaken)
+                .await?;
+            drops.push((span, missed.dropped));
+        }
+        Ok(drops)
     }
 
     /// Notes the offsets in a range that have no record to copy. The origin forgets them later.
@@ -508,16 +549,16 @@ impl<'a> Writer<'a> {
         origin: &Origin,
         offsets: Range<u64>,
         received: &[u64],
-        counts_gaps: bool,
+        can_be_overtaken: bool,
     ) -> Result<Missed, CopyError> {
         let partition = self.plan.origin();
         let excluded = lock(&self.state.excluded).clone();
         let mut rules = RemovalRules {
-            gaps: &self.gaps,
+            gaps: &self.missing_offsets,
             excluded: &excluded,
             seen_end: position.origin_end.unwrap_or(0),
             seen: (!origin.is_selected_whole).then_some(&self.state.seen),
-            can_be_overtaken: counts_gaps,
+            can_be_overtaken,
             initial_end: position.initial_end.unwrap_or(0),
             initial_holes: &mut position.initial_holes,
         };
@@ -531,10 +572,10 @@ impl<'a> Writer<'a> {
         &mut self,
         origin: &Origin,
         end: u64,
-        counts_gaps: bool,
+        can_be_overtaken: bool,
     ) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
-        let missed = self.skip(&mut position, origin, end, counts_gaps).await?;
+        let missed = self.skip(&mut position, origin, end, can_be_overtaken).await?;
         self.save(position, missed).await
     }
 
@@ -557,7 +598,8 @@ impl<'a> Writer<'a> {
             }
         }
 
-        let missed = self.skip(&mut position, origin, end, self.can_count_gaps(origin)).await?;
+        let missed =
+            self.skip(&mut position, origin, end, self.removals_can_be_losses(origin)).await?;
         // Store the position only if it has new losses, to save a write for other subjects alone.
         if missed == 0 && position.gaps == self.stored.value.gaps {
             return Ok(());
@@ -571,25 +613,26 @@ impl<'a> Writer<'a> {
         position: &mut Position,
         origin: &Origin,
         end: u64,
-        counts_gaps: bool,
+        can_be_overtaken: bool,
     ) -> Result<u64, CopyError> {
         if !position.has_started(&self.plan.source) {
             return Ok(0);
         }
         let end = end.max(position.copied.next);
-        self.pass(position, origin, end, &[], counts_gaps).await
+        let none_received = &[];
+        self.pass(position, origin, end, none_received, can_be_overtaken).await
     }
 
     /// Advances a position to `next` over some records, and returns the number of missed ones.
-    /// `records` are those that were received on the way. With `counts_gaps`, the offsets before
-    /// the origin's oldest remaining record can count as missed.
+    /// `records` are those that were received on the way. With `can_be_overtaken`, the offsets
+    /// before the origin's oldest remaining record can count as missed.
     pub(super) async fn pass(
         &self,
         position: &mut Position,
         origin: &Origin,
         next: u64,
         records: &[OriginRecord],
-        counts_gaps: bool,
+        can_be_overtaken: bool,
     ) -> Result<u64, CopyError> {
         let plan = self.plan;
         let history = &origin.history;
@@ -607,15 +650,16 @@ impl<'a> Writer<'a> {
             let dropped = if plan.counts_removals() {
                 // For an upload, every removed record is a loss, unless `count_ahead` has already
                 // counted it.
-                let missed =
-                    self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
+                let missed = self
+                    .count_removals(position, origin, offsets, &received, can_be_overtaken)
+                    .await?;
                 let missed = position.without_counted(&span, missed);
                 if missed.uncertain > 0 {
                     position.gaps += 1;
                 }
                 missed.dropped
             } else {
-                self.drops_from_history(origin, offsets, &received, counts_gaps)
+                self.drops_from_history(origin, offsets, &received, can_be_overtaken)
             };
             position.count_drops(plan, epoch, dropped);
         }
@@ -626,22 +670,23 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the number of drops among `offsets` that the origin's history shows: the records
-    /// that its storage has lost and, with `counts_gaps`, the wanted ones that it has removed.
+    /// that its storage has lost and, with `can_be_overtaken`, the wanted ones that it removed.
     fn drops_from_history(
         &self,
         origin: &Origin,
         offsets: Range<u64>,
         received: &[u64],
-        counts_gaps: bool,
+        can_be_overtaken: bool,
     ) -> u64 {
         let mut dropped = 0;
         // `Gaps::missed` counts every `expected` offset without a record. That includes the lost
         // ones, which must not count twice.
-        if self.gaps.expected.is_empty() {
+        if self.missing_offsets.expected.is_empty() {
             dropped += origin.history.lost_in(offsets.clone());
         }
-        if counts_gaps {
-            dropped += self.gaps.missed(&origin.history, offsets, received.iter().copied());
+        if can_be_overtaken {
+            dropped +=
+                self.missing_offsets.missed(&origin.history, offsets, received.iter().copied());
         }
         dropped
     }

@@ -122,7 +122,8 @@ async fn find_target(
     client: &LocalClient,
     filter: &Filter,
 ) -> Result<(PartitionRef, Vec<Filter>), CopyError> {
-    let target = capturing_stream(client, filter, &[]).await?.ok_or_else(|| {
+    let ignored_streams = &[];
+    let target = capturing_stream(client, filter, ignored_streams).await?.ok_or_else(|| {
         CopyError::other("no stream of the site captures the subjects; restart the site")
     })?;
     let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };

@@ -45,7 +45,8 @@ impl Feed {
         lookup: LocalClient,
         filter: Filter,
     ) -> Result<Self, CopyError> {
-        let found = capturing_stream(&lookup, &filter, &[]).await.ok().flatten();
+        let ignored_streams = &[];
+        let found = capturing_stream(&lookup, &filter, ignored_streams).await.ok().flatten();
         let stream = found.map(|found| found.declaration).ok_or_else(|| {
             CopyError::other(format_args!(
                 "no stream captures all subjects of {filter}; create one at the hub"
@@ -223,7 +224,8 @@ impl Feed {
         for (&(partition, next), (_, end)) in from.offsets.iter().zip(offsets_of(&advanced)) {
             let compared_from =
                 self.selection(partition).map_or(0, |selection| selection.compared.start);
-            let losses = self.losses(from, partition, next..end, &[]).await?;
+            let none_read = &[];
+            let losses = self.losses(from, partition, next..end, none_read).await?;
             let skips_uncompared = next < compared_from.min(end);
             if skips_uncompared || losses != Losses::default() {
                 return Ok(advanced);

@@ -568,8 +568,9 @@ impl Hub {
             entries.iter().map(|(_, entry)| size_of::<Entry>() + entry.memory()).sum();
         memory.try_add(2 * bytes).map_err(CopyError::other)?;
         let total = entries.len() as u64;
-        let offsets = self.prefix_entries(caller, site, &mut entries, &upload)?;
 
+        // This removes the entries whose subjects become too long with the site's prefix.
+        let offsets = self.prefix_entries(caller, site, &mut entries, &upload)?;
         let mut skipped = total - entries.len() as u64;
 
         let caller_client =

@@ -495,7 +495,8 @@ async fn source_stream_ids(
     client: &LocalClient,
     filters: &[Filter],
 ) -> Result<Vec<[u8; 16]>, CopyError> {
-    let (_, sources) = find_uploads(client, filters, &[]).await?;
+    let unfinished_sources = &[];
+    let (_, sources) = find_uploads(client, filters, unfinished_sources).await?;
     let mut ids = Vec::new();
     for source in &sources {
         if source.partition.unwrap_or(0) == 0 {

@@ -273,7 +273,7 @@ struct Session {
     /// The bytes for records in the largest frame that both servers accept.
     encoded_bytes_max: usize,
     /// The time at which the live records last fitted in one batch.
-    caught_up: Option<Instant>,
+    caught_up_at: Option<Instant>,
     /// The time of the last batch, if that has left nothing pending.
     drained_at: Option<Instant>,
     /// The last report that the hub has received, and its time.
@@ -360,6 +360,8 @@ impl Uploader {
         self.backoff.reset();
     }
 
+    /// Uploads until the link or a request fails. `is_up` and `generation` describe the link to the
+    /// hub. The buffer is maintained first, so that this also happens while the link is down.
     async fn upload_while_connected(
         &mut self,
         is_up: bool,
@@ -378,7 +380,8 @@ impl Uploader {
             self.uplink.send(self.uplink.encode(Operation::Attach {}, [])).await?;
         }
 
-        let memory = self.context.memory("");
+        let default_tenant = "";
+        let memory = self.context.memory(default_tenant);
         let mut task = UploadTask { uploader: self, session };
         copy(&mut task, memory).await
     }
@@ -390,7 +393,7 @@ impl Uploader {
             let batching_delay = self.remaining_delay(session).await?;
             if closed_for.is_some() {
                 // Records pile up meanwhile, so the next upload may defer them to the backlog.
-                session.caught_up = None;
+                session.caught_up_at = None;
             } else if batching_delay.is_none()
                 && let Some(pending) = self.prepare_upload(session).await?
             {
@@ -494,7 +497,7 @@ impl Uploader {
             sourced: Arc::new(Sourced { filters, received }),
             skipped: history.skipped.clone(),
             encoded_bytes_max,
-            caught_up: None,
+            caught_up_at: None,
             drained_at: None,
             reported,
         };
@@ -676,15 +679,17 @@ impl Uploader {
         let end = found.end;
         batch.position.live = batch.extend(found, before.live..u64::MAX, live_max);
         if batch.position.live >= end {
-            session.caught_up = Some(Instant::now());
+            session.caught_up_at = Some(Instant::now());
         } else if self.settings.live_first
             && before.can_defer()
-            && session.caught_up.is_none_or(|at| at.elapsed() > LIVE_LAG_MAX + self.settings.delay)
+            && session
+                .caught_up_at
+                .is_none_or(|at| at.elapsed() > LIVE_LAG_MAX + self.settings.delay)
         {
             // The live records are too far behind, so they become a part of the backlog.
             batch = session.empty_batch(before);
             batch.position.defer(end);
-            session.caught_up = Some(Instant::now());
+            session.caught_up_at = Some(Instant::now());
         }
 
         let live_count = batch.records.len();

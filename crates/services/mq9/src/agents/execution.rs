@@ -575,23 +575,32 @@ impl Execution {
     /// missing from the mailbox, and looks for another agent if the current one is absent.
     async fn check_message_and_agent(&mut self) -> Result<()> {
         if self.is_unverified {
-            let tag = self.stored.token.tag();
-            match self.message().await {
-                Ok(Some(message)) if message.tags.contains(&tag) => {}
-                // The message is missing or obsolete, so it is sent again.
-                Ok(_) => self.needs_delivery = true,
-                // Keep the task although its mailbox is gone, because a worker can still answer,
-                // and a task for a capability can move.
-                Err(error) if error.kind == ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-            self.is_unverified = false;
+            self.verify_message().await?;
         }
-
         self.schedule_check();
+        self.update_standby();
+        Ok(())
+    }
 
-        // A task for a capability can leave an offline or silent agent. It queues for another one
-        // with a second ticket, the standby, and keeps its current agent until then.
+    /// Schedules another delivery unless the task's current message is still in the mailbox.
+    async fn verify_message(&mut self) -> Result<()> {
+        let tag = self.stored.token.tag();
+        match self.message().await {
+            Ok(Some(message)) if message.tags.contains(&tag) => {}
+            // The message is missing or obsolete, so it is sent again.
+            Ok(_) => self.needs_delivery = true,
+            // Keep the task although its mailbox is gone, because a worker can still answer,
+            // and a task for a capability can move.
+            Err(error) if error.kind == ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        self.is_unverified = false;
+        Ok(())
+    }
+
+    /// Lets a task for a capability leave an offline or silent agent. It queues for another one
+    /// with a second ticket, the standby, and keeps its current agent until then.
+    fn update_standby(&mut self) {
         if !self.can_move() || !self.is_stranded() {
             self.standby = None;
         } else if self.standby.is_none() {
@@ -600,7 +609,6 @@ impl Execution {
             let stand_by = |ticket: &Ticket| ticket.stand_by(&self.caller, target, silence_ms);
             self.standby = self.ticket.as_ref().map(stand_by);
         }
-        Ok(())
     }
 
     /// Gives the task to another agent, unless its own has come back.

@@ -159,9 +159,9 @@ pub struct TaskHandle {
     id: String,
     progress: watch::Receiver<Progress>,
     /// The number of the next partial result.
-    next: u64,
+    next_partial: u64,
     /// The turn of the last question that [`Self::next`] has reported.
-    asked: Option<u32>,
+    reported_turn: Option<u32>,
     has_ended: bool,
     is_duplicate: bool,
 }
@@ -169,7 +169,14 @@ pub struct TaskHandle {
 impl TaskHandle {
     pub(super) fn new(progress: watch::Receiver<Progress>) -> Self {
         let id = progress.borrow().task.task_id.clone();
-        Self { id, progress, next: 0, asked: None, has_ended: false, is_duplicate: false }
+        Self {
+            id,
+            progress,
+            next_partial: 0,
+            reported_turn: None,
+            has_ended: false,
+            is_duplicate: false,
+        }
     }
 
     pub(super) fn into_duplicate(self) -> Self {
@@ -178,7 +185,7 @@ impl TaskHandle {
 
     /// Makes [`Self::next`] omit the partial results that exist now.
     pub(super) fn skip_partials(&mut self) {
-        self.next = self.inspect(|now| now.partials.end());
+        self.next_partial = self.inspect(|now| now.partials.end());
     }
 
     /// Returns the id of the task.
@@ -212,8 +219,8 @@ impl TaskHandle {
             return None;
         }
 
-        let next_partial = self.next;
-        let reported_turn = self.asked;
+        let next_partial = self.next_partial;
+        let reported_turn = self.reported_turn;
         let is_new_question = |progress: &Progress| {
             progress.task.state == TaskState::InputRequired
                 && reported_turn != Some(progress.task.turn)
@@ -229,12 +236,12 @@ impl TaskHandle {
         if let Some((number, partial)) =
             self.inspect(|progress| progress.partials.since(next_partial).next())
         {
-            self.next = number + 1;
+            self.next_partial = number + 1;
             return Some(TaskEvent::Partial(partial));
         }
         if self.inspect(is_new_question) {
             let task = self.snapshot();
-            self.asked = Some(task.turn);
+            self.reported_turn = Some(task.turn);
             return Some(TaskEvent::InputRequired(task));
         }
 

@@ -319,7 +319,8 @@ impl Execution {
 
         // The start is stored, because the time limit counts from it.
         self.has_unsaved_changes |= self.step(index).attempts == 0;
-        let step = self.begin(index, 1, now_ms());
+        let attempt = 1;
+        let step = self.begin(index, attempt, now_ms());
         step.state = StepState::InputRequired;
         let started_ms = step.started_ms.unwrap_or_default();
 

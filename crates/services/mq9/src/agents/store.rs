@@ -117,7 +117,7 @@ impl Store {
     }
 
     /// Closes the tenant if an administrator has deleted the stream, so that it is loaded again.
-    fn checked<T>(&self, result: Result<T>) -> Result<T> {
+    fn close_if_stream_deleted<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
             if error.kind != ErrorKind::NotFound {
                 return error;
@@ -162,7 +162,8 @@ impl Store {
         let bytes = value.len();
         let name = Bytes::copy_from_slice(key.as_bytes());
         let record = Record { key: Some(name), value: Some(value.clone()), ..Record::default() };
-        let offset = self.checked(self.stream.append(&self.client, &["state"], record).await)?;
+        let offset = self
+            .close_if_stream_deleted(self.stream.append(&self.client, &["state"], record).await)?;
         self.index().insert(key, Location { offset, bytes });
         self.chunks().hold(key, &value);
         self.has_garbage.notify_one();
@@ -176,7 +177,8 @@ impl Store {
     pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
         let _permit = self.reads.acquire().await;
         let Some(location) = self.index().current.get(key).copied() else { return Ok(None) };
-        let record = self.checked(self.stream.read(&self.client, location.offset).await)?;
+        let record =
+            self.close_if_stream_deleted(self.stream.read(&self.client, location.offset).await)?;
         let value = record.and_then(|record| record.value);
         value.map(|json| serde_json::from_slice(&json).map_err(|e| corrupt(key, &e))).transpose()
     }
@@ -185,7 +187,7 @@ impl Store {
     pub(super) async fn delete(&self, keys: &[String]) -> Result<()> {
         let replaced: Vec<u64> = self.index().replaced.iter().copied().collect();
         for batch in replaced.chunks(REMOVAL_BATCH) {
-            self.checked(self.stream.remove(&self.client, batch).await)?;
+            self.close_if_stream_deleted(self.stream.remove(&self.client, batch).await)?;
             let mut index = self.index();
             for offset in batch {
                 index.replaced.remove(offset);
@@ -196,7 +198,7 @@ impl Store {
         let mut offsets: Vec<u64> = keys.iter().filter_map(offset_of).collect();
         offsets.sort_unstable();
         if !offsets.is_empty() {
-            self.checked(self.stream.remove(&self.client, &offsets).await)?;
+            self.close_if_stream_deleted(self.stream.remove(&self.client, &offsets).await)?;
         }
 
         let mut index = self.index();
@@ -214,7 +216,9 @@ impl Store {
 
     /// Deletes the replaced records, and starts their erasure. After a failure, both happen later.
     pub(super) async fn erase_replaced(&self) {
-        if self.delete(&[]).await.is_ok() {
+        // Every deletion removes the replaced records first.
+        let no_keys = &[];
+        if self.delete(no_keys).await.is_ok() {
             self.client.with_handle(|handle, _| handle.erase_replaced_secrets());
         }
     }

@@ -65,7 +65,7 @@ async fn describe(store: &Store, consumer: (u64, Priority)) -> Result<Option<Con
     match store.client.send(Call::describe_consumer(consumer_name(store, consumer))).await {
         Ok(status) => Ok(Some(status)),
         Err(RequestError::Consumer(ConsumerError::NotFound)) => Ok(None),
-        Err(error) => store.checked(Err(error.into())),
+        Err(error) => store.close_if_stream_deleted(Err(error.into())),
     }
 }
 
@@ -264,7 +264,7 @@ impl Leases {
             // Another member has just created the consumer, at another offset. Use it, and record
             // no lease time, so that the next fetch configures it again.
             Err(RequestError::Consumer(ConsumerError::Immutable(_))) => None,
-            Err(error) => return store.checked(Err(error.into())),
+            Err(error) => return store.close_if_stream_deleted(Err(error.into())),
         };
 
         // If the group was deleted meanwhile, its new consumer must be deleted too.
@@ -311,7 +311,7 @@ impl Leases {
                 self.store.update_group(group.target, group.name, forget)?;
                 return Ok(Vec::new());
             }
-            Err(error) => return self.store.checked(Err(error.into())),
+            Err(error) => return self.store.close_if_stream_deleted(Err(error.into())),
         }
 
         let pulled = tokio::time::timeout(PULL_TIMEOUT, puller.receive(limit)).await;
@@ -504,7 +504,7 @@ impl Leases {
         let consumer = consumer_name(&self.store, (group.id, entry.priority));
         match self.store.client.send(Call::export_consumer(consumer)).await {
             Ok(state) => Ok(state.unsettled.iter().any(|record| record.offset == entry.offset)),
-            Err(error) => self.store.checked(Err(error.into())),
+            Err(error) => self.store.close_if_stream_deleted(Err(error.into())),
         }
     }
 
@@ -522,7 +522,7 @@ impl Leases {
                 let message = format!("group {:?} has not leased message {}", group.name, entry.id);
                 Err(Error::new(ErrorKind::Conflict, message))
             }
-            Err(error) => self.store.checked(Err(error.into())),
+            Err(error) => self.store.close_if_stream_deleted(Err(error.into())),
         }
     }
 

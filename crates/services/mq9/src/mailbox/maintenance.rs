@@ -114,25 +114,20 @@ fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
     due
 }
 
-/// Moves delayed messages into their mailboxes, in order. A message that a deny grant of its sender
-/// now forbids is dropped, and one whose move fails stays for a retry.
+/// Moves delayed messages into their mailboxes, in the order of `due`. A message whose move fails
+/// stays for a retry.
 async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
     let reads: Vec<_> = due.iter().map(|due| store.state.read(&store.client, due.offset)).collect();
     let records = join_all(reads).await;
 
+    // The moves overlap but keep their order: `join_all` starts them one after the other, and each
+    // takes its place in the mailbox before it first waits.
     let mut moves = Vec::new();
-    for (DueMessage { target, retry_ms, offset }, record) in due.into_iter().zip(records) {
+    for (message, record) in due.into_iter().zip(records) {
         moves.push(async move {
-            let stored = store.checked(record)?.as_ref().and_then(MessageRecord::decode);
-            if let Some(stored) = stored.filter(|stored| stored.mailbox == target.id)
-                && authorize_due(store, &target, &stored)
-            {
-                store.append(&target, stored.message, Some(offset)).await?;
-            }
-            store.update(&target, |mailbox, garbage| {
-                mailbox.remove_delayed((retry_ms, offset));
-                garbage.state.push(offset);
-            })
+            let record = store.close_if_stream_deleted(record)?;
+            let stored = record.and_then(|record| MessageRecord::decode(&record));
+            move_to_mailbox(store, message, stored).await
         });
     }
 
@@ -141,15 +136,40 @@ async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
     }
 }
 
-/// Returns `true` unless a deny of its sender stops a delayed message, which is counted and logged.
-fn authorize_due(store: &Store, target: &MailboxRef, stored: &MessageRecord) -> bool {
-    let checked = store.check_author(stored.author.clone(), Action::Publish, &target.address);
-    let Err(error) = checked else { return true };
+/// Appends a due message to its mailbox, and marks its delayed copy, `stored`, as garbage. Nothing
+/// is appended if that copy is missing, is for another mailbox, or is now forbidden to its sender.
+///
+/// To keep the order of messages, nothing may be awaited before [`Store::append`], which assigns
+/// the message id and submits the write when it is first polled.
+async fn move_to_mailbox(
+    store: &Arc<Store>,
+    due: DueMessage,
+    stored: Option<MessageRecord>,
+) -> Result<()> {
+    let DueMessage { target, retry_ms, offset } = due;
+    if let Some(stored) = stored
+        && stored.mailbox == target.id
+    {
+        match store.check_author(stored.author, Action::Publish, &target.address) {
+            Ok(()) => {
+                store.append(&target, stored.message, Some(offset)).await?;
+            }
+            Err(error) => report_forbidden(store, &error),
+        }
+    }
+
+    store.update(&target, |mailbox, garbage| {
+        mailbox.remove_delayed((retry_ms, offset));
+        garbage.state.push(offset);
+    })
+}
+
+/// Counts and logs a delayed message that is dropped because of a deny grant of its sender.
+fn report_forbidden(store: &Store, error: &Error) {
     count(&store.metrics.rejected, 1);
     if let Some(suppressed) = store.log.admit(now_ms()) {
         tracing::warn!(suppressed, %error, "dropped a delayed message for a mailbox");
     }
-    false
 }
 
 /// Deletes all current garbage durably. After a failure, the garbage is kept.
@@ -160,7 +180,7 @@ pub(super) async fn collect(store: &Arc<Store>) -> Result<()> {
         async move {
             let _collecting = store.collecting.lock().await;
             let mut garbage = store.with_index(|index| std::mem::take(&mut index.garbage));
-            let result = store.checked(delete(&store, &mut garbage).await);
+            let result = store.close_if_stream_deleted(delete(&store, &mut garbage).await);
             store.with_index(|index| {
                 index.garbage.mail.append(&mut garbage.mail);
                 index.garbage.state.append(&mut garbage.state);

@@ -143,7 +143,7 @@ impl Store {
 
     /// Passes on the result of an operation on a stream. If an administrator has deleted the stream,
     /// the index is out of date, and the store closes.
-    pub(super) fn checked<T>(&self, result: Result<T>) -> Result<T> {
+    pub(super) fn close_if_stream_deleted<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
             if error.kind != ErrorKind::NotFound {
                 return error;
@@ -190,7 +190,7 @@ impl Store {
     ) -> Result<T> {
         let store = self.clone();
         let task = self.context.spawn(async move {
-            let written = store.checked(write.await);
+            let written = store.close_if_stream_deleted(write.await);
             store.with_index(|index| apply(index, written))
         });
         task.await.map_err(|_| Error::internal())?
@@ -358,7 +358,7 @@ impl Store {
 
         let reads: Vec<_> =
             entries.iter().map(|entry| self.mail.read(&self.client, entry.offset)).collect();
-        let records = self.checked(try_join_all(reads).await)?;
+        let records = self.close_if_stream_deleted(try_join_all(reads).await)?;
 
         let mut messages = Vec::with_capacity(entries.len());
         for (entry, record) in entries.iter().zip(records) {
@@ -369,7 +369,8 @@ impl Store {
                 Some(stored) => messages.push(stored.message),
                 // The offset belongs to another message only in a stream that was created again.
                 None if record.is_some() => {
-                    return self.checked(Err(broker_api::RequestError::NotFound.into()));
+                    return self
+                        .close_if_stream_deleted(Err(broker_api::RequestError::NotFound.into()));
                 }
                 None => {
                     self.update(target, |mailbox, garbage| mailbox.remove(entry.id, garbage))?;

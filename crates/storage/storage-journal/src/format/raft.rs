@@ -12,8 +12,11 @@
 //! id          [term: u64][leader: u64][index: u64]
 //! ```
 //!
-//! The DATA and META frames of a group entry follow its RAFT frame. Between nodes, the *content* of
-//! a group is a header and these frames, without checksums:
+//! A *WAL group* is one write to this node's WAL, and can hold several entries. A *planned group*
+//! is the payload of one entry: the DATA and META frames that the leader has planned together.
+//!
+//! In the WAL, these frames follow the RAFT frame of their entry. Between nodes, the *content* of a
+//! planned group is a header and these frames, without checksums:
 //!
 //! ```text
 //!  0 [version: u8][control: u8][zeros]
@@ -26,7 +29,7 @@ use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
 
 use crate::format::codec::{EntryError, FieldReader, put_length};
 use crate::format::frame::{self, Frame, FrameError, FrameKind};
-use crate::format::group::{self, GroupBuilder, HEADER_BYTES};
+use crate::format::group::{GroupBuilder, HEADER_BYTES, frame_starts};
 
 const ENTRY: u8 = 1;
 const METADATA: u8 = 2;
@@ -82,7 +85,7 @@ pub(crate) enum Control {
 pub(crate) enum Record {
     Entry {
         entry: Entry,
-        /// `false` for a group that every replica skips.
+        /// `false` for a planned group that every replica skips.
         is_effective: bool,
         /// The position of the entry's DATA and META frames in the WAL group.
         frames_at: usize,
@@ -104,7 +107,7 @@ pub(crate) fn id(fields: &mut FieldReader) -> Result<EntryId, EntryError> {
 }
 
 /// Appends the frame of a control record, whose metadata must have been limited.
-pub(crate) fn push_control(group: &mut GroupBuilder, control: &Control) {
+pub(crate) fn push_control(wal_group: &mut GroupBuilder, control: &Control) {
     let kind = match control {
         Control::Metadata(_) => METADATA,
         Control::Truncate(_) => TRUNCATE,
@@ -116,48 +119,59 @@ pub(crate) fn push_control(group: &mut GroupBuilder, control: &Control) {
         Control::Truncate(index) | Control::Commit(index) => out.put_u64_le(*index),
         Control::Purge(id) => put_id(out, *id),
     };
-    group.push(FrameKind::Raft, kind, 1, |_| {}, body).expect("a control record is short");
+    push_raft_frame(wal_group, kind, body).expect("a control record is short");
 }
 
-/// Appends the frames of an entry whose content is valid. Returns the position of its DATA and META
-/// frames. `is_effective` is `false` for a group that every replica skips.
+/// Appends an entry whose content is valid: its RAFT frame, and then its DATA and META frames.
+/// Returns the position of the latter in `wal_group`. `is_effective` is `false` for a planned group
+/// that every replica skips.
 pub(crate) fn push_entry(
-    group: &mut GroupBuilder,
+    wal_group: &mut GroupBuilder,
     entry: &Entry,
     is_effective: bool,
 ) -> Result<usize, FrameError> {
-    let frames: &[u8] = if let EntryPayload::Group(planned) = &entry.payload {
-        planned.content.get(HEADER_BYTES..).unwrap_or_default()
-    } else {
-        &[]
-    };
+    push_raft_frame(wal_group, ENTRY, |out| put_entry(out, entry, is_effective))?;
+    Ok(wal_group.extend(planned_frames(entry)))
+}
 
-    let body = |out: &mut Vec<u8>| {
-        put_id(out, entry.id);
-        match &entry.payload {
-            EntryPayload::Blank => out.put_u8(payload_kind::BLANK),
-            EntryPayload::Membership(members) => {
-                out.put_u8(payload_kind::MEMBERSHIP);
-                out.put_slice(members);
-            }
-            EntryPayload::Epoch => out.put_u8(payload_kind::EPOCH),
-            EntryPayload::Group(planned) => {
-                let header = ContentHeader::decode(&planned.content).unwrap_or_default();
-                out.put_u8(payload_kind::GROUP);
-                out.put_u64_le(planned.epoch);
-                out.put_u64_le(planned.sequence);
-                out.put_u8(u8::from(is_effective));
-                put_length(out, group::frame_starts(frames).count());
-                out.put_i64_le(header.clock_ms);
-                out.put_u8(u8::from(header.is_control));
-            }
-        }
-    };
-
+fn push_raft_frame(
+    wal_group: &mut GroupBuilder,
+    kind: u8,
+    body: impl Fn(&mut Vec<u8>),
+) -> Result<(), FrameError> {
     let entries = 1;
     let no_extension = |_: &mut Vec<u8>| {};
-    group.push(FrameKind::Raft, ENTRY, entries, no_extension, body)?;
-    Ok(group.extend(frames))
+    wal_group.push(FrameKind::Raft, kind, entries, no_extension, body)?;
+    Ok(())
+}
+
+/// Returns the DATA and META frames of an entry. Only a planned group has any.
+fn planned_frames(entry: &Entry) -> &[u8] {
+    let EntryPayload::Group(planned) = &entry.payload else { return &[] };
+    planned.content.get(HEADER_BYTES..).unwrap_or_default()
+}
+
+/// Encodes the body of an entry's RAFT frame.
+fn put_entry(out: &mut Vec<u8>, entry: &Entry, is_effective: bool) {
+    put_id(out, entry.id);
+    match &entry.payload {
+        EntryPayload::Blank => out.put_u8(payload_kind::BLANK),
+        EntryPayload::Membership(members) => {
+            out.put_u8(payload_kind::MEMBERSHIP);
+            out.put_slice(members);
+        }
+        EntryPayload::Epoch => out.put_u8(payload_kind::EPOCH),
+        EntryPayload::Group(planned) => {
+            let header = ContentHeader::decode(&planned.content).unwrap_or_default();
+            out.put_u8(payload_kind::GROUP);
+            out.put_u64_le(planned.epoch);
+            out.put_u64_le(planned.sequence);
+            out.put_u8(u8::from(is_effective));
+            put_length(out, frame_starts(planned_frames(entry)).count());
+            out.put_i64_le(header.clock_ms);
+            out.put_u8(u8::from(header.is_control));
+        }
+    }
 }
 
 /// Decodes the frames of a WAL group that a replica has written.
@@ -188,8 +202,8 @@ pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
     Ok(records)
 }
 
-/// Decodes an entry, and takes its frames from `following`. The flag is `false` for a group that
-/// every replica skips.
+/// Decodes an entry, and takes its frames from `following`. The flag is `false` for a planned
+/// group that every replica skips.
 fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bool), EntryError> {
     let id = id(&mut fields)?;
     let mut is_effective = true;
@@ -214,7 +228,7 @@ fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bo
     Ok((Entry { id, payload }, is_effective))
 }
 
-/// Rebuilds the content of a group from its stored frames.
+/// Rebuilds the content of a planned group from its stored frames.
 fn content(header: ContentHeader, frames: &[Frame]) -> Option<Bytes> {
     let length: usize = frames.iter().map(|frame| frame::padded(frame.length)).sum();
     let mut out = Vec::with_capacity(HEADER_BYTES + length);

@@ -28,6 +28,9 @@ pub struct DiskSpace {
     pub rewrites: bool,
 }
 
+/// The name of the data directory itself, for [`Vfs::list`] and [`Vfs::fsync_dir`].
+pub(crate) const ROOT_DIR: &str = "";
+
 /// The file operations on one data directory.
 pub trait Vfs: Debug + Send + Sync {
     /// Creates an empty file that must not exist yet.

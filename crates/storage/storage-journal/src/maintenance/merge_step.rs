@@ -14,6 +14,7 @@ use super::merge::{self, FileInfo};
 use super::throttle::CopyThrottle;
 use super::{Maintenance, MaintenanceError, SyncBarrier, flush};
 use crate::files::data_file::{DataFileKind, WrittenFile};
+use crate::fs::vfs::ROOT_DIR;
 use crate::manifest::DataFileMeta;
 use crate::patch::PatchTarget;
 use crate::read_state::Counters;
@@ -179,7 +180,7 @@ impl Maintenance {
         // node continues, and removes them from the index below.
         self.request_records(damaged.target, &damaged.lost)
             .inspect_err(|_| self.remove_written(&written))?;
-        if let Err(error) = self.vfs.fsync_dir("") {
+        if let Err(error) = self.vfs.fsync_dir(ROOT_DIR) {
             self.remove_written(&written);
             return Err(error.into());
         }

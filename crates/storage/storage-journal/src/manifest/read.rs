@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs, VfsFile};
 use crate::manifest::content::{Edit, ManifestState};
 use crate::manifest::layout::{
     self, BLOCK_BYTES, CURRENT, CURRENT_BYTES, CURRENT_NEW, Current, EDITS_AT, EditKind,
@@ -200,14 +200,14 @@ pub(crate) fn benign_corruptions(vfs: &dyn Vfs) -> Result<Vec<MarkerCorruption>,
 
 /// Returns `true` if the directory contains `CURRENT` or a manifest.
 pub(super) fn exists(vfs: &dyn Vfs) -> io::Result<bool> {
-    let names = vfs.list("")?;
+    let names = vfs.list(ROOT_DIR)?;
     Ok(names.iter().any(|name| name == CURRENT || layout::number(name).is_some()))
 }
 
 /// Removes all manifests except `valid`, and returns the next unused manifest number.
 pub(super) fn remove_others(vfs: &dyn Vfs, valid: Option<u64>) -> io::Result<u64> {
     let mut highest = valid.unwrap_or_default();
-    for name in vfs.list("")? {
+    for name in vfs.list(ROOT_DIR)? {
         let number = layout::number(&name);
         highest = highest.max(number.unwrap_or_default());
         let unfinished = name == CURRENT_NEW || name.ends_with(".manifest.new");
@@ -220,7 +220,8 @@ pub(super) fn remove_others(vfs: &dyn Vfs, valid: Option<u64>) -> io::Result<u64
 
 /// Finds the valid manifest.
 pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
-    let names = vfs.list("").map_err(|source| OpenError::Io { name: String::new(), source })?;
+    let names =
+        vfs.list(ROOT_DIR).map_err(|source| OpenError::Io { name: String::new(), source })?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| layout::number(name)).collect();
     let newest = numbers.iter().max().copied();
 

@@ -5,7 +5,7 @@ use std::io;
 use super::layout::{self, CURRENT, Header};
 use super::read::{self, ManifestLog, OpenError};
 use super::{LOG_BYTES, ManifestState, replace};
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{ROOT_DIR, Vfs};
 
 /// The result of reading a manifest that may be damaged.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ fn describe_damage(error: OpenError) -> Result<(String, String), OpenError> {
 
 /// Durably replaces all manifests with a new one, and returns the names of the files that it wrote.
 pub(crate) fn rewrite(vfs: &dyn Vfs, content: &ManifestState) -> io::Result<[String; 2]> {
-    let highest = vfs.list("")?.iter().filter_map(|name| layout::number(name)).max();
+    let highest = vfs.list(ROOT_DIR)?.iter().filter_map(|name| layout::number(name)).max();
     let number = highest.unwrap_or_default() + 1;
     let header = Header { dir_id: content.dir_id, number, first: 1, log_bytes: LOG_BYTES };
     replace::replace(vfs, header, content)?;

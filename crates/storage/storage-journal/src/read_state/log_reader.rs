@@ -302,6 +302,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         self.fetch_ahead(log, found, &[])
     }
 
+    /// Returns a batch from the span (the bytes that an earlier call has read ahead), the cache or
+    /// the disk. A disk read can include the `following` batches, and then becomes the new span.
     fn fetch_ahead(
         &self,
         log: LogId,

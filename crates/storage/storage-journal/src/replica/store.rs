@@ -260,8 +260,12 @@ impl Store {
     /// Starts an empty segment and flushes all others. All entries must have been applied.
     pub(super) fn flush_all(&mut self) -> Result<(), String> {
         let last = self.writer.wal().segment();
-        self.writer.roll_as(SegmentMode::Replicated, 0).map_err(|error| error.to_string())?;
-        self.settle(&[]);
+        let clock_offset_ms = 0;
+        self.writer
+            .roll_as(SegmentMode::Replicated, clock_offset_ms)
+            .map_err(|error| error.to_string())?;
+        let no_spans = &[];
+        self.settle(no_spans);
         let maintenance = self.maintenance.as_mut().ok_or("maintenance has stopped")?;
         maintenance.flush_through(last, &|| self.progress.barrier(&self.parts))
     }

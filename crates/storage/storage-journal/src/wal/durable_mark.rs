@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{ROOT_DIR, Vfs};
 use crate::wal::Wal;
 
 /// The minimum time between two updates within one segment.
@@ -62,7 +62,7 @@ impl DurableMark {
 
 fn write(vfs: &dyn Vfs, lsn: u64) -> std::io::Result<()> {
     let name = format!("durable.{lsn:020}");
-    let mut marks = vfs.list("")?;
+    let mut marks = vfs.list(ROOT_DIR)?;
     marks.retain(|name| parse_name(name).is_some());
     match marks.pop() {
         Some(newest) if newest == name => {}

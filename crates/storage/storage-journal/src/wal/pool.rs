@@ -27,7 +27,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs, VfsFile};
 use crate::wal::reserve::Reserve;
 use crate::wal::segment::{self, Segment};
 
@@ -531,7 +531,7 @@ impl SegmentPool {
         let free = self.next_name();
         // The rename must be durable before the file is rewritten. Otherwise a power loss could
         // bring back both names for one file.
-        let renamed = self.vfs.rename(&name, &free).and_then(|()| self.vfs.fsync_dir(""));
+        let renamed = self.vfs.rename(&name, &free).and_then(|()| self.vfs.fsync_dir(ROOT_DIR));
         match renamed {
             Ok(()) => {
                 let file = segment.share_file();

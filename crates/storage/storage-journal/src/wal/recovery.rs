@@ -162,8 +162,21 @@ pub(crate) fn open_as(
         // The data directory is new.
         let clocks = Clocks { engine_ms: wall_ms, wall_ms };
         let header = first_header(uuids.uuid(), clocks);
-        let current = create(vfs.as_ref(), &pool, header, &[])?;
-        return Ok((assemble_wal(vfs, pool, options, uuids, &[], current, FIRST_GROUP, 0), clocks));
+        let no_groups = &[];
+        let current = create(vfs.as_ref(), &pool, header, no_groups)?;
+        let older_segments = &[];
+        let durable_lsn = 0;
+        let wal = assemble_wal(
+            vfs,
+            pool,
+            options,
+            uuids,
+            older_segments,
+            current,
+            FIRST_GROUP,
+            durable_lsn,
+        );
+        return Ok((wal, clocks));
     };
 
     // Replay the proven groups in place: the closed segments, and then the start of the newest.

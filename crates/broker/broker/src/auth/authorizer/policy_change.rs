@@ -66,7 +66,10 @@ impl AuthState {
             }
         }
 
-        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"", None);
+        let no_client_id = b"";
+        let no_address = None;
+        let anonymous =
+            self.captures.compile(&policy, &Identity::anonymous(), no_client_id, no_address);
         if anonymous != *self.anonymous {
             self.anonymous = Arc::new(anonymous);
             affected.anonymous = true;
@@ -75,13 +78,19 @@ impl AuthState {
         self.connection_quota = connection_quota;
         self.policy = policy;
 
+        self.summarize_restrictions();
+        affected
+    }
+
+    /// Recomputes `restricted` and `any_consume_deny` from the permissions of all connections and
+    /// of anonymous clients.
+    fn summarize_restrictions(&mut self) {
         self.restricted = self.connections.values().filter(|auth| auth.is_restricted()).count();
         if is_restricted(&self.anonymous) {
             self.restricted += 1;
         }
         self.any_consume_deny = has_deny(&self.anonymous, Action::Consume)
             || self.connections.values().any(|auth| has_deny(&auth.permissions, Action::Consume));
-        affected
     }
 
     /// Gives each connection its permissions and its quota under `new_policy`, and returns the

@@ -658,7 +658,12 @@ impl TenantBroker {
         if query.lists_members && member_count == 0 {
             return None;
         }
-        let members = if query.lists_members { selected_members(true) } else { Vec::new() };
+        let members = if query.lists_members {
+            let counts_unacked = true;
+            selected_members(counts_unacked)
+        } else {
+            Vec::new()
+        };
 
         let metadata =
             state.consumers.find(name).map_or(&[][..], |(_, config)| &config.metadata[..]);

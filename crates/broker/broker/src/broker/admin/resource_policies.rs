@@ -272,15 +272,14 @@ impl TenantBroker {
             };
             check_names_with_prefix(Action::Consume, source, &prefix)?;
 
+            let check_publish_to_all = |kind| check_names_with_prefix(Action::Publish, kind, "");
             if key.ends_with("exchange")
                 && let PolicyValue::Text(exchange) = value
             {
                 // The default exchange leads to all queues, and `amq.topic` to all subjects.
                 match exchange.as_str() {
-                    "" => check_names_with_prefix(Action::Publish, ResourceKind::Queue, "")?,
-                    "amq.topic" => {
-                        check_names_with_prefix(Action::Publish, ResourceKind::Subject, "")?
-                    }
+                    "" => check_publish_to_all(ResourceKind::Queue)?,
+                    "amq.topic" => check_publish_to_all(ResourceKind::Subject)?,
                     name => check_permission(
                         &author.permissions,
                         Action::Publish,
@@ -292,7 +291,7 @@ impl TenantBroker {
                 // A routing key needs the permission to publish everywhere, because a queue can
                 // combine it with any dead-letter exchange of its own.
                 for kind in [ResourceKind::Exchange, ResourceKind::Queue, ResourceKind::Subject] {
-                    check_names_with_prefix(Action::Publish, kind, "")?;
+                    check_publish_to_all(kind)?;
                 }
             }
         }

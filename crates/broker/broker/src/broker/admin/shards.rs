@@ -35,7 +35,8 @@ impl TenantBroker {
     /// users, roles and bans. It waits for at most a few seconds, and the argument is `false` if a
     /// shard is missing. Only shard 0 makes such changes.
     pub fn after_shards_applied(&self, then: impl FnOnce(bool) + Send + 'static) {
-        self.shared.shards.shard_channels.commit_meta(&[], Box::new(then));
+        let no_new_changes = &[];
+        self.shared.shards.shard_channels.commit_meta(no_new_changes, Box::new(then));
     }
 
     /// Returns `true` if partitions of the tenant are on other shards, or can be.

@@ -88,7 +88,7 @@ impl TenantHandle {
             ArchiveEvent::Lookup(lookup) => self.continue_lookup(cx, lookup),
             ArchiveEvent::Merged(rewrite) => self.broker.lock().store_pages(cx, *rewrite),
             ArchiveEvent::Stored(Some(ids)) => self.broker.lock().evict_ids(cx, &ids),
-            ArchiveEvent::Stored(None) => self.broker.lock().id_archive.end_step(&[]),
+            ArchiveEvent::Stored(None) => self.broker.lock().id_archive.abandon_step(),
         }
     }
 
@@ -154,7 +154,7 @@ impl TenantState {
     fn store_pages(&mut self, cx: &mut RequestContext<'_>, rewrite: Result<Rewrite, ReadError>) {
         let unix_ms = cx.now.unix_ms;
         let Ok(rewrite) = rewrite.inspect_err(|error| report_failure(unix_ms, error)) else {
-            self.id_archive.end_step(&[]);
+            self.id_archive.abandon_step();
             return;
         };
 

@@ -73,7 +73,8 @@ impl Shards {
         if is_alone || stays_at_home(stream) {
             Vec::new()
         } else {
-            self.extend(&[], stream.logs.len())
+            let none_placed = &[];
+            self.extend(none_placed, stream.logs.len())
         }
     }
 

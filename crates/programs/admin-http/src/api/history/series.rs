@@ -75,7 +75,10 @@ pub(super) struct Series {
     pub(super) id: u64,
 }
 
-/// Appends the difference of a sample to the next newer one, which is empty for the newest.
+/// The base of the newest sample, whose values are thus encoded in full.
+const NO_NEWER_SAMPLE: &[u64] = &[];
+
+/// Appends the difference of a sample to the next newer one.
 fn put(out: &mut Vec<u8>, sample: &[u64], newer: &[u64]) {
     for (index, value) in sample.iter().enumerate() {
         let difference = value.wrapping_sub(newer.get(index).copied().unwrap_or(0)).cast_signed();
@@ -98,7 +101,7 @@ fn at_time(time_ms: u64, sample: &[u64]) -> Sample {
 impl Series {
     pub(super) fn new(id: u64, sample: &[u64]) -> Self {
         let mut encoded = Vec::new();
-        put(&mut encoded, sample, &[]);
+        put(&mut encoded, sample, NO_NEWER_SAMPLE);
         Self { encoded, seen_ms: sample[0], id }
     }
 
@@ -148,7 +151,7 @@ impl Series {
         let mut newest = vec![0; length];
         let mut bytes = Vec::new();
         take(&mut rest, &mut newest);
-        put(&mut bytes, &sample, &[]);
+        put(&mut bytes, &sample, NO_NEWER_SAMPLE);
         put(&mut bytes, &newest, &sample);
         if bytes.len() + rest.len() <= capacity {
             let replaced = self.encoded.len() - rest.len();
@@ -173,7 +176,7 @@ impl Series {
         let capacity = self.encoded.capacity();
         let now_ms = sample[0];
         let samples = retention.thin(now_ms, once(sample).chain(self.decode(length)));
-        let mut newer: &[u64] = &[];
+        let mut newer = NO_NEWER_SAMPLE;
         bytes.clear();
         for sample in &samples {
             let end = bytes.len();

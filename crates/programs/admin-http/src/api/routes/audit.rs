@@ -51,7 +51,8 @@ async fn list(
             return Ok(Json(paginator.first(items.into_iter(), |event| event.number.to_string())));
         }
         let Some(next) = next else { return Ok(Json(Page { items, next: None })) };
-        if budget.spend(STEP) {
+        budget.spend(STEP);
+        if budget.is_spent() {
             return Ok(Json(Page { items, next: Some(next.to_string()) }));
         }
         cursor = next;

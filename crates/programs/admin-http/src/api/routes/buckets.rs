@@ -147,7 +147,8 @@ async fn list_objects(
         let found = store.records(from, Some(LIST_BATCH)).await?;
         for record in &found.records {
             let is_full = items.len() == paginator.limit || bytes >= permit.max_bytes();
-            if is_full || budget.spend(1) {
+            budget.spend(1);
+            if is_full || budget.is_spent() {
                 return permit.respond(&Page { items, next: Some(offset.to_string()) });
             }
             offset = record.offset + 1;

@@ -256,8 +256,9 @@ async fn scan_page(
         }
 
         paginator.offer(&mut pager, rows).await?;
+        budget.spend(driver::QUERY_PAGE_SIZE);
         // A sorted page depends on all connections, so its scan cannot end early.
-        if !paginator.is_sorted() && budget.spend(driver::QUERY_PAGE_SIZE) {
+        if !paginator.is_sorted() && budget.is_spent() {
             scan_cursor = scan.cursor();
             break;
         }

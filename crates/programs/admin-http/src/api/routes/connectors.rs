@@ -48,14 +48,16 @@ async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 #[route(post, "/connectors/{name}/pause", AnsweredBy::Home)]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
-    rules::set_paused(&cx, KIND, &name, true).await
+    let paused = true;
+    rules::set_paused(&cx, KIND, &name, paused).await
 }
 
 /// Resumes a connector at its stored position.
 #[route(post, "/connectors/{name}/resume", AnsweredBy::Home)]
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
-    rules::set_paused(&cx, KIND, &name, false).await
+    let paused = false;
+    rules::set_paused(&cx, KIND, &name, paused).await
 }
 
 /// Starts to give a connector those of its dead letters that no earlier replay has covered. No other

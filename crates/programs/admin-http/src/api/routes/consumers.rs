@@ -213,7 +213,8 @@ impl PageBuilder<'_> {
         let mut after = Some(first);
         let mut budget = self.paginator.budget();
         while let Some(from) = after {
-            if budget.spend(STREAMS_PER_STEP) {
+            budget.spend(STREAMS_PER_STEP);
+            if budget.is_spent() {
                 // This cursor lies after all partitions of the last examined stream.
                 let end = ConsumerName { stream: from, partition: u32::MAX, name: Bytes::new() };
                 return Ok(Some(self.paginator.opaque(cursor_of(&end))));

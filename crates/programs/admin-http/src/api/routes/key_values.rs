@@ -167,9 +167,9 @@ async fn list_keys(
                 }
             }
 
-            is_full = items.len() == paginator.limit
-                || bytes >= permit.max_bytes()
-                || budget.spend(scan_cost);
+            budget.spend(scan_cost);
+            is_full =
+                items.len() == paginator.limit || bytes >= permit.max_bytes() || budget.is_spent();
             after = Some(subject);
         }
         if is_last {

@@ -103,7 +103,11 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Mailbox
     let query = MailboxQuery { after, limit, ..MailboxQuery::default() };
     let matches = |address: &str| paginator.matches(address);
     let mut budget = paginator.budget();
-    let page = mailboxes.list_matching(&caller, query, matches, |step| budget.spend(step)).await;
+    let should_stop_after = |scanned| {
+        budget.spend(scanned);
+        budget.is_spent()
+    };
+    let page = mailboxes.list_matching(&caller, query, matches, should_stop_after).await;
     let is_listed = page.next.as_ref() == page.mailboxes.last().map(|last| &last.address);
     let next = page.next.map(|key| if is_listed { key } else { paginator.opaque(key) });
     Ok(Json(Page { items: page.mailboxes, next }))

@@ -181,7 +181,8 @@ pub(super) async fn replay(
     let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
     let hint = "a replay needs the permission to consume the dead letters";
     start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);
-    cx.begin_audit(format!("replay {key}")).end(false);
+    let was_rejected = false;
+    cx.begin_audit(format!("replay {key}")).end(was_rejected);
     Ok(status(&rule).await)
 }
 

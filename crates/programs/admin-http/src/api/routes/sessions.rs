@@ -126,9 +126,7 @@ impl Iterator for BudgetedBatches<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let after = self.after?;
-        // Spending 0 only checks the budget. The batch is charged once its size is known.
-        let is_spent = self.budget.spend(0);
-        if is_spent {
+        if self.budget.is_spent() {
             return None;
         }
 

@@ -62,8 +62,15 @@ struct TreeListing<'a> {
     budget: ScanBudget,
     /// The remainder of [`COUNT_PER_PAGE`].
     subjects_left_to_count: usize,
-    /// The relative path of the cursor.
-    cursor_path: String,
+}
+
+/// How the scan of one child has ended.
+enum ChildScan {
+    /// Enough is known to list the child or to leave it out.
+    Decided(ChildContents),
+    /// The budget was spent before a subject was visible. `last_path` is the last scanned subject,
+    /// relative to the parent.
+    OutOfBudget { last_path: String },
 }
 
 /// What a scan has found in the subjects at and below one child.
@@ -101,13 +108,13 @@ impl<'a> TreeListing<'a> {
         let budget = paginator.budget();
         let scan = SubjectScan::new(cx, &filter, after.as_ref(), ScanScope::LogsAndRetained)?;
         let subjects_left_to_count = COUNT_PER_PAGE;
-        let cursor_path = String::new();
-        Ok(Self { scan, paginator, prefix, budget, subjects_left_to_count, cursor_path })
+        Ok(Self { scan, paginator, prefix, budget, subjects_left_to_count })
     }
 
     /// Lists the children of the parent, until the page is full or the scan budget is spent.
     fn page(mut self) -> ApiResult<Page<SubjectNode>> {
         let mut items = Vec::new();
+        let mut cursor_path = String::new();
         while let Some(first) = self.scan.peek() {
             let Some(level) = self.path_of(first).map(|path| text(first_level(path))) else {
                 // This is the parent itself.
@@ -115,13 +122,10 @@ impl<'a> TreeListing<'a> {
                 continue;
             };
 
-            self.cursor_path.clone_from(&level);
-            if !self.paginator.matches(&level) {
-                self.skip(&level)?;
-            } else if let Some(node) = self.node(level)? {
-                items.push(node);
-            }
-            if items.len() == self.paginator.limit.min(NODES_MAX) || self.budget.spend(1) {
+            cursor_path = self.list_child(level, &mut items)?;
+            self.budget.spend(1);
+            let is_full = items.len() == self.paginator.limit.min(NODES_MAX);
+            if is_full || self.budget.is_spent() {
                 break;
             }
         }
@@ -130,8 +134,8 @@ impl<'a> TreeListing<'a> {
             return Ok(Page { items, next: None });
         }
         // The cursor must not reveal a name that the caller may not be allowed to see.
-        let is_listed = items.last().is_some_and(|last| last.level == self.cursor_path);
-        let key = format!("/{}", self.cursor_path);
+        let is_listed = items.last().is_some_and(|last| last.level == cursor_path);
+        let key = format!("/{}", cursor_path);
         let next = if is_listed { key } else { self.paginator.opaque(key) };
         Ok(Page { items, next: Some(next) })
     }
@@ -150,36 +154,43 @@ impl<'a> TreeListing<'a> {
         path.is_some_and(|path| first_level(path) == level.as_bytes())
     }
 
-    fn skip(&mut self, level: &str) -> ApiResult<()> {
+    fn skip_child(&mut self, level: &str) -> ApiResult<()> {
         self.scan.skip_through(&subtree_end(format!("{}{level}", self.prefix).as_bytes()))
     }
 
-    /// Advances the scan past the subjects of the child `level`, and describes that child. Returns
-    /// `None` if the caller can see none of them, or if the budget ends before the first visible
-    /// one.
-    fn node(&mut self, level: String) -> ApiResult<Option<SubjectNode>> {
-        let name = format!("{}{level}", self.prefix);
-        let Some(contents) = self.scan_child(&level, &name)? else { return Ok(None) };
-        let has_unscanned_subjects = self.is_inside(&level);
-        self.skip(&level)?;
-        if contents.visible_subjects == 0 {
-            return Ok(None);
+    /// Scans the child `level`, and adds it to `items` if it matches the request and has a subject
+    /// that the caller can see. Returns the path after which the listing continues: `level`, or a
+    /// path inside the child if the budget was spent there.
+    fn list_child(&mut self, level: String, items: &mut Vec<SubjectNode>) -> ApiResult<String> {
+        if !self.paginator.matches(&level) {
+            self.skip_child(&level)?;
+            return Ok(level);
         }
 
-        Ok(Some(SubjectNode {
-            level,
-            subject: spelled(&name),
-            filter: spelled(&format!("{name}/#")),
-            has_children: contents.has_visible_descendants || has_unscanned_subjects,
-            subjects: contents.visible_subjects,
-            subjects_exact: !has_unscanned_subjects,
-            latest: contents.latest,
-        }))
+        let name = format!("{}{level}", self.prefix);
+        let contents = match self.scan_child(&level, &name)? {
+            ChildScan::Decided(contents) => contents,
+            ChildScan::OutOfBudget { last_path } => return Ok(last_path),
+        };
+        let has_unscanned_subjects = self.is_inside(&level);
+        self.skip_child(&level)?;
+
+        if contents.visible_subjects > 0 {
+            items.push(SubjectNode {
+                level: level.clone(),
+                subject: spelled(&name),
+                filter: spelled(&format!("{name}/#")),
+                has_children: contents.has_visible_descendants || has_unscanned_subjects,
+                subjects: contents.visible_subjects,
+                subjects_exact: !has_unscanned_subjects,
+                latest: contents.latest,
+            });
+        }
+        Ok(level)
     }
 
-    /// Scans the first subjects of the child `level`, whose full subject is `name`. If the budget
-    /// ends before one is visible, it leaves the cursor inside the child and returns `None`.
-    fn scan_child(&mut self, level: &str, name: &str) -> ApiResult<Option<ChildContents>> {
+    /// Scans the first subjects of the child `level`, whose full subject is `name`.
+    fn scan_child(&mut self, level: &str, name: &str) -> ApiResult<ChildScan> {
         // A quarter of the page's remaining count leaves some for later children.
         let scan_max = (self.subjects_left_to_count / 4).max(COUNT_MIN);
         let mut scanned = 0;
@@ -188,7 +199,7 @@ impl<'a> TreeListing<'a> {
             && let Some((subject, data)) = self.scan.next_subject()?
         {
             scanned += 1;
-            let is_spent = self.budget.spend(1);
+            self.budget.spend(1);
             let is_descendant = subject.as_bytes().len() > name.len();
 
             // The scan returns no data for a subject that the caller may not see.
@@ -204,9 +215,9 @@ impl<'a> TreeListing<'a> {
             if contents.visible_subjects == 0 {
                 // It is still unknown whether the child may be listed, so only the budget ends the
                 // scan. A cursor at the child itself would make the next page skip its descendants.
-                if is_spent && is_descendant {
-                    self.cursor_path = self.path_of(&subject).map(text).unwrap_or_default();
-                    return Ok(None);
+                if is_descendant && self.budget.is_spent() {
+                    let last_path = self.path_of(&subject).map(text).unwrap_or_default();
+                    return Ok(ChildScan::OutOfBudget { last_path });
                 }
             } else if scanned >= scan_max {
                 break;
@@ -214,9 +225,10 @@ impl<'a> TreeListing<'a> {
         }
 
         self.subjects_left_to_count = self.subjects_left_to_count.saturating_sub(scanned);
-        Ok(Some(contents))
+        Ok(ChildScan::Decided(contents))
     }
 
+    /// Returns a preview of the newest message of a subject, and charges its reads to the budget.
     fn latest(&mut self, subject: &Subject, data: SubjectData) -> ApiResult<Option<LatestValue>> {
         let retained = data.retained.is_some();
         let mut candidates: Vec<Arc<Message>> = data.retained.into_iter().collect();

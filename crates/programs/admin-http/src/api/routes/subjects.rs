@@ -92,7 +92,8 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
             }
         }
 
-        if budget.spend(1) {
+        budget.spend(1);
+        if budget.is_spent() {
             // The budget is spent, so the next page starts after all partitions of this subject.
             // The cursor is opaque, because the caller may not be allowed to see the name.
             let next = cursor(AFTER_ALL_LOGS, &name).map(|key| paginator.opaque(key));

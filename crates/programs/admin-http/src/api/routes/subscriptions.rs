@@ -252,7 +252,8 @@ async fn collect_all(
         for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
             let subscriber = Subscriber::Connection(snapshot.conn);
             let subscriptions = broker.live_subscriptions(snapshot.conn);
-            let is_spent = budget.spend(1 + subscriptions.len());
+            budget.spend(1 + subscriptions.len());
+            let is_spent = budget.is_spent();
             let protocol = services.protocols.get(usize::from(snapshot.protocol)).copied();
             let client = Client::new(&info.client, protocol.unwrap_or_default());
             let is_full = page.add(subscriber, client, subscriptions);
@@ -277,7 +278,8 @@ async fn collect_sessions(
         let (sessions, next) = broker.sessions(after_session);
         for session in sessions.into_iter().filter(|session| session.subscriptions > 0) {
             let subscriber = Subscriber::Session(session.id);
-            let is_spent = budget.spend(session.subscriptions);
+            budget.spend(session.subscriptions);
+            let is_spent = budget.is_spent();
             let subscriptions = broker.durable_subscriptions(session.id);
             let is_full =
                 page.add(subscriber, Client::of_session(&text(&session.name)), subscriptions);
@@ -287,7 +289,8 @@ async fn collect_sessions(
         }
 
         let next = next?;
-        if budget.spend(ids_scanned(after_session, next)) {
+        budget.spend(ids_scanned(after_session, next));
+        if budget.is_spent() {
             return Some(Subscriber::Session(next));
         }
         after_session = next;

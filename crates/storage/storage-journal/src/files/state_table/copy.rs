@@ -8,7 +8,7 @@ use std::io;
 use super::layout::{ReadError, name};
 use super::read::Table;
 use crate::files::FileId;
-use crate::fs::vfs::{self, Vfs};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs};
 
 /// The number of bytes per read.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -79,7 +79,7 @@ fn duplicate(vfs: &dyn Vfs, id: FileId, from: &str, to: &str) -> io::Result<()> 
 
         target.fdatasync()?;
         vfs.rename(&unfinished, to)?;
-        vfs.fsync_dir("")
+        vfs.fsync_dir(ROOT_DIR)
     };
 
     // If the removal fails too, the next startup removes the file.

@@ -70,7 +70,8 @@ impl TenantHandle {
         to: &Address,
         record: &Record,
     ) -> Result<(), String> {
-        let route = self.route_with(cx, to, &[]);
+        let no_extra_addresses = &[];
+        let route = self.route_with(cx, to, no_extra_addresses);
         if route.conditional.is_empty() {
             return Ok(());
         }
@@ -95,7 +96,8 @@ impl TenantHandle {
                 .and_then(|name| subject_of_stream(name, catalog.stream(name)))
         };
         let Some(subject) = subject else { return Ok(()) };
-        self.check_route(cx, permissions, &Address::shared(subject), &[])
+        let no_headers = &[];
+        self.check_route(cx, permissions, &Address::shared(subject), no_headers)
     }
 
     /// Returns `true` unless a creator of a dead-letter route is denied the message or its
@@ -151,7 +153,8 @@ impl TenantHandle {
         address: &Address,
         routing_headers: &[(Bytes, Bytes)],
     ) -> Result<(), String> {
-        self.check_routes(cx, permissions, address, &[], routing_headers)
+        let no_extra_addresses = &[];
+        self.check_routes(cx, permissions, address, no_extra_addresses, routing_headers)
     }
 
     /// Fails if a deny forbids publishing to `address`, to an `extra` address, or to any exchange

@@ -56,7 +56,8 @@ impl TenantHandle {
             return Err(denied(Action::Publish, target));
         }
         if !target.is_private() && denies::restricts_routes(permissions) {
-            self.check_route(cx, permissions, &Address::shared(target.clone()), &[])?;
+            let no_headers = &[];
+            self.check_route(cx, permissions, &Address::shared(target.clone()), no_headers)?;
         }
 
         let Some(source) = source else { return Ok(()) };

@@ -387,7 +387,8 @@ impl TenantHandle {
         // The message follows its copies in the write, and it alone answers the publisher.
         if let Some(original) = plan.write.publishes().next_back() {
             original.reply_to = Some(reply_to);
-            original.ack = options.ack_kind(false);
+            let is_captured = false;
+            original.ack = options.ack_kind(is_captured);
             original.queues_mut().stream_queues = u32::try_from(records - 1).unwrap_or(u32::MAX);
             pending.retry = Some((original.message.clone(), options));
         }

@@ -245,7 +245,8 @@ impl WriteBuilder {
 
     /// Adds the append of a message that is stored without being routed.
     pub(super) fn append_copy(&mut self, log: LogId, message: &Message, rules: WriteRules) {
-        let mut append = record_append(log, &message.address, &message.record, &[]);
+        let no_queues = &[];
+        let mut append = record_append(log, &message.address, &message.record, no_queues);
         rules.apply(&mut append, &message.address);
         self.ops.push(Op::Append(append));
         self.stored += 1;

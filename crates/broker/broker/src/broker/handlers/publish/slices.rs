@@ -112,7 +112,8 @@ impl TenantHandle {
 
             // A message costs one unit of work, and one more per `STEP_BYTES` of its size. That is
             // charged once for the message itself and once for each receiver.
-            let receivers = count_subscribers(&slice, &[]) as usize;
+            let no_chained_routes = &[];
+            let receivers = count_subscribers(&slice, no_chained_routes) as usize;
             let sizes = messages.iter().map(|queued| queued.message.record.size());
             let work_per_receiver: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
             work_done = work_per_receiver * (1 + receivers);

@@ -2,6 +2,10 @@
 //!
 //! A link is a connection to another server. The interest is the set of filters that have
 //! subscribers here, for which that server forwards its messages.
+//!
+//! A loop marker is a subscription that this server sends over a link. If it comes back from
+//! another cluster, the links form a loop. A relay brings the records of a partition on another
+//! shard to this shard, which has the subscriptions.
 
 use broker_api::{
     ConnId, LeafLinkRequest, LeafLinkSubscribe, Limit, Notice, OpenLeafLink, Reply, RequestError,
@@ -53,6 +57,8 @@ impl SessionHandler<'_> {
             LeafLinkRequest::Flush => Ok(Reply::Done),
         };
         match result {
+            // This reply must not wait, because the changes of its interest would overtake it.
+            Ok(opened @ Reply::LinkOpened(_)) => cx.reply(reply_to, opened),
             Ok(reply) => self.confirmation_handler().reply_after_relays(cx, reply_to, reply),
             Err(error) => cx.reject(reply_to, error),
         }
@@ -115,12 +121,11 @@ impl SessionHandler<'_> {
             return Err(RequestError::NotFound);
         }
 
-        // Check whether this is a marker subscription, which this server sends out to detect loops.
-        // Ignore a marker that the other server merely echoes.
         let router = &cx.shared.router;
         let returned =
             router.read().interest().and_then(|table| table.returned_marker(conn, &filter));
         match returned {
+            // The cluster that got the loop marker has sent it back, which is harmless.
             Some(ReturnedMarker::Echo) => return Ok(Reply::Subscribed),
             Some(ReturnedMarker::Loop) => {
                 // Close the link, because its further subscriptions would let messages circulate.
@@ -135,25 +140,52 @@ impl SessionHandler<'_> {
             no_local: true,
             ..Subscribe::live(number, exchange, filter.detached())
         };
-        let Subscribe { exchange, filter, .. } = &subscribe;
-        if is_denied_to_link(cx, conn, &subscribe) {
+        self.admit_link_subscription(cx, conn, &subscribe)?;
+        self.install_link_subscription(cx, conn, &subscribe, weight);
+        // Ask the matching partitions on other shards to send their records here.
+        self.relay_handler().start_relays(cx, conn, &subscribe.exchange, &subscribe.filter);
+        Ok(Reply::Subscribed)
+    }
+
+    /// Checks a link's subscription against its permissions and the limits on subscriptions.
+    fn admit_link_subscription(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        subscribe: &Subscribe,
+    ) -> Result<(), RequestError> {
+        let Subscribe { number, filter, .. } = subscribe;
+        if is_denied_to_link(cx, conn, subscribe) {
             cx.deny(conn, format!("consume subject {filter}"));
             return Err(RequestError::PermissionDenied);
         }
 
-        let is_new = !self
-            .connections
-            .get(conn)
-            .is_some_and(|connection| connection.has_subscription(number));
-        self.admit_subscription(cx, conn, None, &subscribe, is_new)?;
+        let is_new =
+            !self.connections.get(conn).is_some_and(|state| state.has_subscription(*number));
+        let durable_session = None;
+        self.admit_subscription(cx, conn, durable_session, subscribe, is_new)
+    }
 
-        cx.shared.authorizer.claim_inbox(conn, number, exchange, filter);
-        let replaced = self.take_subscription(cx, conn, number).unwrap_or_default();
-        self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
+    /// Puts an admitted subscription into the router, in place of the one with its number.
+    /// `weight` is its weight among the members of its queue group, if it has one.
+    fn install_link_subscription(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        subscribe: &Subscribe,
+        weight: u16,
+    ) {
+        let Subscribe { number, exchange, filter, .. } = subscribe;
+        // If the filter names a reply inbox, record the link's user as the owner of that inbox.
+        cx.shared.authorizer.claim_inbox(conn, *number, exchange, filter);
+
+        // A connection's overlap bounds how many of its subscriptions one message can match, and
+        // has a limit. Taking the old subscription subtracts its filter, so add the new one.
+        let replaced = self.take_subscription(cx, conn, *number).unwrap_or_default();
+        self.connections.update_overlap(conn, |overlap| overlap.add(CostEntry::counted(filter)));
+
         // Use a weight of at least 1, because 0 marks the local members of a group.
-        self.subscribe_weighted(cx, conn, weight.max(1), &subscribe, filter, &replaced.routes);
-        self.relay_handler().start_relays(cx, conn, exchange, filter);
-        Ok(Reply::Subscribed)
+        self.subscribe_weighted(cx, conn, weight.max(1), subscribe, filter, &replaced.routes);
     }
 }
 

@@ -324,6 +324,7 @@ impl SessionHandler<'_> {
         }
 
         let number = subscribe.number;
+        // If the filter names a reply inbox, record the client's user as the owner of that inbox.
         cx.shared.authorizer.claim_inbox(conn, number, &subscribe.exchange, filter);
         report_subscribe(cx, conn, &subscribe);
         let replaced = self.take_subscription(cx, conn, number);
@@ -389,7 +390,8 @@ impl SessionHandler<'_> {
         filter: &Filter,
         replaced: &[ActiveSubscription],
     ) -> u64 {
-        self.subscribe_weighted(cx, conn, 0, subscribe, filter, replaced)
+        let remote_weight = 0;
+        self.subscribe_weighted(cx, conn, remote_weight, subscribe, filter, replaced)
     }
 
     /// Adds a live subscription in place of the `replaced` ones. `remote_weight` is its weight in a

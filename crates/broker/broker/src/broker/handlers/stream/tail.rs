@@ -214,7 +214,8 @@ impl ReadHandler<'_> {
         }
 
         // The records are not in memory, so repeat the read on a thread that can block.
-        if self.broker.lock().tail_readers.begin_load(key) {
+        let has_begun_load = self.broker.lock().tail_readers.begin_load(key);
+        if has_begun_load {
             let shared = cx.shared.clone();
             cx.load(REPLY_BYTES, move |_, _| {
                 let result = reader.read(&shared.counters, &permissions);
