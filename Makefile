@@ -21,7 +21,7 @@ ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
-CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols
+CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
@@ -56,7 +56,7 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
+FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
@@ -208,6 +208,9 @@ rabbitmq: test-build clients ## compatibility: compare with RabbitMQ, and run th
 
 console-test: test-build clients ## checks: test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
 	$(WITH_TEST_BUILD) scripts/console.sh browser test -- $(PLAYWRIGHT_ARGS)
+
+console-fleet: build clients ## checks: find the troubled devices among 100,000 in the console
+	CONSOLE_FLEET=100000 $(WITH_RELEASE_BUILD) scripts/console.sh browser test -- -g devices.spec.ts
 
 screenshots: test-build clients ## documentation: save every page of the console, with sample data, in console/screenshots
 	$(WITH_TEST_BUILD) scripts/console.sh browser screenshots -- $(PLAYWRIGHT_ARGS)

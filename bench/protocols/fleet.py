@@ -1,12 +1,15 @@
 #!/usr/bin/env python3
 """Measures the CPU time in which a fleet of MQTT devices comes back after a crash of the server.
 
-    bench/protocols/fleet.py BINARY [--devices 100000] [--messages 10] [--wave 1000]
+    bench/protocols/fleet.py BINARY [--devices 100000] [--messages 10] [--wave 1000] [--baseline BINARY]
 
 Each device is a user with a generated secret, and has a session for `homie/ID/+/+/set`. Two percent have an outdated
 secret, which they try five times, and half share one address. MESSAGES are stored for each device, the server is
 killed, and the devices return in waves, in random order. The run fails unless every good device gets its messages at its
 first attempt, within two CPU minutes including the restart.
+
+With a baseline, both servers run in turns, and the memory of their connections is measured too. The run then also fails
+if a median exceeds that of the baseline by more than 10 %.
 """
 
 import argparse
@@ -17,6 +20,7 @@ import os
 import random
 import resource
 import socket
+import statistics
 import sys
 import tempfile
 import time
@@ -31,6 +35,10 @@ from harness.probes import init_admin
 from harness.server import Server
 
 CPU_SECONDS_MAX = 120
+BASELINE_RATIO_MAX = 1.1
+# The connections that are open before the memory is measured, and the time in which a server finishes deferred work.
+WARM_UP = 2000
+SETTLE_SECONDS = 12
 STALE_ATTEMPTS = 5
 # The number of publishes in flight.
 WINDOW = 1000
@@ -40,7 +48,9 @@ SESSION_PRESENT, BAD_PASSWORD = b"\1\0", b"\0\4"
 class Connection:
     def __init__(self, server, name, secret, source="127.0.0.1"):
         self.socket, self.buffer = socket.create_connection(server.address("mqtt"), 300, (source, 0)), bytearray()
-        self.socket.sendall(packet(0x10, text("MQTT") + b"\4\xc0\0\0" + text(name) + text(name) + text(secret)))
+        # A device without a secret is anonymous and has a clean session, which is the smallest kind of connection.
+        flags, login = (0xC0, text(name) + text(secret)) if secret else (0x02, b"")
+        self.socket.sendall(packet(0x10, text("MQTT") + bytes([4, flags, 0, 0]) + text(name) + login))
 
     def receive(self):
         """Returns the body of the next packet."""
@@ -78,19 +88,25 @@ def import_devices(server, password, count):
     ctl, names, secrets = Ctl(server.directory, server), server.directory / "names", server.directory / "secrets"
     names.write_text("user_id\n" + "".join(f"device-{number}\n" for number in range(count)))
     ctl.run("login", "admin", "--password-stdin", text=password)
-    ctl.run("role", "set", "devices", "--grant", "allow consume subject homie/${user}/**")
+    ctl.run("role", "set", "devices", "--grant", "allow publish,consume subject homie/${user}/**")
     assert ctl.start("user", "import", names, "--role", "devices", "--generate-secrets", secrets).wait() == 0
     shared, rows = ipaddress.ip_address("127.1.0.1"), csv.reader(secrets.read_text().splitlines()[1:])
     return [(*row, str(shared + (number if number % 2 else 0))) for number, row in enumerate(rows)]
 
 
-def subscribe(server, wave):
+def connect_and_subscribe(server, wave):
     connections = {device[0]: Connection(server, *device) for device in wave}
     for name, connection in connections.items():
         assert connection.receive() == b"\0\0"
         connection.socket.sendall(packet(0x82, b"\0\1" + text(f"homie/{name}/+/+/set") + b"\1"))
     for connection in connections.values():
         assert connection.receive() == b"\0\1\1"
+    return connections
+
+
+def subscribe(server, wave):
+    connections = connect_and_subscribe(server, wave)
+    for connection in connections.values():
         connection.socket.sendall(packet(0xE0, b""))
     for connection in connections.values():
         connection.close()
@@ -145,8 +161,63 @@ def run(server, password, options):
     with step(server, "come back"):
         for wave in batches(devices, options.wave):
             come_back(server, wave, stale, options.messages)
+        time.sleep(SETTLE_SECONDS)
     print(f"{len(devices) - len(stale)} devices got their messages in {cpu_seconds(server):.1f} CPU seconds")
-    return cpu_seconds(server) <= CPU_SECONDS_MAX
+    return cpu_seconds(server)
+
+
+def connection_bytes(server, devices, publishes):
+    """Returns the memory of a connection that has subscribed and, with `publishes`, has sent one message."""
+    connections, used = [], []
+    for part in (devices[:WARM_UP], devices[WARM_UP:]):
+        for wave in batches(part, 64):
+            for name, connection in connect_and_subscribe(server, wave).items():
+                connections.append(connection)
+                if publishes:
+                    connection.socket.sendall(packet(0x30, text(f"homie/{name}/light/power") + b"on"))
+        time.sleep(SETTLE_SECONDS)
+        used.append(server.anonymous_bytes())
+    for connection in connections:
+        connection.socket.close()
+    return (used[1] - used[0]) / (len(devices) - WARM_UP)
+
+
+@contextlib.contextmanager
+def new_server(binary):
+    os.environ["ROBUST_SERVER_BIN"] = str(binary.resolve())
+    with tempfile.TemporaryDirectory() as directory:
+        password = init_admin(Path(directory))
+        with contextlib.closing(Server(directory)) as server:
+            yield server, password
+
+
+def measure(binary, options):
+    """Returns the figures of one round. Each has a new server, because reused memory would not show."""
+    figures = {}
+    with new_server(binary) as (server, password):
+        figures["CPU seconds"] = run(server, password, options)
+    anonymous = [(f"device-{number}", None, f"127.1.0.{1 + number % 200}") for number in range(options.connections)]
+    for title, publishes in (("bytes, idle", False), ("bytes, publishing", True)):
+        with new_server(binary) as (server, _):
+            figures[title] = connection_bytes(server, anonymous, publishes)
+    with new_server(binary) as (server, password):
+        users = import_devices(server, password, options.connections)
+        server.kill_and_restart()
+        figures["bytes, with a user"] = connection_bytes(server, users, publishes=True)
+    return figures
+
+
+def compare(options):
+    """Prints the medians of both servers. Returns the CPU seconds, and the figures that have grown too much."""
+    rounds = [(measure(options.baseline, options), measure(options.binary, options)) for _ in range(options.rounds)]
+    baseline, current = (
+        {title: statistics.median(figures[title] for figures in runs) for title in runs[0]}
+        for runs in zip(*rounds, strict=True)
+    )
+    print(f"{'':20}{'baseline':>10}{'current':>10}")
+    for title, value in current.items():
+        print(f"{title:20}{baseline[title]:10.1f}{value:10.1f}{value / baseline[title] - 1:+9.1%}")
+    return current["CPU seconds"], [title for title in current if current[title] > baseline[title] * BASELINE_RATIO_MAX]
 
 
 def main():
@@ -155,13 +226,21 @@ def main():
     parser.add_argument("--devices", type=int, default=100_000)
     parser.add_argument("--messages", type=int, default=10)
     parser.add_argument("--wave", type=int, default=1000)
+    parser.add_argument("--baseline", type=Path)
+    parser.add_argument("--rounds", type=int, default=3, help="of a comparison")
+    parser.add_argument("--connections", type=int, default=18_000, help="whose memory a comparison measures")
     options = parser.parse_args()
-    os.environ["ROBUST_SERVER_BIN"] = str(options.binary.resolve())
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with tempfile.TemporaryDirectory() as directory:
-        password = init_admin(Path(directory))
-        with contextlib.closing(Server(directory)) as server:
-            sys.exit(0 if run(server, password, options) else f"the limit is {CPU_SECONDS_MAX} CPU seconds")
+
+    if options.baseline:
+        seconds, grown = compare(options)
+        if grown:
+            sys.exit(f"more than {BASELINE_RATIO_MAX} times the baseline: {'; '.join(grown)}")
+    else:
+        with new_server(options.binary) as (server, password):
+            seconds = run(server, password, options)
+    if seconds > CPU_SECONDS_MAX:
+        sys.exit(f"the limit is {CPU_SECONDS_MAX} CPU seconds")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 import { expect, type Page } from "@playwright/test";
 import axe from "axe-core";
 import { button, test } from "./support/fixtures";
-import { open, setTheme, VIEWS } from "./support/views";
+import { layoutFaults, open, setTheme, VIEWS } from "./support/views";
 
 async function seriousFindings(page: Page, options: axe.RunOptions) {
   const { violations } = await page.evaluate((options) => {
@@ -20,7 +20,7 @@ async function checkBothThemes(page: Page, name: string) {
   expect.soft(await seriousFindings(page, { runOnly: ["color-contrast"] }), `${name}, dark`).toEqual([]);
 }
 
-test("no view has a serious axe finding", async ({ page, server }) => {
+test("no view has a serious axe finding, and each fits a phone", async ({ page, server }) => {
   test.setTimeout(600_000);
   await page.goto("/");
   await button(page, "Publish from the browser").waitFor();
@@ -29,6 +29,13 @@ test("no view has a serious axe finding", async ({ page, server }) => {
   for (const [name, view] of Object.entries(VIEWS)) {
     await open(page, view);
     await checkBothThemes(page, name);
+
+    await page.setViewportSize({ width: 375, height: 667 });
+    await expect
+      .configure({ soft: true })
+      .poll(() => layoutFaults(page), `${name} on a phone`)
+      .toEqual([]);
+    await page.setViewportSize({ width: 1440, height: 900 });
   }
 });
 

@@ -118,6 +118,22 @@ test("a setting raises an alarm and is rolled back", async ({ page, server }) =>
   await expect(row(page, "alarms.max_fsync_latency")).toContainText("Default");
 });
 
+test("a silent topic raises an alarm, which the charts mark after a restart", async ({ page, server }) => {
+  await page.goto("/");
+  await expect(page.locator(".chart polyline").first()).toHaveAttribute("points", /,/, { timeout: 20_000 });
+  await page.goto("/messages?subject=plant/oven");
+  await submitDialog(button(page, "Alert on silence"), { "Silent for": "1s" });
+  await page.goto("/alarms");
+  await expect(row(page, "plant/oven")).toContainText("Active", { timeout: 20_000 });
+
+  await server.restart();
+  await page.goto("/?range=week");
+  await logIn(page, ADMIN.user, ADMIN.password);
+  for (const event of ["started", "raised the alarm silence"]) {
+    await expect(page.locator(".chart-mark", { hasText: event }).first()).toBeAttached();
+  }
+});
+
 test("the configuration history starts with the newest change", async ({ page, api }) => {
   for (let ms = 1; ms <= 51; ms++) await api("PATCH", "/config", { "alarms.max_fsync_latency": `${ms}s` });
   await page.goto("/config/history");

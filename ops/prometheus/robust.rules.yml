@@ -171,6 +171,14 @@ groups:
         annotations:
           summary: "A pipeline or connector of {{ $labels.instance }} has a growing backlog"
           runbook_url: docs/guides/monitor/runbook.md#robustrulebacklog
+      - alert: RobustSilence
+        expr: robust_alarm{alarm="silence"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A device or a topic that {{ $labels.instance }} watches is silent"
+          runbook_url: docs/guides/monitor/runbook.md#robustsilence
       - alert: RobustCertificate
         expr: robust_alarm{alarm="certificate"} == 1
         for: 1h

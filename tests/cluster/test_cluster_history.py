@@ -1,15 +1,20 @@
-"""Every node returns the history of all nodes and tenants, and a new leader starts it anew (ADR 133)."""
+"""Every node returns the history of all nodes and tenants, and a new leader continues it (ADR 133)."""
 
 import contextlib
+import time
+
+import pytest
 
 from harness import mqtt
 from harness.api import Api
 from harness.cluster import Cluster
 from harness.ctl import Ctl
-from harness.history import FREQUENT, total, wait_for_value
+from harness.history import FREQUENT, total, values, wait_for_value
+from harness.waiting import let_time_pass, wait_until
+from harness.webhook import Receiver
 
 
-def test_history_is_the_same_through_each_node_and_restarts_at_a_failover(tmp_path):
+def test_history_is_the_same_through_each_node_and_survives_a_failover(tmp_path):
     with contextlib.closing(Cluster(tmp_path, data_shards=2, more=FREQUENT)) as cluster:
         leader = cluster.found().settle()
         follower = cluster.others(leader)[0]
@@ -36,5 +41,33 @@ def test_history_is_the_same_through_each_node_and_restarts_at_a_failover(tmp_pa
                 wait_for_value(api, f"connections/{connection['id']}/history", "pending_bytes", 0)
                 wait_for_value(api, f"nodes/{follower.name}/history", "connections", 1)
 
+        let_time_pass(1, "the samples are stored")
+        killed_ms = time.time() * 1000
         leader.kill()
-        assert total(wait_for_value(admin, "streams/plant/history", "records", 8, seconds=60), "appended") == 0
+        for path, figure, value in ("streams/plant", "records", 8), ("overview", "delayed", 0):
+            history = wait_for_value(admin, f"{path}/history", figure, value, seconds=60)
+            assert value in [old for ms, old in zip(history["times_ms"], values(history, figure)) if ms < killed_ms]
+
+
+@pytest.mark.slow
+def test_alarms_of_all_nodes_reach_a_webhook_and_survive_a_failover(tmp_path):
+    with Receiver() as hook, contextlib.closing(Cluster(tmp_path, more=hook.alarm_sink())) as cluster:
+        leader = cluster.found().settle()
+        follower = cluster.others(leader, cluster.shard_leader(1))[0]
+        follower.stop()
+        follower.start({"ROBUST_SERVER_ALARMS_MAX_FSYNC_LATENCY": "0ms"})
+        assert hook.next_alarm("slow_syncs")["node"] == follower.name
+
+        cluster.settle()
+        failed = cluster.shard_leader(1)
+        failed.kill()
+        while (alarm := hook.next_alarm("node_offline"))["message"] != f"node {failed.name} is offline":
+            pass
+        assert alarm["state"] == "raised"
+
+        api = Api(cluster.others(failed)[0])
+        assert len(wait_until(lambda: api.all("alarms?raised=true&match=node_offline"), "it is listed")) == 1
+        marks = api.get("overview/marks")["marks"]
+        assert [mark["node"] for mark in marks if mark.get("shard") == 1][-2] == failed.name
+        assert [mark["node"] for mark in marks if mark["kind"] == "start"].count(follower.name) == 2
+        assert follower.name in [alarm["node"] for alarm in api.all("alarms?match=slow_syncs")]

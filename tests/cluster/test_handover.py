@@ -2,13 +2,14 @@
 
 import contextlib
 import json
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pika
 import pytest
 
-from harness import amqp, mqtt, nats, rocketmq
+from harness import amqp, links, mqtt, nats, rocketmq
 from harness.api import Api
 from harness.cluster import HOME, SETTLE_TIMEOUT, Cluster
 from harness.waiting import let_time_pass, wait_until
@@ -190,6 +191,38 @@ def test_handover_carries_64_mib_and_disconnects_the_owner_of_a_larger_backlog(s
         dropped.connection.sleep(SETTLE_TIMEOUT)
     assert leader.metric(DROPPED) == 1100
     assert "dropping the transient messages of queue dropped" in leader.log()
+
+
+@pytest.mark.slow
+def test_leaf_node_keeps_its_link_and_forgets_the_subscribers_of_a_stopped_node(tmp_path):
+    with contextlib.closing(links.Network(tmp_path)) as network:
+        hub = network.cluster("hub")
+        leaf = network.nats("leaf", hub.leaf_port)
+        leader = hub.cluster.shard_leader(HOME)
+        node = hub.cluster.others(hub.leader)[0]
+        with links.Client(leader) as stopped, links.Client(node) as near, links.Client(leaf) as far:
+            stopped.send("SUB gone 1\r\n").ping()
+            near.send("SUB up workers 1\r\n")
+            far.send("SUB down 1\r\n")
+            links.settle(near, far)
+            links.settle(far, near)
+            subscriptions = links.leafs(leaf)[0]["subscriptions"]
+
+            assert leader.stop() == 0
+            hand_over(hub.cluster)
+            wait_until(
+                lambda: links.leafs(leaf)[0]["subscriptions"] == subscriptions - 1,
+                "the subscription is withdrawn",
+                SETTLE_TIMEOUT,
+                interval=0.2,
+            )
+
+            # This needs a new subscription to reach the leaf node.
+            links.settle(near, far)
+            far.publish("up")
+            near.publish("down")
+            assert [near.message()[0], far.message()[0]] == [b"up", b"down"]
+        assert len(re.findall("link to .* is up", node.log())) == 1
 
 
 def limited_queue(node, queue, limit):

@@ -102,6 +102,16 @@ def test_nodes_stay_available_during_a_failover(sharded):
     assert not any(passes(node, "stoppable") for node in others)
 
 
+@pytest.mark.parametrize("stops_leader", [False, True])
+def test_no_node_is_stoppable_right_after_the_planned_stop_of_another(cluster, stops_leader):
+    leader = cluster.settle()
+    stopped = leader if stops_leader else cluster.others(leader)[0]
+    stopped.stop()
+    for node in cluster.running():
+        assert {one["name"] for one in node.status()["nodes"] if one["stoppable"]} <= {stopped.name}
+        assert not passes(node, "stoppable")
+
+
 def test_node_that_gets_no_entries_is_available_but_not_ready(bridged):
     leader = bridged.settle()
     behind, other = bridged.others(leader)
@@ -180,6 +190,7 @@ def test_checks_fail_while_the_default_home_has_no_leader(empty):
     empty.initialize(front)
     empty.settle()
     paths = ["/health/available", "/health/ready", "/healthz", "/api/health/checks/ready-to-serve-clients"]
+    paths += ["/api/health/checks/virtual-hosts", "/api/aliveness-test/%2F"]
 
     def statuses():
         return {front.http(path)[0] for path in paths}
@@ -235,12 +246,14 @@ def test_node_with_a_slow_disk_leads_nothing_until_it_has_recovered(sharded, tmp
 
     assert leads()
     flag.touch()
+    operations.write_mqtt(other)
     wait_until(lambda: not leads(), "the slow node hands over", 60, 0.5)
     wait_until(lambda: other.metric(alarm) == 1, "the alarm is raised", SETTLE_TIMEOUT, 0.5)
+    assert "very slow disk" in other.http("/health/stoppable")[1]
 
     terms = [shard["term"] for shard in sharded.shards()]
     let_time_pass(40, "the balancer would have moved a leader")
     assert not leads() and [shard["term"] for shard in sharded.shards()] == terms
 
     flag.unlink()
-    wait_until(lambda: other.metric(alarm) == 0 and leads(), "the node has recovered", 90, 0.5)
+    wait_until(lambda: other.metric(alarm) == 0 and leads(), "the node has recovered", 120, 0.5)

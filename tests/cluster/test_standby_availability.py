@@ -1,9 +1,10 @@
 """A standby site with nodes that are down, slow links and wrong settings, and its effects on tools (ADR 149)."""
 
 import contextlib
+import re
 
 import pytest
-from confluent_kafka import TopicPartition
+from confluent_kafka import Consumer, TopicPartition
 
 import test_standby
 from harness import kafka, rocketmq, tier
@@ -109,7 +110,9 @@ def test_node_with_a_later_copy_than_the_promoted_one_keeps_it_for_rescue(start)
 def test_first_copy_outlasts_the_retained_log_and_its_connections(start):
     def write_and_check():
         writer.write(12)
-        if writer.sent % 120 == 0:
+        # On a busy machine, the copy could end before the first regular interruption.
+        is_uninterrupted = any(new.data.glob("shards/1/*.import")) and "resuming the copy" not in new.log()
+        if is_uninterrupted or writer.sent % 120 == 0:
             sites.connect(True)
         return sites.status().get("state") == "following"
 
@@ -130,6 +133,36 @@ def test_first_copy_outlasts_the_retained_log_and_its_connections(start):
     assert log.count("copying a whole shard") == 2 and "resuming the copy" in log
     sites.promote()
     tier.check_kafka(new, "events", writer.sent)
+
+
+def test_first_copy_keeps_its_files_when_either_node_is_killed(start):
+    def kept():
+        return {(path.name, path.stat().st_mtime_ns) for path in new.data.glob("shards/1/*.kept")}
+
+    sites = start(1, 1, more=to_toml({"storage.segment_bytes": "1MiB", "storage.flush_threshold_segments": 2}))
+    old, new = sites.nodes
+    new.kill()
+    tier.create_stream(old, "events")
+    tier.Writer(old, "events").write(1000)
+    for proxy in sites.proxies:
+        proxy.rate = 1 << 20
+    start_empty(new)
+    wait_until(kept, "a file has arrived", 60)
+
+    for node in (new, old):
+        node.kill()
+        before, known = kept(), len(new.log())
+        node.start()
+        wait_until(lambda known=known: re.search("kept_files=[1-9]", new.log()[known:]), "the copy resumes", 60)
+        resumed = kept()
+        wait_until(lambda resumed=resumed: kept() - resumed, "another file has arrived", 60)
+        assert before & kept()
+    for proxy in sites.proxies:
+        proxy.rate = None
+    sites.await_copy()
+    sites.promote()
+    tier.check_kafka(new, "events", 1000)
+    assert not kept()
 
 
 def test_wrong_tier_url_shows_before_the_first_copy_and_prevents_the_promotion(start, tmp_path):
@@ -198,3 +231,30 @@ def test_quiet_partitions_report_their_earlier_end_after_a_forced_promotion(star
             assert (fields["nextBeginOffset"], fields["maxOffset"]) == ("1", "1")
         client.send("rockets", b"new")
         assert [body for body, _ in client.pull("rockets", "readers", 1)[1]] == [b"new"]
+
+
+def test_idle_groups_pass_the_skipped_offsets_only_without_unread_records(start):
+    def consumer(node, group):
+        return contextlib.closing(Consumer({"bootstrap.servers": kafka.bootstrap(node), "group.id": group}))
+
+    def committed(group):
+        with consumer(new, group) as client:
+            return client.committed([TopicPartition("events", 0)], 20)[0].offset
+
+    sites = start(1, 1)
+    old, new = sites.nodes
+    tier.create_stream(old, "events")
+    tier.Writer(old, "events").write(3)
+    groups = {"behind": 2, "current": 3, "ahead": 5}
+    for group, offset in groups.items():
+        with consumer(old, group) as client:
+            client.commit(offsets=[TopicPartition("events", 0, offset)], asynchronous=False)
+    sites.await_copy()
+    old.kill()
+    sites.promote("--force")
+    assert [committed(group) for group in groups] == [2, 3, 3]
+    assert Api(new).get("groups/current")["offsets"][0]["end_offset"] == 3
+
+    tier.Writer(new, "events").write(1)
+    assert [committed(group) for group in groups] == [2, 3 + 10**9, 3 + 10**9]
+    assert [Api(new).get(f"groups/{group}")["lag"] for group in groups] == [2, 1, 1]

@@ -22,6 +22,15 @@ RESULTS = {
     "spring-browse": "[2500, 0]",
     "spring-poison": "10 attempts, 20 others, kept",
     "spring-poison-prefetch-1": "10 attempts, 20 others, kept",
+    # No broker learns of these failures: Spring acknowledges first, and Qpid JMS recovers a session by itself.
+    "spring-poison-auto": "1, lost",
+    "spring-poison-recover": "endless",
+    "spring-poison-recover-limited": "10, kept",
+    "listener-poison": "10, kept",
+    "listener-poison-prefetch-0": "10, kept",
+    "listener-poison-dups-ok": "10, kept",
+    "close-before-acknowledge": str(list(range(12))),
+    "group-with-selectors": "[0, 2, null, 1]",
     "spring-rollback-order": "[0, 1, 1r, 2, 3, 4, 5]",
     "spring-template-uncached": str(list(range(12))),
     "spring-template-nowait": str(list(range(20))),
@@ -43,10 +52,13 @@ RESULTS = {
     "crash-spring": "1000 results, 1000 distinct",
     "crash-spring-failover": "1000 results, 1000 distinct",
     "crash-camel": "1000 results, 1000 distinct",
+    "crash-camel-between-commits": "[not committed], 0 orders, 0 results",
     "crash-camel-request": "[re:a, re:b]",
 }
 # Artemis gives "::" and "#" in a name a meaning of its own.
 ARTEMIS_RESULTS = RESULTS | {"spring-names": "[orders::billingTopic, price#1Queue, price#1Topic]"}
+# Artemis counts no attempt for a released message.
+ARTEMIS_RESULTS |= {name: "endless" for name in RESULTS if name.startswith("listener-poison")}
 
 
 @pytest.fixture(scope="module", params=BROKERS)

@@ -7,6 +7,7 @@ import pytest
 from confluent_kafka import Producer
 from proton import Delivery, Message, symbol
 from proton.reactor import Copy, DurableSubscription, LinkOption, Selector
+from proton.utils import LinkDetached
 
 from harness.amqp10 import connect, receiver, send, sender, take
 from harness.cluster import BalancedCluster
@@ -83,6 +84,56 @@ def test_policy_for_all_queues_gives_the_dead_letter_queue_no_delivery_limit(tmp
         for name, limit in [("orders", 2), ("DLQ", None)]:
             receiver(connection, name, options=JmsQueue())
             assert queue(server, name)["delivery_limit"] == limit
+
+
+def test_dead_letter_that_waits_for_a_full_queue_survives_a_crash_and_is_counted_at_a_deletion(server):
+    policy = {"pattern": "^DLQ$", "definition": {"max-length": 1}}
+    assert Management.of(server).request("PUT", "policies/%2F/dlq", policy)[0] == 201
+
+    def reject(connection, expected):
+        link = receiver(connection, "invoices")
+        assert link.receive().body == expected
+        link.reject()
+        link.close()
+
+    with connect(server.address("amqp")) as connection:
+        for body in ("first", "second"):
+            send(sender(connection, "invoices", options=JmsQueue()), body)
+            reject(connection, body)
+    wait_until(lambda: "queue invoices: the shared dead-letter queue is full" in server.log(), "the second one waits")
+    wait_until(lambda: queue(server, "DLQ")["ready"] == 1, "the first one is stored")
+    server.kill_and_restart()
+
+    with connect(server.address("amqp")) as connection:
+        reject(connection, "second")
+        assert Management.of(server).request("DELETE", "queues/%2F/invoices")[0] == 204
+        wait_until(lambda: "dropped a dead letter of queue invoices" in server.log(), "the loss is logged")
+        assert take(receiver(connection, "DLQ"))[0].body == "first"
+
+
+@pytest.mark.parametrize("field", ["JMSCorrelationID", "kind"])
+def test_consumer_is_blocked_while_the_owner_of_a_group_excludes_its_message(server, field):
+    def blocked():
+        return [member["selector"] for member in queue(server, field)["clients"] if member["blocked"]]
+
+    with connect(server.address("amqp")) as connection:
+        owner, other = (receiver(connection, field, options=Selector(f"{field} = '{it}'"), credit=9) for it in "ab")
+        for body in "ab":
+            send(sender(connection, field), body, group_id="g", correlation_id=body, properties={"kind": body})
+        wait_until(lambda: blocked() == [f"{field} = 'b'"], "the other consumer is blocked")
+        assert f"queue {field} is blocked: a message for it is in the group of another consumer" in server.log()
+
+        assert take(owner)[0].body == "a"
+        owner.close()
+        assert take(other)[0].body == "b"
+        assert blocked() == []
+
+
+def test_selector_above_the_frame_size_of_proton_refuses_only_its_link(server):
+    with connect(server.address("amqp")) as connection:
+        with pytest.raises(LinkDetached, match="raise the max-frame-size"):
+            receiver(connection, "long", options=Selector(f"kind = '{'x' * 40_000}'"))
+        assert send(sender(connection, "long"), "a") == "accepted"
 
 
 def test_subscription_selects_kafka_records_by_their_headers(server):

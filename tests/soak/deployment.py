@@ -34,7 +34,7 @@ SETTINGS = {
     "agents.result_retention": "30s",
     "mq9.max_messages_per_mailbox": 100,
     "audit.max_events": 500,
-    # The server keeps 360 samples of each resource.
+    # A history grows only slowly after 360 samples.
     "history.interval": "500ms",
 }
 # A busy machine must not cause a failover.

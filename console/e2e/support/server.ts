@@ -97,9 +97,16 @@ password = "${ADMIN.password}"
     await Promise.all(Object.values(this.ports).map(reservePort));
   }
 
-  private async killProcesses() {
+  /** Shuts the server down as an operator does, and starts it again. */
+  async restart() {
+    await this.killProcesses("SIGTERM");
+    await this.stop();
+    await this.start();
+  }
+
+  private async killProcesses(signal: NodeJS.Signals = "SIGKILL") {
     for (const child of this.processes.splice(0).reverse()) {
-      if (child.kill("SIGKILL")) await once(child, "exit");
+      if (child.kill(signal)) await once(child, "exit");
     }
   }
 
@@ -130,6 +137,12 @@ password = "${ADMIN.password}"
     const [ready, environment] = [/Stuck: (.*)\n/, { PYTHONPATH: join(ROOT, "tests/interop") }];
     const output = await this.launch(PYTHON, ["-m", "harness.stuck", ...this.portOptions()], ready, environment);
     return JSON.parse(ready.exec(output)?.[1] ?? "");
+  }
+
+  /** Lets five devices make a mistake each, and then lets a fleet of this size connect. */
+  async runDevices(fleet: number) {
+    const args = ["-m", "harness.devices", ...[this.ports.mqtt, this.ports.http, fleet].map(String), ADMIN.password];
+    await this.launch(PYTHON, args, /The devices have finished/, { PYTHONPATH: join(ROOT, "tests/interop") });
   }
 
   publish(topic: string, payload: string, ...options: string[]) {

@@ -15,6 +15,7 @@ export const VIEWS: Record<string, View> = {
   overview: { url: "/", prepare: (page) => page.locator(".flow-band").first().waitFor({ state: "attached" }) },
   tail: { url: "/messages?rate=10", prepare: (page) => page.getByRole("row").nth(8).waitFor() },
   subject: { url: SUBJECT },
+  receivers: { url: `${SUBJECT}&tab=receivers` },
   commands: { url: `${SUBJECT}&tab=commands` },
   message: {
     url: "/queues?name=payments.dead",
@@ -86,6 +87,8 @@ export const VIEWS: Record<string, View> = {
       await page.getByRole("heading", { name: "fleet-tracker" }).waitFor();
     },
   },
+  devices: { url: "/clients" },
+  device: { url: "/clients?name=fleet-tracker" },
   sessions: { url: "/sessions" },
   subscriptions: { url: "/subscriptions" },
   agents: { url: "/agents" },
@@ -145,4 +148,24 @@ export async function open(page: Page, { url, prepare }: View) {
 
 export async function setTheme(page: Page, theme: "light" | "dark") {
   await page.evaluate((theme) => document.documentElement.setAttribute("data-theme", theme), theme);
+}
+
+/** Lists what does not fit the screen: overlapping parts of the header, and whatever must be scrolled sideways. */
+export function layoutFaults(page: Page) {
+  return page.evaluate(() => {
+    const faults: string[] = [];
+    for (const element of document.querySelectorAll("html, .top-bar, .top-bar > button, .table, dialog")) {
+      if (element.scrollWidth > element.clientWidth + 1)
+        faults.push(`${element.className || element.tagName} is too wide`);
+    }
+
+    let previousRight = 0;
+    for (const element of document.querySelectorAll(".top-bar > *")) {
+      const { left, right, width } = element.getBoundingClientRect();
+      if (width === 0) continue;
+      if (left < previousRight) faults.push(`${element.className || element.tagName} overlaps`);
+      previousRight = right;
+    }
+    return faults;
+  });
 }

@@ -7,6 +7,9 @@ export const LOGIN_KEY = ["login"];
 export const REFRESH_MS = 3000;
 /** The server ends a page when its time budget is spent, so a search can return several empty pages in a row. */
 const MAX_EMPTY_PAGES = 20;
+/** The server reads the history of all clients for these lists, so they are refreshed less often. */
+const COSTLY_LISTS: string[] = ["/clients", "/client-problems"];
+const COSTLY_REFRESH_MS = 30_000;
 
 function checkLogin(error: Error) {
   if (hasCode(error, "unauthenticated")) void queryClient.invalidateQueries({ queryKey: LOGIN_KEY });
@@ -19,7 +22,9 @@ export const queryClient: QueryClient = new QueryClient({
       // The server may be on this machine, so the browser's offline state says nothing about it.
       networkMode: "always",
       // The audit log records each denied request, so a denied request is not repeated.
-      refetchInterval: ({ state }) => !hasCode(state.error, "permission_denied") && REFRESH_MS,
+      refetchInterval: ({ state, queryKey: [, path] }) =>
+        !hasCode(state.error, "permission_denied") &&
+        (COSTLY_LISTS.includes(String(path)) ? COSTLY_REFRESH_MS : REFRESH_MS),
       refetchOnWindowFocus: false,
     },
     mutations: { networkMode: "always" },

@@ -1,7 +1,10 @@
-import { MessagesSquare } from "lucide-react";
+import { Cable, MessagesSquare } from "lucide-react";
 import { type KeyboardEvent, useState } from "react";
+import { toGlob, useGet } from "@/api/queries";
+import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { navigate, pageUrl } from "@/lib/url";
+import { useDebounced } from "@/lib/useDebounced";
 import { SearchBox } from "@/ui/controls";
 import { Dialog, useCloseDialog } from "@/ui/Dialog";
 import { Form } from "@/ui/Form";
@@ -16,12 +19,25 @@ function moveFocus(event: KeyboardEvent<HTMLElement>) {
   controls[controls.indexOf(event.target as HTMLElement) + step]?.focus();
 }
 
+/** Returns the first devices whose names contain a text. One with exactly that name comes first. */
+function useDeviceNames(search: string) {
+  const name = useDebounced(search);
+  const options = { enabled: usePermissions().canDescribe("connections") && name !== "", poll: false };
+  const exact = useGet("/clients/{name}", { path: { name } }, options).data;
+  const similar = useGet("/clients", { query: { match: toGlob(name), limit: 5 } }, options).data?.items ?? [];
+  if (name !== search) return [];
+  return [...new Set([...(exact ? [exact] : []), ...similar].map((device) => device.name))];
+}
+
 export function CommandPalette() {
   const [search, setSearch] = useState("");
   const close = useCloseDialog();
   const results = useVisibleSections()
     .flatMap(({ icon, routes }) => routes.map(({ path, text }) => ({ icon, title: text.title, url: pageUrl(path) })))
     .filter(({ title }) => title.toLowerCase().includes(search.toLowerCase()));
+  for (const name of useDeviceNames(search)) {
+    results.push({ icon: Cable, title: t.devices.open(name), url: pageUrl("/clients", { name }) });
+  }
   if (search) {
     results.push({
       icon: MessagesSquare,

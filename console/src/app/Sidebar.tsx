@@ -1,6 +1,7 @@
 import { useGet } from "@/api/queries";
 import { t } from "@/i18n";
 import { useUrl, withPrefix } from "@/lib/url";
+import { Dialog, useCloseDialog } from "@/ui/Dialog";
 import { Link } from "@/ui/Link";
 import { Brand } from "./Brand";
 import { hasPath, type Section, sectionTitle, useVisibleSections } from "./routes";
@@ -29,11 +30,21 @@ export function Sidebar() {
   );
 }
 
+/** The navigation of a screen that has no room for the labels of the sidebar. */
+export function MenuDialog() {
+  return (
+    <Dialog title={t.shell.menu}>
+      <Sidebar />
+    </Dialog>
+  );
+}
+
 function SectionLink({ section }: { section: Section }) {
   const title = sectionTitle(section);
+  const closeMenu = useCloseDialog();
   const current = hasPath(section, useUrl().pathname);
   return (
-    <Link to={section.routes[0]?.path ?? "/"} title={title} aria-current={current}>
+    <Link to={section.routes[0]?.path ?? "/"} title={title} aria-current={current} onNavigate={closeMenu}>
       <section.icon />
       <span>{title}</span>
     </Link>

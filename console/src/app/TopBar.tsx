@@ -1,21 +1,25 @@
 import { useMutation } from "@tanstack/react-query";
-import { CircleUserRound, LogOut, Search } from "lucide-react";
+import { CircleUserRound, LogOut, Menu, Search } from "lucide-react";
 import { useEffect } from "react";
 import { usePage } from "@/api/queries";
 import { logOut, useLoginStatus, usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { currentUrl, navigate, pageUrl, useParam } from "@/lib/url";
-import { IconButton } from "@/ui/Button";
+import { Button, IconButton } from "@/ui/Button";
 import { optionsOf, Select } from "@/ui/controls";
 import { openDialog } from "@/ui/Dialog";
 import { Link } from "@/ui/Link";
 import { ErrorNotice } from "@/ui/states";
 import { CommandPalette } from "./CommandPalette";
 import { Preferences } from "./Preferences";
+import { MenuDialog } from "./Sidebar";
 
 export function TopBar() {
   return (
     <header className="top-bar">
+      <Button className="button secondary menu-button" icon={Menu} onClick={() => openDialog(<MenuDialog />)}>
+        {t.shell.menu}
+      </Button>
       <PaletteButton />
       <TenantSelect />
       <Preferences />
@@ -37,9 +41,9 @@ function PaletteButton() {
     return () => removeEventListener("keydown", onKey);
   }, []);
   return (
-    <button type="button" className="palette-button" onClick={openPalette}>
+    <button type="button" className="palette-button" title={t.palette.title} onClick={openPalette}>
       <Search />
-      {t.palette.title}
+      <span>{t.palette.title}</span>
       <kbd>Ctrl K</kbd>
     </button>
   );

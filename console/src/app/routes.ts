@@ -38,6 +38,8 @@ import { Tools } from "@/pages/agents/Tools";
 import { WorkflowDetail, Workflows } from "@/pages/agents/Workflows";
 import { ClientDetail } from "@/pages/clients/ClientDetail";
 import { Connections } from "@/pages/clients/Connections";
+import { DeviceDetail } from "@/pages/clients/DeviceDetail";
+import { DeviceProblems, Devices } from "@/pages/clients/Devices";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
@@ -163,6 +165,8 @@ export const SECTIONS: Section[] = [
     title: t.navigation.clients,
     routes: [
       { path: "/connections", text: t.connections, page: Connections, detail: ClientDetail, area: "connections" },
+      { path: "/clients", text: t.devices, page: Devices, detail: DeviceDetail, area: "connections" },
+      { path: "/client-problems", text: t.deviceProblems, page: DeviceProblems, area: "connections" },
       { path: "/sessions", text: t.sessions, page: Sessions, area: "connections" },
       { path: "/subscriptions", text: t.subscriptions, page: Subscriptions, area: "connections" },
     ],

@@ -1,12 +1,18 @@
+import { devicesEn } from "./devices.en";
+import { monitoringEn } from "./monitoring.en";
 import { resourcesEn } from "./resources.en";
 import { rulesEn } from "./rules.en";
 import { streamSettingsEn } from "./streamSettings.en";
+import { topicsEn } from "./topics.en";
 import { workflowsEn } from "./workflows.en";
 
 /** The English texts. Their type is the contract for every other language. */
 export const en = {
+  ...devicesEn,
+  ...monitoringEn,
   ...resourcesEn,
   ...rulesEn,
+  ...topicsEn,
   ...workflowsEn,
   common: {
     actions: "Actions",
@@ -114,6 +120,7 @@ export const en = {
     agents: "AI agents",
   },
   shell: {
+    menu: "Menu",
     skip: "Skip to the content",
     otherLanguage: "切换到中文",
     lightTheme: "Use the light theme",
@@ -125,7 +132,7 @@ export const en = {
   },
   palette: {
     title: "Go to…",
-    search: "Page, subject or filter",
+    search: "Page, client ID, subject or filter",
     subject: (subject: string) => `Open the subject ${subject}`,
   },
   login: {
@@ -236,7 +243,7 @@ export const en = {
     emptyLevel: "(empty level)",
     empty: {
       title: "No subjects",
-      hint: "The tree lists the subjects that have stored or retained messages and that you may read.",
+      hint: "The tree lists the subjects that have stored or retained messages and that you may read. Live messages, such as those with QoS 0, appear only in the live tail.",
     },
     stored: (count: string) => `${count} stored`,
     retained: "Retained",
@@ -247,6 +254,7 @@ export const en = {
     tabs: {
       history: "History",
       live: "Live tail",
+      receivers: "Receivers",
       commands: "Commands",
     },
     commands: {
@@ -595,7 +603,8 @@ export const en = {
     prefetch: "Prefetch",
     selector: "Selector",
     blocked: "Blocked",
-    blockedHint: "The first 10,000 messages are not for this member. Consume or remove them.",
+    blockedHint:
+      "The first 10,000 messages are not for this member, or another member owns the group of its message. Remove those messages, or close that member.",
     maxUnacked: "Maximum unacknowledged",
   },
   groups: {
@@ -708,7 +717,6 @@ export const en = {
     pending: "Pending",
     slowOnly: "Slow clients only",
     connection: "Connection",
-    sameName: "Connections with this name",
     tenant: "Tenant",
     library: "Client library",
     channels: "Channels",
@@ -1145,7 +1153,7 @@ export const en = {
   },
   alarms: {
     title: "Alarms",
-    description: "The active alarms of the server, and those that cleared recently.",
+    description: "The active alarms of all nodes, and those of the last seven days.",
     search: "Search types",
     empty: { title: "No alarms", hint: "No action is needed. The alarms.* settings define the thresholds." },
     active: "Active",

@@ -8,6 +8,7 @@ export const rulesEn = {
       window: "Aggregate per minute",
       latest: "Retain the latest value",
       webhook: "To a webhook",
+      chat: "Alarms to a chat",
       postgres: "To PostgreSQL",
       kafka: "To Kafka",
       mqttSink: "To MQTT",

@@ -10,6 +10,7 @@ export const rulesZh: typeof rulesEn = {
       window: "按分钟聚合",
       latest: "保留最新值",
       webhook: "写入 Webhook",
+      chat: "发送告警到聊天工具",
       postgres: "写入 PostgreSQL",
       kafka: "写入 Kafka",
       mqttSink: "写入 MQTT",

@@ -1,13 +1,19 @@
+import { devicesZh } from "./devices.zh";
 import type { en } from "./en";
+import { monitoringZh } from "./monitoring.zh";
 import { resourcesZh } from "./resources.zh";
 import { rulesZh } from "./rules.zh";
 import { streamSettingsZh } from "./streamSettings.zh";
+import { topicsZh } from "./topics.zh";
 import { workflowsZh } from "./workflows.zh";
 
 /** The Simplified Chinese texts. A missing or extra text fails the type check. */
 export const zh: typeof en = {
+  ...devicesZh,
+  ...monitoringZh,
   ...resourcesZh,
   ...rulesZh,
+  ...topicsZh,
   ...workflowsZh,
   common: {
     actions: "操作",
@@ -109,6 +115,7 @@ export const zh: typeof en = {
     agents: "AI 智能体",
   },
   shell: {
+    menu: "菜单",
     skip: "跳到主要内容",
     otherLanguage: "Switch to English",
     lightTheme: "使用浅色主题",
@@ -120,7 +127,7 @@ export const zh: typeof en = {
   },
   palette: {
     title: "跳转到…",
-    search: "页面、主题或过滤器",
+    search: "页面、客户端 ID、主题或过滤器",
     subject: (subject) => `打开主题 ${subject}`,
   },
   login: {
@@ -228,7 +235,10 @@ export const zh: typeof en = {
     searchLevel: "搜索此层级",
     expand: (subject) => `${subject} 下的主题`,
     emptyLevel: "（空层级）",
-    empty: { title: "没有主题", hint: "这里列出你有权读取、且存有消息或保留消息的主题。" },
+    empty: {
+      title: "没有主题",
+      hint: "这里列出你有权读取、且存有消息或保留消息的主题。QoS 0 等实时消息只出现在实时视图中。",
+    },
     stored: (count) => `已存储 ${count} 条`,
     retained: "保留消息",
     noName: "此协议无法表示",
@@ -238,6 +248,7 @@ export const zh: typeof en = {
     tabs: {
       history: "历史",
       live: "实时",
+      receivers: "接收者",
       commands: "命令",
     },
     commands: {
@@ -579,7 +590,7 @@ export const zh: typeof en = {
     prefetch: "预取数",
     selector: "选择器",
     blocked: "已阻塞",
-    blockedHint: "前 10,000 条消息都不属于该成员。请消费或删除这些消息。",
+    blockedHint: "前 10,000 条消息不属于此成员，或其消息所在的组属于其他成员。请移除这些消息，或关闭该成员。",
     maxUnacked: "未确认消息上限",
   },
   groups: {
@@ -692,7 +703,6 @@ export const zh: typeof en = {
     pending: "待发送",
     slowOnly: "仅显示慢客户端",
     connection: "连接",
-    sameName: "同名的连接",
     tenant: "租户",
     library: "客户端库",
     channels: "通道",
@@ -1107,7 +1117,7 @@ export const zh: typeof en = {
   },
   alarms: {
     title: "告警",
-    description: "服务器当前的告警，以及近期已恢复的告警。",
+    description: "所有节点当前的告警，以及最近七天的告警。",
     search: "搜索类型",
     empty: { title: "没有告警", hint: "无需处理。阈值可通过 alarms.* 设置调整。" },
     active: "告警中",

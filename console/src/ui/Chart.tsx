@@ -9,11 +9,19 @@ export interface Series {
   values: number[];
 }
 
+/** An event that is drawn as a vertical line. */
+export interface Mark {
+  time: number;
+  label: string;
+  color: string;
+}
+
 interface ChartProps {
   label: string;
   /** Times in milliseconds, in ascending order. */
   times: number[];
   series: Series[];
+  marks?: Mark[];
   formatValue: (value: number) => string;
   /** `count` and `bytes` start the axis at zero, and `fit` zooms in on the values. */
   scale?: "count" | "bytes" | "fit";
@@ -31,7 +39,7 @@ function axisOf(values: number[], scale: ChartProps["scale"]): [number, number, 
 }
 
 /** A line chart over time. The legend shows the values under the pointer, or else the latest ones. */
-export function Chart({ label, times, series, formatValue, scale = "count" }: ChartProps) {
+export function Chart({ label, times, series, marks = [], formatValue, scale = "count" }: ChartProps) {
   const [pointer, setPointer] = useState<number>();
   const axis = axisOf(
     series.flatMap(({ values }) => values),
@@ -80,6 +88,13 @@ export function Chart({ label, times, series, formatValue, scale = "count" }: Ch
             </g>
           );
         })}
+        {marks.map(({ time, label, color }) => (
+          <g key={`${time} ${label}`} className="chart-mark" color={color}>
+            <title>{`${format.dateTime(time)} ${label}`}</title>
+            <path d={`M${Math.min(x(time), 100)} 0V100`} />
+            <path d={`M${Math.min(x(time), 100)} 0V100`} />
+          </g>
+        ))}
         {pointer !== undefined && <path className="chart-cursor" d={`M${x(times[selected])} 0V100`} />}
       </svg>
       <div className="chart-x">

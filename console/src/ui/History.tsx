@@ -90,7 +90,7 @@ const CONSUMERS: Record<Schema<"ConsumerKind">, ChartSpec[]> = {
   session: [lag, members],
 };
 
-/** Shows the rates and figures of a resource during the last hour. The name of a connection is its id. */
+/** Shows the rates and figures of a resource during the last seven days. The name of a connection is its id. */
 export function History({ kind, name }: { kind: keyof typeof RESOURCES; name: string }) {
   const { path, charts } = RESOURCES[kind];
   const query = useGet(path, { path: { name, id: name } });

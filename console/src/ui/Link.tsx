@@ -4,20 +4,23 @@ import { navigate, type Params, pageUrl, withPrefix } from "@/lib/url";
 interface LinkProps extends Omit<ComponentProps<"a">, "href"> {
   to: string;
   params?: Params;
+  onNavigate?: () => void;
 }
 
-export function Link({ to, params, ...props }: LinkProps) {
+export function Link({ to, params, onNavigate, ...props }: LinkProps) {
   const href = pageUrl(to, params);
   const follow = (event: MouseEvent) => {
     if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
     event.preventDefault();
     navigate(href);
+    onNavigate?.();
   };
   return <a href={withPrefix(href)} onClick={follow} {...props} />;
 }
 
 type DetailPath =
   | "/streams"
+  | "/clients"
   | "/queues"
   | "/groups"
   | "/rocketmq-groups"

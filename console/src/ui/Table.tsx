@@ -14,8 +14,6 @@ export interface Column<Row> {
   layout?: "number" | "fill" | "wrap" | "lines";
   /** Whether a narrow screen hides the column. */
   secondary?: boolean;
-  /** Whether the column stays in view while a phone scrolls the table sideways. A sorted column always does. */
-  sticky?: boolean;
   /** The field by which the server sorts a list for this column. With a leading `-`, it falls as the column rises. */
   sort?: string;
 }
@@ -53,7 +51,6 @@ export function Table<Row>({ columns, rows, rowKey, actions, order }: TableProps
   const attributes = (column: Column<Row>) => ({
     className: column.layout,
     "data-secondary": column === sorted ? undefined : column.secondary,
-    "data-sticky": (sorted ? column === sorted : column.sticky) || undefined,
   });
   return (
     // biome-ignore lint/a11y/noNoninteractiveTabindex: A keyboard user must be able to scroll a wide table.
@@ -81,7 +78,7 @@ export function Table<Row>({ columns, rows, rowKey, actions, order }: TableProps
           {rows.map((row) => (
             <tr key={rowKey(row)}>
               {columns.map((column) => (
-                <td key={column.header} {...attributes(column)}>
+                <td key={column.header} data-label={column.header} {...attributes(column)}>
                   {column.cell(row)}
                 </td>
               ))}

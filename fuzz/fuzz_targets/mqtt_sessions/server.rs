@@ -104,6 +104,7 @@ impl Server {
             quota: Quota::default(),
             retained: broker::RetainedLimits::default(),
             max_delayed_bytes: None,
+            persists_client_history: true,
             shared_subscriptions: broker::SharedSubscriptionConfig::default(),
             tenant: Arc::default(),
             budget: Arc::default(),

@@ -1,4 +1,4 @@
-"""The history of the last hour: its figures, its permissions and its memory (ADR 133)."""
+"""The history of the last seven days: its figures, its permissions and its memory (ADR 133)."""
 
 import contextlib
 import re
@@ -172,3 +172,20 @@ def test_history_of_10000_busy_queues_takes_at_most_20_mb(tmp_path):
         print(f"history of {queues} queues: {accounted / 1e6:.1f} MB accounted, {resident / 1e6:.1f} MB resident")
         assert covered_seconds() > 340 * interval
         assert max(accounted, resident) <= 20e6
+
+
+@pytest.mark.parametrize("persists", [True, False])
+def test_history_survives_a_restart_unless_that_is_turned_off(configured, persists):
+    server = configured(f"{FREQUENT}persist = {str(persists).lower()}\n")
+    api = Api(server)
+    assert api.request("PUT", "queues/jobs", {})[0] == 200
+    wait_for_value(api, "queues/jobs/history", "ready", 0)
+    assert api.request("POST", "messages", {"queue": "jobs", "value": {"text": "x"}})[0] < 300
+    wait_for_value(api, "queues/jobs/history", "ready", 1)
+    server.stop()
+    stopped_ms = time.time() * 1000
+    server.start()
+
+    assert total(wait_for_value(api, "queues/jobs/history", "consumers", 0), "published") == int(persists)
+    assert (wait_for_value(api, "overview/history", "delayed", 0)["times_ms"][0] < stopped_ms) == persists
+    assert [mark["kind"] for mark in api.get("overview/marks")["marks"]].count("start") == 1 + persists

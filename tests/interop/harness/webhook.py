@@ -6,6 +6,7 @@ import queue
 import threading
 
 from .server import HOST
+from .tasks import table
 from .waiting import TIMEOUT
 
 
@@ -37,6 +38,15 @@ class Receiver(http.server.ThreadingHTTPServer):
 
     def next(self):
         return self.requests.get(timeout=TIMEOUT)
+
+    def alarm_sink(self, **keys):
+        """Returns a connector that posts each change of an alarm here."""
+        return table("connector", name="chat", type="sink", from_="$SYS/alarms", url=self.url, body="${value}", **keys)
+
+    def next_alarm(self, kind):
+        while (alarm := self.requests.get(timeout=6 * TIMEOUT)[2])["kind"] != kind:
+            pass
+        return alarm
 
     def next_state(self):
         body = self.next()[2]

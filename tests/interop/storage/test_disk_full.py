@@ -24,6 +24,7 @@ from harness.mqtt import V5, V311, Client
 from harness.nats import RawClient
 from harness.server import Server
 from harness.waiting import TIMEOUT, let_time_pass, wait_until
+from harness.webhook import Receiver
 
 SMALL = """
 [storage]
@@ -460,3 +461,20 @@ def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
             if not is_accepted(clients.enter_context(socket.create_connection(server.address("nats"), TIMEOUT))):
                 break
         assert_alarm_clears(server, "memory", clients.close)
+
+
+@pytest.mark.performance
+def test_alarm_reaches_a_webhook_while_nothing_can_be_stored(small_disk):
+    server, ballast = small_disk, small_disk.directory / "ballast"
+    with Receiver() as hook:
+        server.stop()
+        # Without a threshold, only a full disk raises the alarm.
+        server.more += "[alarms]\nmin_disk_free = 0\n" + hook.alarm_sink()
+        server.start()
+        ballast.write_bytes(bytes(shutil.disk_usage(server.directory).free - (1 << 20)))
+        filler = Filler(server.address("mqtt"), "fill")
+        assert hook.next_alarm("disk_space")["state"] == "raised"
+        wait_until(lambda: is_full(server), "the disk is still full")
+        filler.stop()
+        ballast.unlink()
+        assert hook.next_alarm("disk_space")["state"] == "cleared"

@@ -382,7 +382,7 @@ def test_deleted_retained_message_leaves_the_catalog_and_an_idle_server_uploads_
         with contextlib.suppress(FileNotFoundError):
             return any(b"private" in path.read_bytes() for path in site.store.glob("catalogs/*/*/data/*"))
 
-    site.start()
+    site.start({"ROBUST_SERVER_HISTORY_PERSIST": "false"})
     with Client(site.address("mqtt")) as client:
         client.publish("state", b"private", 1, retain=True)
         wait_until(is_stored, "the catalog has the message")

@@ -5,6 +5,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.apache.camel.builder.RouteBuilder;
 import org.apache.camel.component.jms.JmsComponent;
+import org.apache.camel.component.jms.JmsEndpoint;
 import org.apache.camel.impl.DefaultCamelContext;
 import org.apache.camel.spi.BrowsableEndpoint;
 import org.apache.qpid.jms.JmsConnectionFactory;
@@ -17,6 +18,7 @@ import org.springframework.jms.connection.*;
 import org.springframework.jms.core.*;
 import org.springframework.jms.listener.*;
 import org.springframework.messaging.support.GenericMessage;
+import org.springframework.transaction.support.*;
 
 /**
  * Uses Spring JMS, Spring Integration and Camel with their default settings. The argument is the URL of the broker.
@@ -27,6 +29,7 @@ import org.springframework.messaging.support.GenericMessage;
 public class Applications {
     static final int TIMEOUT_MS = 90_000;
     static final int ORDERS = 1000;
+    static final int ENDLESS_ATTEMPTS = 50;
     static final Scanner input = new Scanner(System.in);
     static String url;
 
@@ -70,6 +73,15 @@ public class Applications {
             case "spring-browse" -> browse();
             case "spring-poison" -> poison(url);
             case "spring-poison-prefetch-1" -> poison(url + "?jms.prefetchPolicy.all=1");
+            case "spring-poison-auto" -> poisonInContainer(Session.AUTO_ACKNOWLEDGE, "");
+            case "spring-poison-recover" -> poisonInContainer(Session.CLIENT_ACKNOWLEDGE, "");
+            case "spring-poison-recover-limited" -> poisonInContainer(
+                Session.CLIENT_ACKNOWLEDGE, "?jms.redeliveryPolicy.maxRedeliveries=9&jms.redeliveryPolicy.outcome=REJECTED");
+            case "listener-poison" -> poisonInListener(Session.AUTO_ACKNOWLEDGE, 1000);
+            case "listener-poison-prefetch-0" -> poisonInListener(Session.AUTO_ACKNOWLEDGE, 0);
+            case "listener-poison-dups-ok" -> poisonInListener(Session.DUPS_OK_ACKNOWLEDGE, 1);
+            case "close-before-acknowledge" -> closeBeforeAcknowledge();
+            case "group-with-selectors" -> groupWithSelectors();
             case "spring-rollback-order" -> rollbackOrder();
             case "spring-template-uncached" -> receiveUncached();
             case "spring-template-nowait" -> receiveWithoutWaiting();
@@ -91,6 +103,7 @@ public class Applications {
             case "crash-spring" -> crashSpring(url);
             case "crash-spring-failover" -> crashSpring("failover:(" + url + ")");
             case "crash-camel" -> crashCamel();
+            case "crash-camel-between-commits" -> crashCamelBetweenCommits();
             case "crash-camel-request" -> crashCamelRequest();
             default -> throw new IllegalArgumentException(name);
         };
@@ -222,8 +235,7 @@ public class Applications {
 
     Object browse() throws Exception {
         sendNumbers(2500);
-        int count = template.browse(name, (session, browser) -> Collections.list((Enumeration<?>) browser.getEnumeration()).size());
-        return List.of(count, describe(template.receive(name)));
+        return List.of(count(name, null), describe(template.receive(name)));
     }
 
     Object poison(String listenerUrl) throws Exception {
@@ -241,6 +253,87 @@ public class Applications {
         var others = awaitReceived(20).size();
         var isKept = name.equals(template.receiveSelectedAndConvert("DLQ", "kind = '" + name + "'"));
         return attempts + " attempts, " + others + " others, " + (isKept ? "kept" : "lost");
+    }
+
+    int count(String queue, String selector) {
+        return template.browseSelected(
+            queue, selector, (session, browser) -> Collections.list((Enumeration<?>) browser.getEnumeration()).size());
+    }
+
+    /** Fails for the message with the name of the scenario, until its attempts count as endless. */
+    void failForPoison(Message message) {
+        try {
+            var text = message.getBody(String.class);
+            received.add(text);
+            if (text.equals(name) && Collections.frequency(received, name) < ENDLESS_ATTEMPTS) {
+                throw new IllegalArgumentException("cannot parse the message");
+            }
+        } catch (JMSException error) {
+            throw new AssertionError(error);
+        }
+    }
+
+    /** Sends a message that fails and 20 others, and returns the number of its attempts. */
+    Object poisonResult(boolean isRedelivered) throws Exception {
+        send(name);
+        sendNumbers(20);
+        await(() -> Set.copyOf(received).size() == 21);
+
+        Callable<Boolean> isEndless = () -> Collections.frequency(received, name) == ENDLESS_ATTEMPTS;
+        Callable<Boolean> isKept = () -> count("DLQ", "kind = '" + name + "'") == 1;
+        await(() -> !isRedelivered || isEndless.call() || isKept.call());
+        return isEndless.call() ? "endless" : Collections.frequency(received, name) + (isKept.call() ? ", kept" : ", lost");
+    }
+
+    Object poisonInContainer(int mode, String options) throws Exception {
+        listen((message, session) -> failForPoison(message), container -> {
+            container.setConnectionFactory(new JmsConnectionFactory(url + options));
+            container.setSessionTransacted(false);
+            container.setSessionAcknowledgeMode(mode);
+        });
+        return poisonResult(mode == Session.CLIENT_ACKNOWLEDGE);
+    }
+
+    Object poisonInListener(int mode, int prefetch) throws Exception {
+        try (var context = new JmsConnectionFactory(url + "?jms.prefetchPolicy.all=" + prefetch).createContext(mode)) {
+            context.createConsumer(context.createQueue(name)).setMessageListener(this::failForPoison);
+            return poisonResult(true);
+        }
+    }
+
+    /** Each consumer releases its prefetched messages, which have not failed. */
+    Object closeBeforeAcknowledge() throws Exception {
+        sendNumbers(12);
+        try (var context = uncached().createContext(Session.CLIENT_ACKNOWLEDGE)) {
+            while (received.size() < 12) {
+                try (var consumer = context.createConsumer(context.createQueue(name))) {
+                    received.add(describe(consumer.receive(TIMEOUT_MS)));
+                }
+                context.acknowledge();
+            }
+        }
+        return received;
+    }
+
+    Object groupWithSelectors() throws Exception {
+        sendNumbers(3, message -> {
+            message.setStringProperty("JMSXGroupID", "account");
+            message.setStringProperty("kind", describe(message));
+            return message;
+        });
+        try (var context = uncached().createContext()) {
+            var owner = context.createConsumer(context.createQueue(name), "kind <> '1'");
+            received.add(owner.receiveBody(String.class, TIMEOUT_MS));
+            received.add(owner.receiveBody(String.class, TIMEOUT_MS));
+            var other = context.createConsumer(context.createQueue(name), "kind = '1'");
+            received.add(other.receiveBody(String.class, 1000));
+
+            // Artemis does not offer the message again to a consumer that has skipped it.
+            other.close();
+            owner.close();
+            received.add(context.createConsumer(context.createQueue(name)).receiveBody(String.class, TIMEOUT_MS));
+        }
+        return received;
     }
 
     Object rollbackOrder() throws Exception {
@@ -453,6 +546,33 @@ public class Applications {
             .process(exchange -> received.add(exchange.getIn().getBody(String.class)))
             .to("jms:" + name + ".results?transacted=true"));
         return resultsAfterCrash();
+    }
+
+    /** Shows that Camel's own transaction manager loses a message with any broker if the consumer is cached. */
+    Object crashCamelBetweenCommits() throws Exception {
+        sendNumbers(1);
+        var crashBeforeSend = new TransactionSynchronization() {
+            @Override
+            public void beforeCommit(boolean readOnly) {
+                crash();
+            }
+
+            @Override
+            public void afterCompletion(int status) {
+                received.add(status == STATUS_COMMITTED ? "committed" : "not committed");
+            }
+        };
+        var camel = camel(routes -> {});
+        var orders = camel.getEndpoint("jms:" + name + "?transacted=true&cacheLevelName=CACHE_CONSUMER", JmsEndpoint.class);
+        var manager = (JmsTransactionManager) orders.getConfiguration().getOrCreateTransactionManager();
+        manager.setTransactionSynchronization(JmsTransactionManager.SYNCHRONIZATION_ALWAYS);
+        RouteBuilder.addRoutes(camel, routes -> routes.from(orders)
+            .process(exchange -> TransactionSynchronizationManager.registerSynchronization(crashBeforeSend))
+            .to("jms:" + name + ".results?transacted=true"));
+
+        awaitReceived(1);
+        camel.stop();
+        return received + ", " + count(name, null) + " orders, " + count(name + ".results", null) + " results";
     }
 
     /** Kills the broker while transactions turn orders into results, and counts these. */

@@ -9,6 +9,7 @@ import { Card, Facts, PageHeader } from "@/ui/layout";
 import { EmptyState, Loaded } from "@/ui/states";
 import { consumerColumns, lagColumn, MemberTable, workColumns } from "../groups/Members";
 import { connectionActions } from "./Connections";
+import { CausesOfDevice } from "./DeviceDetail";
 import { ClientSubscriptions } from "./Subscriptions";
 
 const text = t.connections;
@@ -28,6 +29,7 @@ export function ClientDetail({ name: id }: { name: string }) {
       <Loaded query={query}>
         {(connection) => (
           <>
+            {connection.client && <CausesOfDevice name={connection.client} />}
             <Facts
               variant="tiles"
               facts={[
@@ -48,8 +50,8 @@ export function ClientDetail({ name: id }: { name: string }) {
               title={text.connection}
               aside={
                 connection.client && (
-                  <Link to="/connections" params={{ search: connection.client }}>
-                    {text.sameName}
+                  <Link to="/clients" params={{ name: connection.client }}>
+                    {t.devices.history}
                   </Link>
                 )
               }

@@ -12,10 +12,11 @@ import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 import { ClientLink } from "../groups/Members";
 import { BanDialog } from "../limits/Bans";
+import { SearchAllDevices } from "./Devices";
 
 const text = t.connections;
 
-const columns: Column<Schema<"Connection">>[] = [
+export const connectionColumns: Column<Schema<"Connection">>[] = [
   {
     header: t.common.client,
     cell: ({ client, id, tenant }) => <ClientLink id={id} name={client} tenant={tenant} />,
@@ -88,7 +89,7 @@ export function Connections() {
       area="connections"
       query={{ protocol, min_pending_bytes: slow ? 1 : undefined }}
       text={text}
-      columns={columns}
+      columns={connectionColumns}
       rowKey={({ id }) => id}
       actions={connectionActions}
       filtered={Boolean(protocol || slow)}
@@ -100,6 +101,7 @@ export function Connections() {
             options={{ "": t.bindings.allProtocols, ...optionsOf(PROTOCOLS, protocolName) }}
           />
           <ParamCheckbox param="slow" label={text.slowOnly} />
+          <SearchAllDevices />
         </>
       }
     />

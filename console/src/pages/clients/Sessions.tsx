@@ -5,23 +5,16 @@ import { useParam } from "@/lib/url";
 import { Badge } from "@/ui/Badge";
 import { ParamCheckbox, ParamSelect } from "@/ui/controls";
 import { confirmed } from "@/ui/FormDialog";
-import { Link } from "@/ui/Link";
+import { Link, ResourceLink } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
-import { ClientLink, ConsumerLink, lagColumn } from "../groups/Members";
+import { lagColumn } from "../groups/Members";
+import { SearchAllDevices } from "./Devices";
 
 const text = t.sessions;
 
 const columns: Column<Schema<"Session">>[] = [
-  {
-    header: t.common.client,
-    cell: ({ client, connection, subscriptions }) =>
-      subscriptions > 0 ? (
-        <ConsumerLink of={{ kind: "session", name: client }} />
-      ) : (
-        <ClientLink id={connection} name={client} />
-      ),
-  },
+  { header: t.common.client, cell: ({ client }) => <ResourceLink to="/clients" name={client} /> },
   {
     header: t.common.state,
     cell: ({ connection }) => (connection ? <Badge tone="good">{text.online}</Badge> : <Badge>{text.offline}</Badge>),
@@ -78,6 +71,7 @@ export function Sessions() {
             options={{ "": text.anyState, online: text.online, offline: text.offline }}
           />
           <ParamCheckbox param="slow" label={text.laggingOnly} />
+          <SearchAllDevices />
         </>
       }
     />

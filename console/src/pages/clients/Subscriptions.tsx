@@ -64,7 +64,7 @@ export function Subscriptions() {
   );
 }
 
-function SubscriptionCard({ rows }: { rows: Schema<"Subscription">[] }) {
+export function SubscriptionCard({ rows }: { rows: Schema<"Subscription">[] }) {
   const editable = usePermissions().canAlter("connections");
   if (rows.length === 0) return null;
   const shown = columns.filter(({ header }) => header !== text.owner);

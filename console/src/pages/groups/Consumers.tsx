@@ -45,7 +45,7 @@ const columns: Column<Consumer>[] = [
         <Badge tone="warning">{t.common.paused}</Badge>
       ),
   },
-  { ...backlogColumn(text.pending, "pending"), sticky: true },
+  backlogColumn(text.pending, "pending"),
   countColumn(t.common.unacked, "unacked"),
 ];
 

@@ -57,7 +57,6 @@ export const formatLag = ({ lag, lag_is_upper_bound }: Lagging) =>
 export const lagColumn: Column<Lagging> = {
   header: t.common.lag,
   sort: "lag",
-  sticky: true,
   cell: (row) =>
     row.lag == null ? (
       NONE

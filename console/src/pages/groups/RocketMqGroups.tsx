@@ -33,7 +33,6 @@ const columns: Column<Group>[] = [
     cell: ({ lag }) => <Backlog amount={lag} format={format.number} />,
     layout: "number",
     sort: "lag",
-    sticky: true,
   },
 ];
 

@@ -10,11 +10,14 @@ import { ParamTabs } from "@/ui/controls";
 import { openDialog } from "@/ui/Dialog";
 import { Form } from "@/ui/Form";
 import { Card } from "@/ui/layout";
-import { Loaded } from "@/ui/states";
+import { Loaded, Notice } from "@/ui/states";
+import { CreateStreamDialog } from "../streams/dialogs";
+import { SilenceButton } from "../tasks/Silence";
 import { GuidedStart, useStartedEmpty } from "./GuidedStart";
 import { LiveTail } from "./LiveTail";
 import { CommandList, ProtocolNames } from "./ProtocolNames";
 import { PublishDialog } from "./PublishDialog";
+import { Receivers } from "./Receivers";
 import { SubjectHistory } from "./SubjectHistory";
 import { count, SubjectTree } from "./SubjectTree";
 
@@ -60,9 +63,12 @@ function PanelHeader({ title, subject, children }: { title: string; subject?: st
         <h2 className="mono">{title}</h2>
         {children}
       </div>
-      <Button variant="primary" icon={Send} onClick={() => openDialog(<PublishDialog subject={subject} />)}>
-        {t.publish.submit}
-      </Button>
+      <div className="inline wrap">
+        <SilenceButton topic={title} />
+        <Button variant="primary" icon={Send} onClick={() => openDialog(<PublishDialog subject={subject} />)}>
+          {t.publish.submit}
+        </Button>
+      </div>
     </header>
   );
 }
@@ -83,8 +89,20 @@ function SubjectPanel({ subject }: { subject: string }) {
   return <Loaded query={detail}>{(detail) => <SubjectTabs {...detail} />}</Loaded>;
 }
 
-function SubjectTabs({ subject, names, records, records_exact, retained, partitions }: Schema<"SubjectDetail">) {
-  const tab = useChoiceParam("tab", ["history", "live", "commands"]);
+function LiveOnlyNotice({ subject }: { subject: string }) {
+  const store = (
+    <Button onClick={() => openDialog(<CreateStreamDialog subject={subject} />)}>{t.liveOnly.store}</Button>
+  );
+  return (
+    <Notice tone="accent" action={store}>
+      <strong>{t.liveOnly.title}</strong> {t.liveOnly.hint}
+    </Notice>
+  );
+}
+
+function SubjectTabs(detail: Schema<"SubjectDetail">) {
+  const { subject, names, records, records_exact, retained, partitions, stores_transient } = detail;
+  const tab = useChoiceParam("tab", ["history", "live", "receivers", "commands"]);
   return (
     <>
       <PanelHeader title={subject} subject={subject}>
@@ -92,9 +110,11 @@ function SubjectTabs({ subject, names, records, records_exact, retained, partiti
         {retained && <Badge tone="accent">{t.explorer.retained}</Badge>}
       </PanelHeader>
       <ProtocolNames names={names} />
+      {records === 0 && !stores_transient && !subject.startsWith("$") && <LiveOnlyNotice subject={subject} />}
       <ParamTabs param="tab" value={tab} options={t.explorer.tabs} />
       {tab === "history" && <SubjectHistory {...{ subject, partitions, retained }} />}
       {tab === "live" && <LiveTail filter={subject} singleSubject />}
+      {tab === "receivers" && <Receivers subject={subject} />}
       {tab === "commands" && <CommandList names={names} />}
     </>
   );

@@ -1,7 +1,10 @@
+import { Trash2 } from "lucide-react";
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
+import { ActionButton } from "@/ui/Button";
 import { confirmed, opens } from "@/ui/FormDialog";
 import { ResourceList } from "@/ui/ResourceList";
+import { DeleteRetainedDialog } from "./DeleteRetainedDialog";
 import { columns } from "./MessageTable";
 import { PublishDialog } from "./PublishDialog";
 
@@ -25,6 +28,7 @@ export function Retained() {
       columns={[columns.subject, columns.payload, columns.time]}
       rowKey={({ subject }) => subject ?? ""}
       actions={actions}
+      tools={<ActionButton {...opens(<DeleteRetainedDialog />, t.retainedDeletion.title, Trash2)} />}
       create={{ label: t.retained.create, dialog: <PublishDialog retain /> }}
     />
   );

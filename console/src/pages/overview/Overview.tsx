@@ -7,6 +7,7 @@ import { Dot } from "@/ui/Badge";
 import { Link } from "@/ui/Link";
 import { Card, Facts } from "@/ui/layout";
 import { Loaded, Notice } from "@/ui/states";
+import { LatestDeviceProblems } from "../clients/Devices";
 import { TopLag } from "../groups/Lag";
 import { formatLag } from "../groups/Members";
 import { GuidedStart, useStartedEmpty } from "../messages/GuidedStart";
@@ -29,6 +30,7 @@ export function Overview() {
             <NodeNotices {...latest} />
             <Summary latest={latest} samples={history.data} />
             <TopLag />
+            <LatestDeviceProblems />
             {history.data && (
               <Card title={t.overview.flow.title} aside={<span className="muted">{t.overview.flow.hint}</span>}>
                 <FlowDiagram samples={history.data} />

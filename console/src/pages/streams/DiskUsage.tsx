@@ -53,7 +53,7 @@ export function DiskUsage() {
 const subjectColumns: Column<Schema<"SubjectSize">>[] = [
   { header: t.common.subject, cell: ({ subject }) => (subject ? <SubjectLink subject={subject} /> : NONE) },
   countColumn(t.streams.records, "records"),
-  { ...sizeColumn(t.common.size, "bytes"), sticky: true },
+  sizeColumn(t.common.size, "bytes"),
 ];
 
 export function LargestSubjects({ name }: { name: string }) {

@@ -9,7 +9,7 @@ import { readSettings, SettingFields } from "./settings";
 
 const text = t.streams;
 
-export function CreateStreamDialog() {
+export function CreateStreamDialog({ subject }: { subject?: string }) {
   const create = (form: FormValues) =>
     api.put("/streams/{name}", {
       path: { name: form.text("name") },
@@ -23,7 +23,14 @@ export function CreateStreamDialog() {
   return (
     <FormDialog title={text.create} submit={create} submitLabel={t.common.create}>
       <TextField name="name" label={t.common.name} hint={text.nameHint} required />
-      <TextArea name="filters" label={text.subjects} hint={text.subjectsHint} placeholder="orders/#" rows={2} />
+      <TextArea
+        name="filters"
+        label={text.subjects}
+        hint={text.subjectsHint}
+        placeholder="orders/#"
+        defaultValue={subject}
+        rows={2}
+      />
       <FieldRow>
         <NumberField name="partitions" label={text.partitions} placeholder={t.common.default} />
         <SelectField name="durability" label={text.durability} options={text.durabilities} />

@@ -6,6 +6,7 @@ import { Badge } from "@/ui/Badge";
 import { ParamCheckbox } from "@/ui/controls";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
+import { SilenceButton } from "../tasks/Silence";
 import { ClockNotice } from "./ActiveAlarms";
 
 const text = t.alarms;
@@ -17,6 +18,7 @@ const columns: Column<Schema<"Alarm">>[] = [
       cleared_ms == null ? <Badge tone="bad">{text.active}</Badge> : <Badge>{text.cleared}</Badge>,
   },
   { header: t.common.type, cell: ({ kind }) => <code>{kind}</code> },
+  { header: t.cluster.node, cell: ({ node }) => node },
   { header: text.details, cell: ({ message }) => message, layout: "wrap" },
   { header: text.raised, cell: ({ raised_ms }) => format.dateTime(raised_ms) },
   {
@@ -36,6 +38,7 @@ export function Alarms() {
         text={text}
         columns={columns}
         rowKey={({ number }) => number}
+        tools={<SilenceButton />}
         filters={<ParamCheckbox param="active" label={text.activeOnly} />}
       />
     </>

@@ -8,6 +8,7 @@ import { Link } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 import { EditRuleDialog, RuleDialog } from "./RuleDialog";
+import { SilenceButton } from "./Silence";
 import type { RuleKind } from "./templates";
 
 type Task = Schema<"StreamTaskStatus">;
@@ -30,10 +31,15 @@ const nameColumn: Column<Task> = {
 const columns: Column<Task>[] = [
   {
     header: text.route,
-    cell: ({ from, to }) => (
+    cell: ({ from, to, silent, silent_groups = [] }) => (
       <>
         <code>{from}</code>
         {to && <code className="cell-note">→ {to}</code>}
+        {!!silent && (
+          <span className="cell-note" title={silent_groups.join("\n")}>
+            {t.silence.silent(silent, silent_groups.slice(0, 3).join(", "))}
+          </span>
+        )}
       </>
     ),
     layout: "lines",
@@ -106,6 +112,7 @@ export function Pipelines() {
       rowKey={({ name }) => name}
       actions={(task) => [...pauseActions("pipeline", task), ...editActions("pipeline", task)]}
       create={create("pipeline")}
+      tools={<SilenceButton />}
     />
   );
 }

@@ -29,6 +29,12 @@ from = "alerts/#"
 url = "https://hooks.example.com/alerts"
 authorization = "Bearer TOKEN"
 `,
+    chat: `type = "sink"
+from = "$SYS/alarms"
+start = "new"
+url = "https://hooks.slack.com/services/TOKEN"
+body = '{"text": "\${value.text}"}'
+`,
     postgres: `type = "sink"
 from = "factory/+/+"
 url = "postgres://db.example.com:5432/factory"

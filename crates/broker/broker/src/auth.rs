@@ -41,4 +41,6 @@ pub(crate) enum AuthEvent {
     AuditStored(Box<AuditBatch>, Option<u64>),
     /// The write of audit events has failed.
     AuditNotStored(Box<AuditBatch>),
+    /// An alarm has changed. Contains the message for the subscribers.
+    AlarmChanged(Arc<[u8]>),
 }

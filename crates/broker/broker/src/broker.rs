@@ -32,6 +32,7 @@ use self::state::TenantState;
 use crate::auth::authorizer::{Authorizer, PermissionCache};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::restore_policy;
+use crate::client_history::ClientHistory;
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
@@ -172,6 +173,7 @@ impl TenantBroker {
         let batches = Arc::new(BatchCache::new(budget.clone()));
         let is_cluster = shards.shard_channels.is_cluster();
         let shared = Arc::new(SharedState {
+            client_history: ClientHistory::new(budget.clone(), options.persists_client_history),
             presence: Presence::restore(&*engine, options.now.instant, is_cluster),
             events,
             node: options.node,
@@ -313,7 +315,13 @@ impl TenantBroker {
         self.lock().timers.stop();
     }
 
-    /// Submits the buffered cursors, settlements and audit events at shutdown.
+    /// Returns the log of the stream of alarms, if that exists.
+    pub(crate) fn alarm_log(&self) -> Option<LogId> {
+        let name = model::system_subjects::ALARM_STREAM.as_bytes();
+        self.lock().catalog.stream(name).map(|stream| LogId(stream.logs[0]))
+    }
+
+    /// Submits the buffered cursors, settlements, audit events and client history at shutdown.
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
@@ -323,6 +331,7 @@ impl TenantBroker {
             self.lock().cursor_handler().flush(&cx);
         }
         self.shared.flush_audit(i64::MAX);
+        self.shared.flush_client_history();
     }
 
     /// Stores the rows that tell the next start that these brokers have saved all deliveries. The

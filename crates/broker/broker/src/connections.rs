@@ -18,7 +18,10 @@ use crate::routing::router::{RouteTarget, SubjectRouter};
 /// The state of one connection.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    id: ConnId,
+    // The parts of the `ConnId`. Its padding would put the state into a larger size class.
+    worker: u16,
+    slot: u32,
+    generation: u32,
     /// Sorted by subscription number. A vector is used because most connections have only one.
     subscriptions: Vec<ActiveSubscription>,
     /// The session that the connection is attached to or is waiting for.
@@ -33,9 +36,22 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    fn new(id: ConnId) -> Self {
-        let subscriptions = Vec::new();
-        Self { id, subscriptions, session: None, attaching: false, paused: false, added_bytes: 0 }
+    fn new(ConnId { worker, slot, generation }: ConnId) -> Self {
+        Self {
+            worker,
+            slot,
+            generation,
+            subscriptions: Vec::new(),
+            session: None,
+            attaching: false,
+            paused: false,
+            added_bytes: 0,
+        }
+    }
+
+    #[inline]
+    fn id(&self) -> ConnId {
+        ConnId { worker: self.worker, slot: self.slot, generation: self.generation }
     }
 
     /// Returns the attached session.
@@ -200,7 +216,7 @@ pub(crate) struct ConnectionStates {
 
 impl ConnectionStates {
     pub(crate) fn get(&self, conn: ConnId) -> Option<&ConnectionState> {
-        self.table.find(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_ref)
+        self.table.find(self.hasher.hash_one(conn), |c| c.id() == conn).map(Box::as_ref)
     }
 
     /// Returns the session that a connection is attached to.
@@ -209,7 +225,7 @@ impl ConnectionStates {
     }
 
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut ConnectionState> {
-        self.table.find_mut(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_mut)
+        self.table.find_mut(self.hasher.hash_one(conn), |c| c.id() == conn).map(Box::as_mut)
     }
 
     pub(crate) fn entry(&mut self, conn: ConnId) -> &mut ConnectionState {
@@ -217,8 +233,8 @@ impl ConnectionStates {
         let create = || Box::new(ConnectionState::new(conn));
         table.find_or_insert(
             hasher.hash_one(conn),
-            |c| c.id == conn,
-            |c| hasher.hash_one(c.id),
+            |c| c.id() == conn,
+            |c| hasher.hash_one(c.id()),
             create,
         )
     }
@@ -226,12 +242,16 @@ impl ConnectionStates {
     pub(crate) fn remove(&mut self, conn: ConnId) -> Option<ConnectionState> {
         self.overlaps_bytes -= self.overlaps.remove(&conn).map_or(0, |cost| cost.memory());
         let Self { table, hasher, .. } = self;
-        Some(*table.remove(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id))?)
+        Some(*table.remove(
+            hasher.hash_one(conn),
+            |c| c.id() == conn,
+            |c| hasher.hash_one(c.id()),
+        )?)
     }
 
     /// Returns the connections that have a state here.
     pub(crate) fn ids(&self) -> impl Iterator<Item = ConnId> {
-        self.table.iter().map(|conn| conn.id)
+        self.table.iter().map(|conn| conn.id())
     }
 
     /// Estimates the memory of the states in bytes. The router counts the subscriptions.
@@ -305,6 +325,6 @@ mod tests {
     #[test]
     fn connection_state_is_small() {
         let size = size_of::<ConnectionState>();
-        assert!(size <= 56, "{size} bytes for each connection with a subscription");
+        assert!(size <= 48, "{size} bytes for each connection with a subscription");
     }
 }

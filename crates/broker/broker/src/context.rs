@@ -13,6 +13,7 @@ pub(crate) mod lazy_map;
 pub(crate) mod loader;
 pub(crate) mod message;
 pub(crate) mod metrics;
+pub(crate) mod promotion_gaps;
 pub(crate) mod random;
 pub(crate) mod reserved_logs;
 pub(crate) mod sink;
@@ -23,7 +24,7 @@ pub(crate) mod write_scope;
 
 use std::sync::Arc;
 
-use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestError, ShardId};
+use broker_api::{AuditedChange, ConnId, LoggedClient, Message, Now, Reply, RequestError, ShardId};
 use model::budget::MemoryAccount;
 use storage::{Bounds, Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
@@ -42,6 +43,12 @@ pub(crate) trait Context {
 
     /// Returns the name of the tenant, which is empty for the default tenant.
     fn tenant(&self) -> &str;
+
+    /// Describes the client of a connection for a log line.
+    fn client(&self, conn: ConnId) -> LoggedClient;
+
+    /// Like [`Self::client`], for the client whose request is handled. Internal work has only a tenant.
+    fn requesting_client(&self) -> LoggedClient;
 
     /// Returns the index of the current worker.
     fn worker(&self) -> u16;

@@ -9,10 +9,10 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use broker_api::{
-    AppendTransaction, AuditedChange, ConnId, ConsumerName, Coordinator, CoordinatorCommand,
-    CurrentNode, Effects, GroupInfo, GroupOffset, Member, MemberFilter, Operation, Reply,
-    RequestError, Requester, Retention, SchemaRegistry, TransactionEnd, TransactionPart,
-    TransactionalIds,
+    AppendTransaction, AuditedChange, ClientLabel, ConnId, ConsumerName, Coordinator,
+    CoordinatorCommand, CurrentNode, Effects, GroupInfo, GroupOffset, Member, MemberFilter,
+    Operation, Reply, RequestError, Requester, Retention, SchemaRegistry, TransactionEnd,
+    TransactionPart, TransactionalIds, log_client,
 };
 use bytes::{Bytes, BytesMut};
 use model::log_throttle::LogThrottle;
@@ -107,11 +107,11 @@ impl Coordinators {
         write.map(|write| write.keys.clone()).unwrap_or_default()
     }
 
-    /// Returns `true` if the name is reserved for the changelog of a coordinator, or for the audit stream.
+    /// Returns `true` if the name is reserved for the changelog of a coordinator, or for an admin subject.
     pub(crate) fn is_changelog(&self, name: &[u8]) -> bool {
         let mut names = self.0.iter().filter_map(|hosted| hosted.coordinator.changelog_name());
         names.any(|own| own.as_bytes() == name)
-            || name == model::system_subjects::AUDIT_STREAM.as_bytes()
+            || model::system_subjects::AdminSubject::of_stream(name).is_some()
     }
 
     /// Tells a coordinator that its write has ended. Returns the name of its changelog.
@@ -606,7 +606,13 @@ fn report_timeout(cx: &impl Context, id: &[u8]) {
     add(&cx.counters().transactions_timed_out, 1);
     if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
         let id = String::from_utf8_lossy(id);
-        tracing::warn!(suppressed, ?id, "aborted a transaction that exceeded its timeout");
+        log_client!(
+            WARN,
+            ClientLabel::new(b"", b"", cx.tenant()).into(),
+            suppressed,
+            ?id,
+            "aborted a transaction that exceeded its timeout"
+        );
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use broker_api::{ClientLabel, LoggedClient, log_client};
 use model::log_throttle::KeyedLogThrottle;
 use model::record::Address;
 use storage::LogId;
@@ -150,6 +151,21 @@ pub(crate) fn count_drops(
     location: DropLocation<'_>,
     reason: &str,
 ) {
+    let only_tenant = || ClientLabel::new(b"", b"", cx.tenant()).into();
+    count_client_drops(cx, kind, messages, location, reason, &only_tenant);
+}
+
+/// Like [`count_drops`], for the messages from or to one client. A line that stands for suppressed
+/// ones names only the client of its own message.
+#[cold]
+pub(crate) fn count_client_drops(
+    cx: &impl Context,
+    kind: DropKind,
+    messages: usize,
+    location: DropLocation<'_>,
+    reason: &str,
+    client: &dyn Fn() -> LoggedClient,
+) {
     // Each kind has its own throttle, so that expected drops do not suppress the warnings.
     static THROTTLES: [KeyedLogThrottle; DropKind::COUNT] =
         [const { KeyedLogThrottle::new(10) }; DropKind::COUNT];
@@ -167,8 +183,8 @@ pub(crate) fn count_drops(
     // Truncate the location, because a subject or a client id can have 64 KiB.
     let location = format!("{:.512}", location.to_string());
     if kind.is_warning() {
-        tracing::warn!(tenant, messages, suppressed, "{action} {location}: {reason}");
+        log_client!(WARN, client(), messages, suppressed, "{action} {location}: {reason}");
     } else {
-        tracing::info!(tenant, messages, suppressed, "{action} {location}: {reason}");
+        log_client!(INFO, client(), messages, suppressed, "{action} {location}: {reason}");
     }
 }

@@ -10,6 +10,7 @@ use storage::SubmitError;
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::AuthResult;
 use crate::cleanup::{CleanupEvent, Unbinding};
+use crate::client_history::ClientHistoryEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::loader::LoadPermit;
@@ -110,6 +111,8 @@ pub(crate) enum EventKind {
     Pin(PinEvent),
     #[from]
     Presence(PresenceEvent),
+    #[from]
+    ClientHistory(ClientHistoryEvent),
     #[from]
     Relay(RelayEvent),
     #[from]

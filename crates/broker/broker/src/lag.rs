@@ -10,7 +10,7 @@ use std::ops::{Add, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use broker_api::{CONSUMER_FILTERS_MAX, Message, Position};
+use broker_api::{CONSUMER_FILTERS_MAX, Message};
 use hashbrown::{DefaultHashBuilder, HashMap};
 use model::filter::{Filter, FilterToken};
 use model::record::DeliveryGuarantee;
@@ -20,6 +20,7 @@ use crate::consumers::progress::Progress;
 use crate::consumers::reader::{INLINE_OFFSETS, Selection, Storage, removals};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
+use crate::context::promotion_gaps::promotion_gaps;
 use crate::routing::inverse_transform::as_published;
 use crate::sessions::listing::SessionStatus;
 use crate::sharding::shards::Shards;
@@ -200,12 +201,15 @@ impl LagCounter {
         let unread = session.unread.iter().map(|unread| {
             let reader = Reader::Session { has_transform: unread.has_transform };
             let search = Search { log: unread.log, filters: &unread.filters, reader };
-            match self.engine.bounds(unread.log) {
+            let bounds = self.engine.bounds(unread.log);
+            let parts = self.without_promotion_gaps(search, &unread.offsets);
+            let bound_of = |part: Range<u64>| match &bounds {
                 Some(bounds) if skips_others(search) => {
-                    self.estimate_upper_bound(search, &bounds, unread.offsets.clone())
+                    self.estimate_upper_bound(search, bounds, part)
                 }
-                Some(_) | None => self.count_unskipped(unread.log, &unread.offsets),
-            }
+                Some(_) | None => part.end - part.start,
+            };
+            parts.into_iter().map(bound_of).sum::<u64>()
         });
         unread.sum::<u64>() + session.taken
     }
@@ -258,14 +262,20 @@ impl LagCounter {
         // that have yet to read them.
         let first = if search.reader == Reader::Plain { bounds.first } else { 0 };
         offsets = offsets.start.max(first)..offsets.end.min(bounds.end);
+        let parts = self.without_promotion_gaps(search, &offsets);
+        parts.into_iter().map(|part| self.count_part(search, &bounds, part)).sum()
+    }
+
+    /// Like [`Self::count`], for a range that is within the bounds.
+    fn count_part(&mut self, search: Search<'_>, bounds: &Bounds, offsets: Range<u64>) -> Lag {
         let has_no_gaps = bounds.contiguous_from <= offsets.start;
         let counts_every_offset = search.filters.is_empty() && has_no_gaps;
-        if offsets.is_empty() || counts_every_offset {
+        if counts_every_offset {
             return Lag::exact(offsets.end.saturating_sub(offsets.start));
         }
 
-        let counted = self.count_within_budget(search, &bounds, &offsets);
-        let rest_max = self.estimate_upper_bound(search, &bounds, counted.end..offsets.end);
+        let counted = self.count_within_budget(search, bounds, &offsets);
+        let rest_max = self.estimate_upper_bound(search, bounds, counted.end..offsets.end);
         Lag::exact(counted.records) + Lag::at_most(rest_max)
     }
 
@@ -342,23 +352,28 @@ impl LagCounter {
         offsets: Range<u64>,
     ) -> u64 {
         if offsets.is_empty() || search.reader == Reader::Plain {
-            return self.count_unskipped(search.log, &offsets).min(bounds.records);
+            return offsets.end.saturating_sub(offsets.start).min(bounds.records);
         }
         if is_indexed(search, bounds, offsets.start)
             && let Some((counted_end, records)) = self.count_indexed(search, offsets.clone())
         {
             return records + (offsets.end - counted_end);
         }
-        self.count_unskipped(search.log, &offsets)
+        offsets.end - offsets.start
     }
 
-    /// Returns the length of a range without the offsets that a forced promotion has skipped.
-    fn count_unskipped(&self, log: LogId, offsets: &Range<u64>) -> u64 {
-        if offsets.is_empty() || offsets.end < Position::SKIPPED_IN_PROMOTION {
-            return offsets.end.saturating_sub(offsets.start);
+    /// Returns the parts of a range that no forced promotion has skipped. None of them is empty.
+    fn without_promotion_gaps(&self, search: Search<'_>, offsets: &Range<u64>) -> Vec<Range<u64>> {
+        if offsets.is_empty() {
+            return Vec::new();
         }
-        let used = storage::ranges::gaps(offsets, &self.engine.skipped_offsets(log));
-        used.iter().map(|range| range.end - range.start).sum()
+
+        let skipped = match search.reader {
+            Reader::Plain => self.shards.promotion_gaps(&*self.engine, search.log, offsets.end),
+            // A session reads the log of this shard, whose offsets are not those of a remote partition.
+            Reader::Session { .. } => promotion_gaps(&*self.engine, search.log, offsets.end),
+        };
+        storage::ranges::gaps(offsets, &skipped)
     }
 
     /// Like [`Self::step`], with the subject index alone.

@@ -24,6 +24,7 @@
 //! | `limits`, `auth`, `connections` | Admission control, permissions and per-connection state |
 //! | `sharding` | The shard of each log, the channels to other shards, and the relay |
 //! | `presence` | The connected clients, and their events until they are stored |
+//! | `client_history` | The recent events of each client name, on disk |
 //! | `routing` | The subscription index and route caches |
 //! | `context` | The interface through which components reach time, storage and connections |
 //!
@@ -33,6 +34,7 @@
 mod auth;
 mod broker;
 mod cleanup;
+mod client_history;
 mod connections;
 mod consumers;
 mod context;
@@ -82,10 +84,17 @@ pub use broker::admin::receivers::{MessageReceiver, MessageReceivers};
 pub use broker::admin::record_consumers::{RecordConsumers, RecordQuery};
 pub use broker::admin::rules::StoredRule;
 pub use broker::admin::samples::{QueueSample, StreamSample};
+pub use broker::admin::subject_receivers::{
+    ReceiverObject, ReceiversQuery, SubjectReceiver, SubjectReceivers,
+};
 pub use broker::admin::tenant::TenantMeters;
 pub use broker::admin::usage::{ConsumerLoad, ConsumerLoads, RecordBytes};
 pub use broker::handle::TenantHandle;
 pub use broker::options::{DefaultStream, TenantOptions};
+pub use client_history::problems::ClientProblem;
+pub use client_history::record::{
+    ClientRecord, ConnectSettings, HistoryEvent, HistoryEventKind, RefusalCause, WillSummary,
+};
 pub use context::metrics::{BrokerStats, StatEntry};
 pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;

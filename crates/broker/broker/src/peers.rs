@@ -1,4 +1,4 @@
-//! The open connections of all tenants and their addresses, as the I/O layer has reported them.
+//! The open connections of all tenants with their addresses and names.
 //!
 //! The broker needs the addresses for bans and for the audit log. It cannot ask for them, because a
 //! connection can be on another node (ADR 45).
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use broker_api::ConnId;
+use broker_api::{ClientLabel, ConnId};
 use hashbrown::HashMap;
 
 /// An open connection.
@@ -41,6 +41,8 @@ impl Peer {
 #[derive(Debug, Default)]
 struct WorkerPeers {
     slots: Vec<Option<Peer>>,
+    /// The names of the client in each of the `slots`.
+    labels: Vec<ClientLabel>,
     count: usize,
     /// The number of connections with an address.
     clients: HashMap<Group, u64>,
@@ -49,6 +51,10 @@ struct WorkerPeers {
 impl WorkerPeers {
     fn replace(&mut self, slot: usize, peer: Option<Peer>) {
         let before = std::mem::replace(&mut self.slots[slot], peer);
+        if before.map(|before| before.generation) != peer.map(|peer| peer.generation) {
+            self.labels[slot] = ClientLabel::default();
+        }
+
         if let Some(peer) = peer {
             self.add_to_counts(peer);
         }
@@ -127,6 +133,7 @@ impl Peers {
         let slot = conn.slot as usize;
         if peers.slots.len() <= slot {
             peers.slots.resize(slot + 1, None);
+            peers.labels.resize(slot + 1, ClientLabel::default());
         }
         let peer = change(peers.find(conn).unwrap_or_default());
         peers.replace(slot, Some(Peer { generation: conn.generation, ..peer }));
@@ -137,6 +144,41 @@ impl Peers {
             && let Some(peer) = peers.find(conn)
         {
             peers.replace(conn.slot as usize, Some(Peer { tenant, ..peer }));
+        }
+    }
+
+    pub(crate) fn set_label(&self, conn: ConnId, label: ClientLabel) {
+        if let Some(mut peers) = self.of(conn.worker).filter(|peers| peers.find(conn).is_some()) {
+            peers.labels[conn.slot as usize] = label;
+        }
+    }
+
+    /// Returns the names of a client, which are unknown once its connection has closed.
+    pub(crate) fn label(&self, conn: ConnId) -> ClientLabel {
+        let peers = self.of(conn.worker).filter(|peers| peers.find(conn).is_some());
+        peers.map(|peers| peers.labels[conn.slot as usize].clone()).unwrap_or_default()
+    }
+
+    /// Passes each network connection of a tenant that has a client id to `visit`, which must take no
+    /// lock. The lock of a worker is held for only a few slots at a time.
+    pub(crate) fn each_client(&self, tenant: u32, mut visit: impl FnMut(ConnId, &str)) {
+        const PAGE_SLOTS: usize = 1_024;
+        // The last entry is that of the in-process clients.
+        for worker in (0..self.workers.len() as u16).rev().skip(1) {
+            let mut from = 0;
+            while let Some(peers) = self.of(worker).filter(|peers| from < peers.slots.len()) {
+                for slot in from..peers.slots.len().min(from + PAGE_SLOTS) {
+                    if let Some(peer) = peers.slots[slot].filter(|peer| peer.tenant == tenant)
+                        && let Some(name) = peers.labels[slot].client()
+                    {
+                        visit(
+                            ConnId { worker, slot: slot as u32, generation: peer.generation },
+                            name,
+                        );
+                    }
+                }
+                from += PAGE_SLOTS;
+            }
         }
     }
 

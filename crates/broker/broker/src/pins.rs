@@ -20,7 +20,7 @@ mod session_limits;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use broker_api::{Retention, ShardId};
+use broker_api::{ClientLabel, LoggedClient, Retention, ShardId, log_client};
 use bytes::Bytes;
 use catalog::Catalog;
 use storage::{Bounds, LogId, Op, Reference, WriteMode};
@@ -99,6 +99,13 @@ pub(crate) struct PinLimiter {
     /// The last stream and the last queue that were checked in this round.
     last_stream: Option<Bytes>,
     last_queue: Option<Bytes>,
+}
+
+/// A session or a queue that loses records.
+struct Holder {
+    /// The name of its drop counter.
+    name: String,
+    client: LoggedClient,
 }
 
 impl PinLimiter {
@@ -228,15 +235,16 @@ impl PinLimiter {
         });
 
         for (id, log, upto) in lagging {
-            if let Some((name, lost)) = self.unpin_for_session(cx, commits, sessions, id, log, upto)
+            if let Some((holder, lost)) =
+                self.unpin_for_session(cx, commits, sessions, id, log, upto)
             {
-                self.count_dropped(cx, name, lost, STREAM_LIMIT_EXCEEDED);
+                self.count_dropped(cx, holder, lost, STREAM_LIMIT_EXCEEDED);
             }
         }
     }
 
-    /// Advances a session to offset `upto` in a log. Returns the session's label for the drop
-    /// counters and the number of unacknowledged records skipped.
+    /// Advances a session to offset `upto` in a log. Returns the session's names
+    /// and the number of unacknowledged records skipped.
     fn unpin_for_session(
         &mut self,
         cx: &impl Context,
@@ -245,14 +253,15 @@ impl PinLimiter {
         id: SessionId,
         log: LogId,
         upto: u64,
-    ) -> Option<(String, u64)> {
+    ) -> Option<(Holder, u64)> {
         let processed = commits.get(log);
         let lost = sessions.drop_pinned(id, log, upto, processed)?;
         let lost = storage::ranges::subtract(&lost, &cx.engine().skipped_offsets(log));
         let session = sessions.get(id)?;
         let name = format!("session {}", session.name.escape_ascii());
+        let holder = Holder { name, client: session.logged_client(cx.tenant()) };
 
-        Some((name, lost.iter().map(|range| range.end - range.start).sum()))
+        Some((holder, lost.iter().map(|range| range.end - range.start).sum()))
     }
 
     /// Checks the oldest references of the next durable queues against the limits.
@@ -321,7 +330,8 @@ impl PinLimiter {
         // Drop the messages from the queue in memory, and then their stored references.
         let lost_count = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
         let label = format!("queue {}", queue_label(name).escape_ascii());
-        self.count_dropped(cx, label, lost_count as u64, reason);
+        let holder = Holder { name: label, client: ClientLabel::new(b"", b"", cx.tenant()).into() };
+        self.count_dropped(cx, holder, lost_count as u64, reason);
         cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
     }
 
@@ -346,7 +356,8 @@ impl PinLimiter {
     }
 
     /// Counts dropped records and logs a rate-limited warning.
-    fn count_dropped(&mut self, cx: &impl Context, holder: String, records: u64, reason: &str) {
+    fn count_dropped(&mut self, cx: &impl Context, holder: Holder, records: u64, reason: &str) {
+        let Holder { name: holder, client } = holder;
         if records == 0 {
             return;
         }
@@ -368,7 +379,9 @@ impl PinLimiter {
         if !was_logged_recently {
             lost.logged_at = Some(cx.now().instant);
             let records = std::mem::take(&mut lost.unlogged);
-            tracing::warn!(
+            log_client!(
+                WARN,
+                client,
                 "dropped {records} expired records that {holder} had not consumed: {reason}"
             );
         }

@@ -103,6 +103,8 @@ pub(crate) struct Queue {
     transient_bytes: usize,
     /// The room of the messages that are on their way, from the first reservation on.
     reserved: Option<Arc<ReservedRoom>>,
+    /// The room of the dead letters that wait for the fallback queue, from the first one on.
+    dead_letter_room: Option<Arc<ReservedRoom>>,
     /// The queue can contain messages that expire.
     may_have_ttls: bool,
     /// The sizes of restored messages were not read, because the queue had no limit in bytes.
@@ -225,7 +227,7 @@ impl Queue {
     /// Returns `true` if the queue rejects another message of this size.
     pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
-            && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
+            && self.is_over_with_dead_letters(self.len() as u64 + 1, self.ready_bytes() + bytes)
     }
 
     /// Returns `true` if the queue rejects another message of this size without dead-lettering it.

@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestError, RequestId, ShardId};
+use broker_api::{
+    AuditedChange, ConnId, LoggedClient, Message, Now, Reply, Request, RequestError, RequestId,
+    SessionRequest, ShardId, log_client,
+};
 use bytes::Bytes;
 use catalog::Catalog;
 use model::budget::MemoryAccount;
@@ -19,6 +22,7 @@ use crate::auth::audit::{Actor, AuditEvent, AuditKind};
 use crate::auth::permissions::{MatchedBytes, check_matching_cost};
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
+use crate::client_history::record::{ClientRecord, HistoryEvent, HistoryEventKind, RefusalCause};
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
 use crate::context::metrics::{Counters, TrafficTally};
@@ -125,9 +129,17 @@ impl RequestContext<'_> {
             return Ok(());
         }
         if let Some(suppressed) = THROTTLE.admit(self.now.unix_ms) {
-            tracing::warn!(suppressed, "rejected a batch: {REASON}");
+            log_client!(WARN, self.requesting_client(), suppressed, "rejected a batch: {REASON}");
         }
         Err(RequestError::InvalidRecord(REASON))
+    }
+
+    /// Describes a publisher for a log line. One that expects no reply is the requester.
+    pub(crate) fn publisher(&self, reply_to: Option<ReplyTo>) -> LoggedClient {
+        match reply_to {
+            Some(reply_to) => self.client(reply_to.conn),
+            None => self.requesting_client(),
+        }
     }
 
     /// Returns the identity and address of a connection, for an administrative action.
@@ -139,9 +151,80 @@ impl RequestContext<'_> {
         Actor { identity, address }
     }
 
-    /// Records a denied request in the audit log.
+    /// Records a denied request in the audit log and in the history of its client.
     pub(crate) fn deny(&self, conn: ConnId, action: String) {
+        self.shared.record_denial(self.audit_event_of(conn, AuditKind::Denial, action));
+    }
+
+    /// Calls [`Self::deny`] or [`Self::deny_attach`], as the request requires.
+    #[cold]
+    pub(crate) fn deny_request(&self, conn: ConnId, request: &Request, action: String) {
+        if let Request::Session(SessionRequest::Attach(attach)) = request {
+            self.deny_attach(conn, &attach.name, RefusalCause::NotAllowed, action);
+        } else {
+            self.deny(conn, action);
+        }
+    }
+
+    /// Like [`Self::deny`], for the attach of a session, whose denial refuses the connection.
+    pub(crate) fn deny_attach(
+        &self,
+        conn: ConnId,
+        name: &[u8],
+        refusal: RefusalCause,
+        action: String,
+    ) {
+        self.record_refusal(conn, name, refusal, &action);
         self.record(conn, AuditKind::Denial, action, String::new());
+    }
+
+    /// Records in the history of the client `name` that its connection is not accepted.
+    pub(crate) fn record_refusal(
+        &self,
+        conn: ConnId,
+        name: &[u8],
+        refusal: RefusalCause,
+        detail: &str,
+    ) {
+        let label = self.shared.label(conn);
+        let user = label.user().unwrap_or_default();
+        let event =
+            HistoryEvent::new(HistoryEventKind::Refused(refusal), self.now.unix_ms, user, detail);
+        self.shared.add_refusal(conn, name, event);
+    }
+
+    /// Rejects a login or the attach of a session, and records that in the history of the client.
+    pub(crate) fn refuse(&mut self, reply_to: ReplyTo, name: &[u8], error: RequestError) {
+        let is_denied = error == RequestError::PermissionDenied;
+        let refusal = if is_denied { RefusalCause::NotAllowed } else { RefusalCause::Limit };
+        self.record_refusal(reply_to.conn, name, refusal, &error.to_string());
+        self.reject(reply_to, error);
+    }
+
+    /// Records in the history of a client that its message exceeds `limit`.
+    pub(crate) fn record_too_large(&self, conn: ConnId, limit: &str) {
+        let event = HistoryEvent::new(HistoryEventKind::TooLarge, self.now.unix_ms, "", limit);
+        self.record_for_client(conn, event.into());
+    }
+
+    /// Records in the history of a client that its message was rejected.
+    pub(crate) fn record_rejected(&self, conn: ConnId, detail: &str) {
+        let event = HistoryEvent::new(HistoryEventKind::Rejected, self.now.unix_ms, "", detail);
+        self.record_for_client(conn, event.into());
+    }
+
+    /// Adds a record to the history of an accepted client, with its user and its address.
+    pub(crate) fn record_for_client(&self, conn: ConnId, mut record: ClientRecord) {
+        let label = self.shared.label(conn);
+        if let Some(name) = label.client()
+            && self.shared.authorizer.is_authenticated(conn)
+        {
+            for event in &mut record.events {
+                label.user().unwrap_or_default().clone_into(&mut event.user);
+                event.address = self.shared.peers.address(conn);
+            }
+            self.shared.add_client_record(name, record);
+        }
     }
 
     /// Records a denial for a principal that may no longer be connected.
@@ -152,7 +235,7 @@ impl RequestContext<'_> {
         action: String,
     ) {
         let event = self.audit_event(AuditKind::Denial, principal.as_deref(), address, action);
-        self.shared.record_audit(event);
+        self.shared.record_denial(event);
     }
 
     /// Records in the audit log that a client changes the object `name`. Call it before the change is
@@ -180,10 +263,18 @@ impl RequestContext<'_> {
 
     /// Records an action of a connection in the audit log.
     pub(crate) fn record(&self, conn: ConnId, kind: AuditKind, action: String, details: String) {
+        self.shared.record_audit(AuditEvent { details, ..self.audit_event_of(conn, kind, action) });
+    }
+
+    fn audit_event_of(&self, conn: ConnId, kind: AuditKind, action: String) -> AuditEvent {
         let principal = self.shared.authorizer.principal(conn);
         let address = self.shared.peers.address(conn);
-        let event = self.audit_event(kind, principal.as_deref(), address, action);
-        self.shared.record_audit(AuditEvent { details, ..event });
+        let mut event = self.audit_event(kind, principal.as_deref(), address, action);
+        // The client has not logged in, or has named itself only after its login.
+        if event.client.is_empty() {
+            event.client = self.shared.peers.label(conn).client().unwrap_or_default().to_owned();
+        }
+        event
     }
 
     pub(crate) fn audit_event(
@@ -346,6 +437,17 @@ impl Context for RequestContext<'_> {
 
     fn tenant(&self) -> &str {
         &self.shared.tenant
+    }
+
+    fn client(&self, conn: ConnId) -> LoggedClient {
+        self.shared.label(conn).at(self.shared.peers.address(conn))
+    }
+
+    fn requesting_client(&self) -> LoggedClient {
+        match self.requester {
+            Some(conn) => self.client(conn),
+            None => self.shared.label_of(None).into(),
+        }
     }
 
     fn worker(&self) -> u16 {

@@ -11,7 +11,7 @@ pub(crate) mod message;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{Limit, RequestError};
+use broker_api::{Limit, RequestError, log_client};
 use model::log_throttle::LogThrottle;
 use storage::{Op, ReadError, WriteMode};
 
@@ -176,7 +176,9 @@ impl Scheduler {
         if let Some(limit) = self.bytes_max.filter(|limit| bytes > *limit) {
             add(&cx.counters().delayed_messages_rejected, 1);
             if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
-                tracing::warn!(
+                log_client!(
+                    WARN,
+                    cx.requesting_client(),
                     suppressed,
                     "rejected a delayed message: the waiting messages would exceed {limit} bytes; \
                      raise limits.max_delayed_bytes"

@@ -35,7 +35,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use broker_api::{AttachSession, ConnId, Expiry, Handover, Matched, SessionAttached};
+use broker_api::{
+    AttachSession, ClientLabel, ConnId, Expiry, Handover, LoggedClient, Matched, SessionAttached,
+};
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use model::filter::Filter;
@@ -99,6 +101,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// Describes the session's client for a log line, whether it is connected or not.
+    pub(crate) fn logged_client(&self, tenant: &str) -> LoggedClient {
+        let user = self.user.as_deref().unwrap_or_default();
+        ClientLabel::new(&self.name, user.as_bytes(), tenant).into()
+    }
+
     /// Returns `true` once its connection has received the attach reply.
     pub(crate) fn is_attached(&self) -> bool {
         self.attached
@@ -130,6 +138,10 @@ impl Session {
             persisted: expiry.is_durable(),
             deleted: false,
         }
+    }
+
+    pub(crate) fn will(&self) -> Option<&SessionWill> {
+        self.will.as_deref()
     }
 
     pub(crate) fn window(&self) -> u32 {
@@ -629,6 +641,7 @@ mod tests {
     #[test]
     fn session_state_is_small() {
         let size = size_of::<Session>();
-        assert!(size <= 144, "{size} bytes for each connected client");
+        // The next size class of the allocator has 160 bytes.
+        assert!(size <= 128, "{size} bytes for each connected client");
     }
 }

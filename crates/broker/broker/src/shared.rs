@@ -1,12 +1,13 @@
 //! State that all workers of a tenant use without taking the state lock.
 
 mod audit;
+mod client_history;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use broker_api::{ConnId, CurrentNode, Limit, Login, Protocol, ShardNotice};
+use broker_api::{ClientLabel, ConnId, CurrentNode, Limit, Login, Protocol, ShardNotice};
 use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
@@ -17,7 +18,8 @@ use crate::auth::audit::AuditLog;
 use crate::auth::authenticator::{Authenticator, LoginStatus};
 use crate::auth::authorizer::{AffectedConnections, Authorizer};
 use crate::auth::caller::{CallerInfo, ServiceHost};
-use crate::auth::principal::Principal;
+use crate::auth::principal::{Principal, user_name};
+use crate::client_history::ClientHistory;
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
@@ -87,6 +89,7 @@ pub(crate) struct SharedState {
     /// The connections of all tenants.
     pub(crate) peers: Arc<Peers>,
     pub(crate) presence: Presence,
+    pub(crate) client_history: ClientHistory,
     pub(crate) paused: PausedConnections,
     pub(crate) member_limits: MemberLimits,
     pub(crate) spools: Vec<LogId>,
@@ -256,10 +259,54 @@ impl SharedState {
                 .map(|principal| security::Identity::clone(&principal.identity)),
             client: principal.map(|principal| principal.client.clone()).unwrap_or_default(),
             unverified_user: Bytes::new(),
+            label: self.label(conn),
             address: self.peers.address(conn),
             must_authenticate: !self.authorizer.is_authenticated(conn),
             is_counted: membership.is_counted,
             has_selected_tenant: membership.has_selected_tenant,
+        }
+    }
+
+    /// Returns the names of a connection's client for the log. It does not take the broker's lock.
+    pub(crate) fn label(&self, conn: ConnId) -> ClientLabel {
+        let recorded = self.peers.label(conn);
+        let principal = self.authorizer.principal(conn);
+        let is_anonymous = user_name(principal.as_deref()).is_empty();
+        if is_anonymous && recorded.user().is_some() {
+            // The login has failed, or the server has no users and accepts any name.
+            return recorded;
+        }
+
+        let client_at_login =
+            principal.as_deref().map_or(&[][..], |principal| &principal.client[..]);
+        let client = recorded.client().map_or(client_at_login, str::as_bytes);
+        recorded.updated(client, user_name(principal.as_deref()).as_bytes(), &self.tenant)
+    }
+
+    /// Like [`Self::label`], for a client that may no longer be connected.
+    pub(crate) fn label_of(&self, principal: Option<&Principal>) -> ClientLabel {
+        let client = principal.map_or(&[][..], |principal| &principal.client[..]);
+        ClientLabel::new(client, user_name(principal).as_bytes(), &self.tenant)
+    }
+
+    /// Makes the log name a user for a connection that is not logged in. Returns the new label.
+    pub(crate) fn name_user(&self, conn: ConnId, user: &[u8], tenant: &str) -> ClientLabel {
+        let label = ClientLabel::new(b"", user, tenant).with_client_of(&self.peers.label(conn));
+        self.peers.set_label(conn, label.clone());
+        label
+    }
+
+    /// Makes the log name the existing user as which a connection has failed to log in.
+    pub(crate) fn name_refused_user(
+        &self,
+        conn: ConnId,
+        user: &str,
+        tenant: &str,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        let label = self.name_user(conn, user.as_bytes(), tenant);
+        if HAS_SHARDS && !self.is_in_process(conn) && self.shards.shard_channels.is_cluster() {
+            sink.notice(conn, ShardNotice::LoginRefused(label).into());
         }
     }
 

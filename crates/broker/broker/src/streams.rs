@@ -95,10 +95,9 @@ pub(crate) enum StreamEvent {
     ExpiryDeleted(Box<ExpiryPass>, bool),
     /// A measurement of record sizes continues with its next step.
     Measure(Box<measurement::Measurement>),
-    /// A load has prepared the write of a view's first history.
-    ViewExamined(Vec<storage::Op>),
-    /// A load has prepared the writes of the outdated histories in a page of the sweep.
-    ViewsSwept(Box<view_sweep::ViewSweep>, Vec<storage::Op>),
+    /// A load has prepared the writes of the outdated histories in a page of the sweep. The trims
+    /// follow them.
+    ViewsSwept(Box<(view_sweep::ViewSweep, Vec<retention::AgeTrim>)>, Vec<storage::Op>),
     /// A purge continues with its next page.
     Purge(Box<PendingPurge>),
     /// The next withheld records of a log can be released.

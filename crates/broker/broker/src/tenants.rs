@@ -13,6 +13,7 @@
 pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
 mod handover;
+mod history;
 mod meta_copy;
 pub(crate) mod overview;
 pub(crate) mod reconcile;
@@ -35,7 +36,7 @@ use self::meta_copy::MetaCopy;
 use crate::broker::TenantBroker;
 use crate::broker::close::ClosedTenant;
 use crate::broker::options::TenantOptions;
-use crate::context::reserved_logs::{HANDOVER, RESERVED_LOGS};
+use crate::context::reserved_logs::{CLIENT_HISTORY, HANDOVER, RESERVED_LOGS};
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 use crate::event::{BrokerEvent, EventKind, EventSender, LifecycleEvent};
 use crate::log_owners::next_log;
@@ -524,7 +525,7 @@ impl Tenants {
         let log_id_end = next_log(&engine)?;
         // Drop the reserved logs separately, because `engine.clear` covers only the ids below
         // `log_id_end`.
-        let reserved = RESERVED_LOGS.into_iter().chain([HANDOVER]);
+        let reserved = RESERVED_LOGS.into_iter().chain([HANDOVER]).chain(CLIENT_HISTORY);
         for log in reserved.filter(|log| engine.bounds(*log).is_some()) {
             write_blocking(&engine, vec![Op::DropLog(log)])?;
         }

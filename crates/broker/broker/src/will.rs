@@ -38,12 +38,14 @@ pub(crate) struct DueWill {
     /// The id of the will's row, which is removed when the will is published.
     pub(crate) row: Option<SessionId>,
     /// `None` if the session has ended before a restart.
-    pub(crate) client: Option<WillClient>,
+    pub(crate) client: Option<Box<WillClient>>,
 }
 
 /// The client of a will. The will is routed like one of its own messages.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct WillClient {
+    /// The name of the session, for the log.
+    pub(crate) name: Vec<u8>,
     pub(crate) session: SessionId,
     /// The hash of the session name, which selects a partition.
     pub(crate) hash: u64,

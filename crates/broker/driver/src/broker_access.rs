@@ -10,7 +10,7 @@ use std::time::Instant;
 #[cfg(not(feature = "cluster"))]
 pub use broker::ConnectionSink as WorkerSink;
 use broker::{BrokerEvent, RateLimit, SlotDispatcher, TenantDispatcher, TenantId};
-use broker_api::{ConnId, Now, Request, RequestId, RequestQueue, StreamRef};
+use broker_api::{ClientLabel, ConnId, Now, Request, RequestId, RequestQueue, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use security::Identity;
@@ -114,6 +114,12 @@ pub trait BrokerApi: Send + 'static {
     /// Returns the rate limits that apply to a connection before it authenticates.
     fn rate_limits(&self, _conn: ConnId) -> Vec<RateLimit> {
         Vec::new()
+    }
+
+    /// Tells the broker the client id in `label`, and returns it with the user and the tenant. In a
+    /// cluster, the router exchanges these names with the worker instead.
+    fn complete_label(&self, _conn: ConnId, label: &ClientLabel) -> ClientLabel {
+        label.clone()
     }
 
     /// Returns the tenant of a connection.
@@ -228,6 +234,10 @@ impl BrokerApi for SlotDispatcher {
 
     fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
         self.get().map(|tenants| tenants.rate_limits(conn)).unwrap_or_default()
+    }
+
+    fn complete_label(&self, conn: ConnId, label: &ClientLabel) -> ClientLabel {
+        self.get().map_or_else(|| label.clone(), |tenants| tenants.complete_label(conn, label))
     }
 
     fn tenant(&self, conn: ConnId) -> TenantId {

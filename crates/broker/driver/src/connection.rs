@@ -5,11 +5,14 @@ mod framing;
 pub(crate) mod slab;
 pub(crate) mod snapshot;
 pub(crate) mod timers;
+mod traffic;
 
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
-use broker_api::{Delivery, Notice, Published, Reply, RequestId, Session};
+use broker_api::{
+    ClientLabel, Delivery, LoggedClient, Notice, Published, Reply, RequestId, Session,
+};
 use bytes::BytesMut;
 
 use crate::connection::timers::Tick;
@@ -30,6 +33,8 @@ pub(crate) struct Connection {
     /// `None` until [`TransportState::stage`] completes, and again after the session has ended. In
     /// the latter case pending output is still flushed and input is discarded.
     pub(crate) session: Option<Box<dyn Session>>,
+    /// The names of the client in the log.
+    pub(crate) label: ClientLabel,
     /// Index of the protocol in the settings.
     pub(crate) protocol: u8,
     /// How the connection counts against the connection limits.
@@ -84,6 +89,7 @@ pub(crate) struct Connection {
     pub(crate) received: u64,
     /// Bytes written.
     pub(crate) sent: u64,
+    pub(crate) traffic: traffic::Traffic,
     /// Number of requests that await a reply.
     pub(crate) in_flight: u32,
     /// Input that is not a complete packet yet, or that arrived while the session was paused.
@@ -138,6 +144,7 @@ impl Connection {
             tls,
             transport,
             session: None,
+            label: ClientLabel::default(),
             protocol,
             admission: Admission::default(),
             phase: Phase::Opening,
@@ -164,12 +171,32 @@ impl Connection {
             connected_at_secs: 0,
             received: 0,
             sent: 0,
+            traffic: traffic::Traffic::default(),
             in_flight: 0,
             buffered: None,
             inbox: None,
             write_buffer: None,
             armed: None,
         }
+    }
+
+    /// Replaces the label, and passes it to the session.
+    pub(crate) fn set_label(&mut self, label: ClientLabel) {
+        if let Some(session) = &mut self.session {
+            session.set_label(&label);
+        }
+        self.label = label;
+    }
+
+    /// Describes the client for a log line.
+    pub(crate) fn logged_client(&self) -> LoggedClient {
+        // A classic RocketMQ client names itself only after its handshake.
+        if self.label.client().is_none()
+            && let Some(client) = self.session.as_ref().and_then(|session| session.client())
+        {
+            return self.label.with_client(client.name.as_bytes()).at(self.remote());
+        }
+        self.label.at(self.remote())
     }
 
     /// Returns `true` if the session can be given more bytes.
@@ -276,7 +303,11 @@ impl Connection {
         /// Estimate for the session, the slab entry and the broker's per-connection state.
         const BASE: usize = 1024;
         let tls = self.tls.as_ref().map_or(0, |tls| tls.fixed_bytes());
-        BASE + tls + self.transport.as_ref().map_or(0, |_| size_of::<TransportState>())
+        let traffic = self.traffic.0.as_ref().map_or(0, |traffic| traffic.memory());
+        BASE + traffic
+            + self.label.memory()
+            + tls
+            + self.transport.as_ref().map_or(0, |_| size_of::<TransportState>())
     }
 
     /// Returns the approximate memory use that the peer can grow, in bytes: unparsed input, session
@@ -404,6 +435,6 @@ mod tests {
     fn idle_connection_is_small() {
         // The socket is excluded because it is larger in debug builds.
         let beside_socket = size_of::<Connection>() - size_of::<Socket>();
-        assert!(beside_socket <= 120, "{beside_socket} bytes");
+        assert!(beside_socket <= 144, "{beside_socket} bytes");
     }
 }

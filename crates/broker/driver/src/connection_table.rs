@@ -14,7 +14,8 @@ use std::time::Instant;
 
 use broker::{ConnectionSink, RateLimit};
 use broker_api::{
-    ConnId, Delivery, Matched, Notice, Now, PeerInfo, Published, Reply, RequestId, SlowReceiver,
+    ConnId, Delivery, LoggedClient, Matched, Notice, Now, PeerInfo, Published, Reply, RequestId,
+    SlowReceiver,
 };
 use model::budget::{MemoryAccount, PressureLevel};
 use model::log_throttle::LogThrottle;
@@ -176,18 +177,11 @@ impl<C> ConnectionTable<C> {
         std::mem::take(&mut self.with_inbox)
     }
 
-    /// Returns the protocol name and the address of a connection, for the log.
-    pub(crate) fn describe(&mut self, slot: u32) -> (&'static str, String) {
-        let connection = self.slab.get(slot);
-        let protocols = &self.shared.settings.protocols;
-        let protocol = connection
-            .as_ref()
-            .and_then(|connection| protocols.get(usize::from(connection.protocol)));
-        let peer = connection.and_then(|connection| connection.remote());
-        (
-            protocol.map_or("", |protocol| protocol.name()),
-            peer.map_or_else(|| "?".into(), |address| address.to_string()),
-        )
+    /// Returns the protocol name and the client of a connection, for the log.
+    pub(crate) fn describe(&mut self, slot: u32) -> (&'static str, LoggedClient) {
+        let Some(connection) = self.slab.get(slot) else { return Default::default() };
+        let protocol = self.shared.settings.protocols.get(usize::from(connection.protocol));
+        (protocol.map_or("", |protocol| protocol.name()), connection.logged_client())
     }
 
     /// Starts an event-loop iteration.

@@ -6,6 +6,7 @@ mod close;
 mod event_loop;
 mod handshake;
 mod io;
+mod labels;
 mod lame_duck;
 #[cfg(feature = "memory-transport")]
 mod memory_poll;
@@ -67,10 +68,12 @@ pub(crate) struct Worker<R: BrokerApi> {
     slice_length: Duration,
     slice_max: Duration,
     log: LogThrottle,
+    takeover_log: LogThrottle,
     /// The memory of the connections that were closed for it since the last purge, in bytes.
     evicted_bytes: u64,
     /// Derives the random ids under which connections appear in client events.
     connection_ids: std::hash::RandomState,
+    started_at_ms: i64,
     latency: LoopLatency,
     /// The current overload level.
     load: OverloadLevel,
@@ -116,8 +119,10 @@ impl<R: BrokerApi> Worker<R> {
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,
             log: LogThrottle::new(LOG_LINES_PER_SECOND),
+            takeover_log: LogThrottle::new(LOG_LINES_PER_SECOND),
             evicted_bytes: 0,
             connection_ids: std::hash::RandomState::new(),
+            started_at_ms: read_clocks().unix_ms,
             latency: LoopLatency::default(),
             load: OverloadLevel::Normal,
             tracing,

@@ -70,4 +70,6 @@ pub struct ConnectionDetails {
     pub pending_bytes: usize,
     /// The client's activity, if its session records it.
     pub stats: Option<Box<SessionStats>>,
+    /// The messages, if there were any.
+    pub traffic: Option<Box<broker_api::ClientTraffic>>,
 }

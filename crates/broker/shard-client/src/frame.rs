@@ -95,6 +95,8 @@ pub(crate) enum FromLeader {
     Overflow,
     /// Asks the shard connection for the details of connections. The number identifies the query.
     Describe(u64, Vec<Target>),
+    /// A frame of the connection could not cross the shard connection. Contains the cause.
+    Failed(String),
     /// Starts a step at the other end of the shard connection.
     Handover(HandoverStep),
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, SlotDispatcher, TenantDispatcher, TenantId};
-use broker_api::{ConnId, Now, Request, RequestId, ShardId};
+use broker_api::{ConnId, Now, Request, RequestId, ShardId, log_client};
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 use model::log_throttle::LogThrottle;
 
@@ -79,11 +79,13 @@ pub struct Gateway {
 
 /// Counts and logs a message without an acknowledgement whose connection has lost its brokers.
 #[cold]
-fn count_unsent(stats: &mut FailoverStats, now: Now) {
+fn count_unsent(stats: &mut FailoverStats, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
     static THROTTLE: LogThrottle = LogThrottle::new(1);
     stats.dropped_messages += 1;
     if let Some(suppressed) = THROTTLE.admit(now.unix_ms) {
-        tracing::warn!(
+        log_client!(
+            WARN,
+            worker.client(conn),
             suppressed,
             "dropped a message without an acknowledgement: its connection has lost the leader"
         );
@@ -362,14 +364,14 @@ impl Gateway {
             let is_live = is_unacknowledged(&request);
             let is_sent = uplink.request(conn, id, request, worker);
             if is_live && !is_sent {
-                count_unsent(&mut self.stats.failover, now);
+                count_unsent(&mut self.stats.failover, now, conn, worker);
             }
             return;
         }
 
         let is_served = self.leader.epoch().is_some() && self.leader.serves(conn);
         if (!is_served || self.leader.is_closed()) && is_unacknowledged(&request) {
-            count_unsent(&mut self.stats.failover, now);
+            count_unsent(&mut self.stats.failover, now, conn, worker);
         }
         if is_served {
             self.leader.call(worker, |tenants, sink| tenants.request(now, conn, id, request, sink));

@@ -17,7 +17,7 @@ mod tags;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, Notice, Now, Reply, Request, RequestId, SessionRequest};
+use broker_api::{ConnId, Notice, Now, Reply, Request, RequestId, SessionRequest, log_client};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
@@ -315,7 +315,12 @@ impl Resumption {
             }
         };
 
-        self.count_dropped(conn, last_messages_in_flight, "the leader was lost before it replied");
+        self.count_dropped(
+            conn,
+            last_messages_in_flight,
+            "the leader was lost before it replied",
+            worker,
+        );
         self.waiting.insert((deadline, conn));
         if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
             self.urgent.insert(conn);
@@ -324,14 +329,21 @@ impl Resumption {
     }
 
     /// Counts and logs messages of a connection that their sender will not repeat.
-    fn count_dropped(&mut self, conn: ConnId, messages: usize, reason: &str) {
+    fn count_dropped(
+        &mut self,
+        conn: ConnId,
+        messages: usize,
+        reason: &str,
+        worker: &mut dyn WorkerSink,
+    ) {
         self.stats.dropped_messages += messages as u64;
         if messages > 0
             && let Some(connection) = self.connections.get(&conn)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
         {
-            tracing::warn!(
-                peer = %connection.client.address,
+            log_client!(
+                WARN,
+                connection.logged_client(conn, worker),
                 messages,
                 suppressed,
                 "unconfirmed messages may be lost with a change of the leader: {reason}"
@@ -348,7 +360,7 @@ impl Resumption {
     ) {
         // Only resumable connections have an entry.
         let Some(connection) = self.connections.get(&conn) else { return };
-        let address = connection.client.address;
+        let client = connection.logged_client(conn, worker);
         let has_session = !connection.is_closed;
         if let Some(deadline) = connection.deadline {
             self.waiting.remove(&(deadline, conn));
@@ -363,8 +375,9 @@ impl Resumption {
         if (has_session || dropped > 0)
             && let Some(suppressed) = self.log.admit(self.unix_ms)
         {
-            tracing::warn!(
-                peer = %address,
+            log_client!(
+                WARN,
+                client,
                 dropped_messages = dropped,
                 suppressed,
                 "a connection does not survive the loss of the leader: {reason}"
@@ -421,7 +434,7 @@ impl Resumption {
                 self.urgent.insert(conn);
             }
             Disposition::MessageLost => {
-                self.count_dropped(conn, 1, "their connection is being closed")
+                self.count_dropped(conn, 1, "their connection is being closed", worker)
             }
             Disposition::Held | Disposition::Answered | Disposition::Discarded => {}
         }
@@ -496,6 +509,8 @@ impl Resumption {
         worker: &mut dyn WorkerSink,
     ) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
+
+        connection.label = worker.client(conn).label;
 
         // A connection that is being restored during a further handover is treated in the same way.
         let is_handed_over = self.handover.is_some()
@@ -635,6 +650,10 @@ impl Resumption {
         if is_available {
             self.extend_wait(now.instant);
             return;
+        }
+        // Storing a large handover can take longer than the wait, which is meant for an election.
+        if self.handover.is_some() {
+            self.extend_wait(now.instant);
         }
         for _ in 0..EXPIRED_PER_POLL {
             let Some((expires_at, conn)) = self.next_expiry() else { break };
@@ -778,8 +797,9 @@ impl Resumption {
         {
             self.stats.dropped_messages += 1;
             if let Some(suppressed) = self.log.admit(self.unix_ms) {
-                tracing::warn!(
-                    peer = %connection.client.address,
+                log_client!(
+                    WARN,
+                    connection.label.at(Some(connection.client.address)),
                     ?reply,
                     suppressed,
                     "the new leader could not route an unconfirmed message of a connection that \

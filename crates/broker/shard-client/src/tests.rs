@@ -172,6 +172,7 @@ pub(crate) fn options(now: Now) -> TenantOptions {
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
+        persists_client_history: true,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: Arc::<MemoryBudget>::default(),
         now,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::TenantId;
-use broker_api::{ConnId, Message, Notice, Request, RequestId};
+use broker_api::{ConnId, Message, Notice, Request, RequestId, log_client};
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 
@@ -147,7 +147,9 @@ impl Uplink {
             && !linked.has_failed
         {
             linked.has_failed = true;
-            tracing::warn!(
+            log_client!(
+                WARN,
+                worker.client(conn),
                 "closing a client connection that uses the shard connection to the leader: {cause}"
             );
             worker.notice(conn, Notice::BrokerClosed);
@@ -230,6 +232,7 @@ impl Uplink {
             | FromLeader::RateLimit(_)
             | FromLeader::Tenant(..)
             | FromLeader::Pace
+            | FromLeader::Failed(_)
             | FromLeader::Overflow => {
                 return Err(ShardConnectionError::Violation("a frame has no connection"));
             }
@@ -289,6 +292,7 @@ impl Uplink {
                 let account = self.accounts.entry(tenant).or_insert_with(create);
                 account.set_quota(quota.unwrap_or(u64::MAX));
             }
+            FromLeader::Failed(cause) => self.fail(conn, &cause, worker),
             FromLeader::Pace => worker.pace(conn),
             FromLeader::Overflow => worker.on_overflow(conn),
 

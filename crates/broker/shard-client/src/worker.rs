@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use broker::{ConnectionSink, TenantId};
-use broker_api::{ConnId, Delivery, Message, Notice, Reply, Request, RequestId, ShardId};
+use broker_api::{
+    ClientLabel, ConnId, Delivery, LoggedClient, Message, Notice, Reply, Request, RequestId,
+    ShardId,
+};
 
 use crate::client::{Client, ConnectionDetails};
 
@@ -32,6 +35,14 @@ pub trait WorkerSink: ConnectionSink {
     fn on_refused(&mut self, conn: ConnId) {
         self.notice(conn, Notice::Kicked);
     }
+
+    /// Describes the client of a connection of this worker for a log line.
+    fn client(&mut self, _conn: ConnId) -> LoggedClient {
+        LoggedClient::default()
+    }
+
+    /// Receives the user and the tenant as which a connection has logged in, or has failed to.
+    fn on_login(&mut self, _conn: ConnId, _label: ClientLabel) {}
 
     /// Reports that a transient message for a connection of this worker was dropped on its way.
     fn on_overflow(&mut self, _conn: ConnId) {}

@@ -15,7 +15,7 @@ pub enum QuorumRisk {
         shard: u16,
         /// The number of its voters, including the node.
         voters: usize,
-        /// The number of its other voters that are in sync, have no fault and are not about to stop.
+        /// The number of its other voters that are in sync, healthy and not about to stop.
         remaining: usize,
     },
     /// The shard with this id needs a majority of both its former and its new voters.
@@ -28,7 +28,7 @@ impl fmt::Display for QuorumRisk {
             Self::NoMajority { shard, voters, remaining } => write!(
                 f,
                 "shard {shard} needs {} of its {voters} voters, and would keep {remaining} that are \
-                 in sync, have no fault and are not about to stop",
+                 in sync, have neither a fault nor a very slow disk, and are not about to stop",
                 voters / 2 + 1
             ),
             Self::ChangingVoters(shard) => write!(f, "shard {shard} is changing its voters"),
@@ -70,7 +70,8 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         };
         let others = voters.iter().filter(|voter| voter.node != name && voter.is_in_sync);
         let nodes = others.filter_map(|voter| view.node(&voter.node));
-        let remaining = nodes.filter(|node| stays(node) && !has_fault(node)).count();
+        let is_healthy = |node: &NodeView| !has_fault(node) && !node.has_very_slow_disk;
+        let remaining = nodes.filter(|node| stays(node) && is_healthy(node)).count();
 
         let is_voter = voters.iter().any(|voter| voter.node == name);
         let keeps_majority = remaining * 2 > voters.len();
@@ -213,6 +214,17 @@ mod tests {
         view.nodes[1].serving.is_stopping = true;
         let risk = QuorumRisk::NoMajority { shard: 0, voters: 5, remaining: 2 };
         assert_eq!(check_stoppable(&view, "c"), Err(risk));
+    }
+
+    #[test]
+    fn slow_node_counts_for_a_quorum_unless_its_disk_is_very_slow() {
+        let mut view = cluster();
+        view.nodes[4].slowness = Some("it is in a distant zone".to_owned());
+        assert_eq!(check_stoppable(&view, "c"), Ok(()));
+
+        view.nodes[4].has_very_slow_disk = true;
+        let risk = QuorumRisk::NoMajority { shard: 1, voters: 3, remaining: 1 };
+        assert_eq!(["c", "e"].map(|name| check_stoppable(&view, name)), [Err(risk), Ok(())]);
     }
 
     #[test]

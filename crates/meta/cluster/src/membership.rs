@@ -185,6 +185,10 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     let mut reachable_at = Instant::now();
     loop {
         state.pause(state.timing.retry() * 2).await;
+        if let Some(shard) = &state.shard {
+            shard.set_node_slow(state.current_view().is_slow(&state.own.name));
+        }
+
         let Some(shard) = state.leading_shard() else {
             reachable_at = Instant::now();
             continue;

@@ -29,6 +29,8 @@ use crate::{balancer, discovery, listener, membership, operations, reachability,
 
 /// The longest time for each of the two steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest wait for the leader's answer to an urgent report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of a [`Node`].
 pub struct NodeOptions {
@@ -215,7 +217,7 @@ impl Node {
         let follows = view.borrow_and_update().leader.as_ref().is_some_and(|it| it != self.name());
         self.state.report_soon();
         if follows {
-            let _ = tokio::time::timeout(Duration::from_millis(500), view.changed()).await;
+            let _ = tokio::time::timeout(REPORT_TIMEOUT, view.changed()).await;
         }
     }
 
@@ -421,12 +423,14 @@ async fn leave(state: &Arc<NodeState>) {
     lock(&state.handlers).clear();
 
     let ids: Vec<u16> = lock(&state.replicas).keys().copied().chain([0]).collect();
-    let mut tasks = JoinSet::new();
-    for id in ids {
-        // Skip a replica that is not open: this node lacks shard 0, or a data shard has failed.
-        let Some(shard) = state.any_shard(id) else { continue };
+    // Skip a replica that is not open: this node lacks shard 0, or a data shard has failed.
+    let shards: Vec<_> =
+        ids.into_iter().filter_map(|id| Some((id, state.any_shard(id)?))).collect();
+
+    let mut handovers = JoinSet::new();
+    for &(id, _) in &shards {
         let state = state.clone();
-        tasks.spawn(async move {
+        handovers.spawn(async move {
             let handing_over = async {
                 match id {
                     0 => operations::hand_over(&state).await,
@@ -435,8 +439,39 @@ async fn leave(state: &Arc<NodeState>) {
             };
             // Ignore a failed handover, because the others then hold an election after the lease.
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, handing_over).await;
+        });
+    }
+    handovers.join_all().await;
+    announce_stop(state).await;
+
+    let mut shutdowns = JoinSet::new();
+    for (_, shard) in shards {
+        shutdowns.spawn(async move {
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shard.shutdown()).await;
         });
     }
-    tasks.join_all().await;
+    shutdowns.join_all().await;
+}
+
+/// Tells the leader of shard 0 that this node stops. The leader would otherwise count on it for
+/// another lease, and let a script stop a second node.
+async fn announce_stop(state: &NodeState) {
+    // No quorum counts on a node without storage.
+    let Some(shard) = &state.shard else { return };
+    let has_other_leader = shard.status().leader.is_some_and(|leader| leader != shard.id());
+    if !has_other_leader {
+        return;
+    }
+
+    lock(&state.serving).is_stopping = true;
+    // Unlike `report_soon`, this also causes another report if one is in flight.
+    state.refresh.notify_one();
+
+    let name = &state.own.name;
+    let is_announced = |view: &Arc<ClusterView>| {
+        let is_from_leader = view.leader.as_ref().is_some_and(|leader| leader != name);
+        is_from_leader && view.node(name).is_some_and(|own| own.serving.is_stopping)
+    };
+    let mut view = state.view.subscribe();
+    drop(tokio::time::timeout(REPORT_TIMEOUT, view.wait_for(is_announced)).await);
 }

@@ -239,6 +239,7 @@ impl ReplicaTask {
             state.pause(state.timing.retry()).await;
             let table = state.table.borrow().clone();
             let view = state.current_view();
+            shard.set_node_slow(view.is_slow(&state.own.name));
 
             let leader_epoch = state.shard_epoch(self.id);
             if leader_epoch.is_some() {

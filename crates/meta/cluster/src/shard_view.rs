@@ -61,6 +61,8 @@ pub struct ReplicaReport {
     pub(crate) load: ShardLoad,
     /// See [`consensus::ShardStatus::slowness`].
     pub(crate) slowness: Option<String>,
+    /// See [`consensus::ShardStatus::has_very_slow_disk`].
+    pub(crate) has_very_slow_disk: bool,
 }
 
 /// The state of one data shard.

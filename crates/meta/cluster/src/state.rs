@@ -66,6 +66,7 @@ impl LocalReplica {
             settled_version: settled_in_epoch.map(|(_, version)| version),
             load: self.load,
             slowness: status.slowness,
+            has_very_slow_disk: status.has_very_slow_disk,
             ..report
         }
     }
@@ -224,6 +225,7 @@ impl NodeState {
         let failure = status.as_ref().and_then(|status| status.failure.clone());
         let repair = status.as_ref().and_then(|status| status.repair.clone());
         let meta_slowness = status.as_ref().and_then(|status| status.slowness.clone());
+        let is_meta_very_slow = status.as_ref().is_some_and(|status| status.has_very_slow_disk);
         let knows_cluster = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let has_empty_log = status.is_some_and(|status| status.last.is_none());
         let wants_to_join = knows_cluster && has_empty_log;
@@ -243,6 +245,8 @@ impl NodeState {
             clock_skew_secs: self.dialer.clocks.skew_secs(),
             // The replicas share the disk and the links, so one slow replica makes the node slow.
             slowness: replicas.iter().find_map(|own| own.slowness.clone()).or(meta_slowness),
+            has_very_slow_disk: is_meta_very_slow
+                || replicas.iter().any(|own| own.has_very_slow_disk),
             load: *lock(&self.load),
             ..self.own.clone()
         };

@@ -187,6 +187,8 @@ pub struct NodeView {
     pub replicas: Vec<ReplicaReport>,
     /// Describes a disk or links that are much slower than those of the other voters of a shard.
     pub slowness: Option<String>,
+    /// `true` if any of its replicas reports [`consensus::ShardStatus::has_very_slow_disk`].
+    pub has_very_slow_disk: bool,
     /// Its load, once that has been measured.
     pub load: Option<NodeLoad>,
 }

@@ -16,7 +16,7 @@ use storage::replica::ReplicaHealth;
 
 use crate::client::Target;
 use crate::error::ShardError;
-use crate::leadership::leader_with_quorum;
+use crate::leadership::{HANDOVER_DELAY_MAX, leader_with_quorum};
 use crate::local::{Local, lock};
 use crate::raft_types::Runtime;
 use crate::state_machine::Raft;
@@ -26,6 +26,8 @@ use crate::{repair, rollback, server};
 
 /// The longest time that an operation waits for its result.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a transfer of the leadership, which consists of a handover and an election.
+const TRANSFER_TIMEOUT: Duration = HANDOVER_DELAY_MAX.saturating_add(Duration::from_secs(2));
 
 /// An operation that changes the members or the leader.
 #[derive(Debug)]
@@ -75,6 +77,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         let failure = self.local.failure.get().cloned().or(failure);
 
         let slowness = lock(&self.local.slowness).slowness();
+        let has_very_slow_disk =
+            lock(&self.local.slowness).is_slower_than(self.local.timing.election_timeout);
         let faster_voters = lock(&self.local.slowness).faster_voters();
 
         let members = metrics.membership_config.nodes();
@@ -94,6 +98,7 @@ impl<C: Runtime> Backend for RaftBackend<C> {
                 .or_else(|| repair::describe(&self.local))
                 .or_else(|| server::describe_import(&self.local)),
             slowness: slowness.map(|slowness| slowness.to_string()),
+            has_very_slow_disk,
             faster_voters,
             snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
             snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
@@ -113,6 +118,9 @@ impl<C: Runtime> Backend for RaftBackend<C> {
     }
 
     fn change(&self, change: Change) -> BoxFuture<'_, Result<(), ShardError>> {
+        let is_transfer = matches!(change, Change::TransferLeadership(_));
+        let limit = if is_transfer { TRANSFER_TIMEOUT } else { OPERATION_TIMEOUT };
+
         let changing = async move {
             let _changing = self.changing.lock().await;
             match change {
@@ -127,7 +135,7 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         };
 
         let timed_out = "the change was not committed in time, and can still take effect";
-        let limited = C::timeout(OPERATION_TIMEOUT, changing.boxed());
+        let limited = C::timeout(limit, changing.boxed());
         limited.map(move |result| result.map_err(|_| ShardError::failed(timed_out))?).boxed()
     }
 
@@ -277,7 +285,8 @@ impl<C: Runtime> RaftBackend<C> {
         let is_decided = |metrics: &RaftMetrics<C>| {
             metrics.current_term.number > status.term && metrics.current_leader.is_some()
         };
-        self.wait_for(is_decided).await?;
+        let waiting = self.raft.wait(Some(TRANSFER_TIMEOUT));
+        waiting.metrics(is_decided, "an election").await.map_err(ShardError::failed)?;
         match self.status().leader == Some(id) {
             true => Ok(()),
             false => Err(ShardError::failed("another node has won the election")),

@@ -22,8 +22,8 @@ use crate::slowness::{Latency, LatencyReport, ROUND, Role};
 use crate::status::ShardStatus;
 use crate::transport::{Channel, NodeId};
 
-/// An idle replica measures its disk after this many rounds.
-const IDLE_ROUNDS: u32 = 10;
+/// While a node is slow, an idle replica measures its disk after this many rounds.
+const IDLE_ROUNDS: u32 = 20;
 
 /// The connections to the other voters, by id and address.
 type Clients = BTreeMap<(NodeId, String), Client>;
@@ -113,8 +113,8 @@ fn record_round(local: &Local, status: &ShardStatus, answers: Vec<Answer>) {
     lock(&local.slowness).record_round(role, own, others);
 }
 
-/// Measures the disk while the replica has no appends. It does so in every round while any voter
-/// has long syncs, so that only current times are compared.
+/// Measures the disk while the replica has no appends. Each measurement is a write, so an idle
+/// replica makes only one as long as all voters are equally fast.
 async fn probe_idle_disk<C: Runtime>(local: &Local) {
     let mut idle_rounds: u32 = 0;
     loop {
@@ -127,9 +127,8 @@ async fn probe_idle_disk<C: Runtime>(local: &Local) {
             continue;
         }
 
-        idle_rounds += 1;
-        let has_long_syncs = lock(&local.slowness).has_long_syncs();
-        if idle_rounds < IDLE_ROUNDS && !has_long_syncs {
+        idle_rounds = idle_rounds.saturating_add(1);
+        if !is_probe_due(local, idle_rounds) {
             continue;
         }
         idle_rounds = 0;
@@ -140,4 +139,15 @@ async fn probe_idle_disk<C: Runtime>(local: &Local) {
             lock(&local.sync_times).record(started.elapsed());
         }
     }
+}
+
+fn is_probe_due(local: &Local, idle_rounds: u32) -> bool {
+    if lock(&local.sync_times).is_empty() {
+        return true;
+    }
+
+    // A voter must become slow only by current times. Noticing its recovery is less urgent.
+    let detector = lock(&local.slowness);
+    let is_any_slow = detector.has_slow_voter() || local.is_node_slow.load(Ordering::Relaxed);
+    detector.has_suspected_disk() || (is_any_slow && idle_rounds >= IDLE_ROUNDS)
 }

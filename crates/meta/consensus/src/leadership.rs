@@ -35,7 +35,7 @@ use crate::transport::{NodeId, Transport};
 const QUORUM_POLL: Duration = Duration::from_millis(5);
 
 /// The longest time for which the user of an epoch can delay a transfer of the leadership.
-const HANDOVER_DELAY_MAX: Duration = Duration::from_secs(8);
+pub(crate) const HANDOVER_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// One epoch of a leader.
 #[derive(Clone)]
@@ -79,7 +79,7 @@ impl Leadership {
     }
 
     /// Returns a value that becomes `true` when the leadership is about to be transferred. The epoch
-    /// then lasts until the receiver is dropped, but for at most eight seconds.
+    /// then lasts until the receiver is dropped, but for at most 20 seconds.
     pub fn watch_handover(&self) -> watch::Receiver<bool> {
         self.handover.subscribe()
     }

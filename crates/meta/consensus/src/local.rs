@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -36,6 +36,10 @@ impl SyncTimes {
     pub(crate) fn record(&mut self, duration: Duration) {
         self.sum += duration;
         self.count += 1;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0 && self.earlier_average.is_none()
     }
 
     /// Starts the next round, and returns the average of the latest round that has a sync.
@@ -84,6 +88,10 @@ pub(crate) struct Local {
     pub(crate) appends_synced: Arc<AtomicU64>,
     pub(crate) sync_times: Arc<Mutex<SyncTimes>>,
     pub(crate) slowness: Mutex<SlownessDetector>,
+    /// `true` while any replica of this node counts as slow.
+    pub(crate) is_node_slow: AtomicBool,
+    /// The number of votes that are being synced, or whose election can still be running.
+    pub(crate) recent_votes: AtomicU64,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_received: AtomicU64,
     /// Present during an epoch, which hands the leadership to the first node that it gets here.
@@ -135,6 +143,8 @@ impl Local {
             appends_synced: Arc::default(),
             sync_times: Arc::default(),
             slowness: Mutex::default(),
+            is_node_slow: AtomicBool::new(false),
+            recent_votes: AtomicU64::new(0),
             snapshots_sent: AtomicU64::new(0),
             snapshots_received: AtomicU64::new(0),
             successors: Mutex::default(),
@@ -158,6 +168,17 @@ impl Local {
     /// Returns `true` while this node runs an epoch.
     pub(crate) fn has_epoch(&self) -> bool {
         lock(&self.successors).is_some()
+    }
+
+    /// Fails while this replica must neither ask for a pre-vote nor grant one.
+    ///
+    /// An election needs several syncs in a row. On slow disks they outlast the election timeout,
+    /// so each election would be canceled by the next one.
+    pub(crate) fn check_no_recent_vote(&self) -> io::Result<()> {
+        if self.recent_votes.load(Ordering::Relaxed) > 0 {
+            return Err(io::Error::other("the previous election can still be waiting for a disk"));
+        }
+        Ok(())
     }
 
     /// Makes the epoch end with a transfer of the leadership. Returns `false` if there is no epoch.

@@ -20,6 +20,9 @@ use crate::witness::{self, Tail};
 
 /// The size in bytes of the entries in one request or one step of applying.
 const READ_BYTES: usize = 2 << 20;
+/// The syncs that an election needs after the candidate's: a voter stores its vote, and then the
+/// candidate and the voter store the result.
+const ELECTION_SYNCS: u32 = 3;
 
 /// The Raft log of this node's replica.
 #[derive(Clone)]
@@ -119,7 +122,27 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
-        self.local.update_metadata(move |metadata| metadata.vote = Some(vote.into())).await
+        let local = self.local.clone();
+        local.recent_votes.fetch_add(1, Ordering::Relaxed);
+        let started = C::now();
+        let saved = local.update_metadata(move |metadata| metadata.vote = Some(vote.into())).await;
+
+        let sync_time = started.elapsed();
+        if sync_time >= local.timing.lease() {
+            tracing::warn!(
+                "the disk took {} ms to store a vote, which can leave a shard without a leader; \
+                 check the disk, or raise cluster.election_timeout above that time",
+                sync_time.as_millis()
+            );
+        }
+
+        // Give the rest of the election its time, assuming that the other disks are equally slow.
+        let remaining = (sync_time * ELECTION_SYNCS).min(local.timing.grace());
+        drop(C::spawn(async move {
+            local.until_stopped(C::sleep(remaining)).await;
+            local.recent_votes.fetch_sub(1, Ordering::Relaxed);
+        }));
+        saved
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>

@@ -332,6 +332,7 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
         request: VoteRequest<C>,
         _: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
+        self.local.check_no_recent_vote().map_err(unreachable::<C>)?;
         self.request_vote(request, ElectionRound::PreVote).await
     }
 

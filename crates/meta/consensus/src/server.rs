@@ -92,6 +92,10 @@ fn answer<'a, C: Runtime>(
                 Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })
             }
             Request::Vote { vote, last, is_pre_vote, transfer_from, history } => {
+                if is_pre_vote {
+                    local.check_no_recent_vote()?;
+                }
+
                 // A candidate that runs on an old copy of its directory can lack committed entries.
                 rollback::check_candidate(local, last.map(Into::into), &history).await?;
                 let request = VoteRequest {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
@@ -157,6 +158,12 @@ impl Shard {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Tells this replica whether any replica of its node is slow. They share the disk, so this one
+    /// then measures it even while it has no writes.
+    pub fn set_node_slow(&self, is_slow: bool) {
+        self.local.is_node_slow.store(is_slow, Ordering::Relaxed);
     }
 
     /// Returns the storage of this node.

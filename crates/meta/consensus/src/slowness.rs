@@ -144,10 +144,29 @@ impl SlownessDetector {
         self.others.get(&voter).map(|report| Duration::from_millis(report.latency.sync_ms))
     }
 
-    /// Returns `true` if the syncs of any voter take long enough to matter in a comparison.
-    pub(crate) fn has_long_syncs(&self) -> bool {
-        let others = self.others.values().map(|report| report.latency);
-        others.chain(self.own).any(|latency| latency.sync_ms >= DIFFERENCE_MS_MIN)
+    /// Returns the last reports of all voters, including this one.
+    fn reports(&self) -> impl Iterator<Item = LatencyReport> {
+        self.others.values().copied().chain(self.report())
+    }
+
+    pub(crate) fn has_slow_voter(&self) -> bool {
+        self.reports().any(|report| report.is_slow)
+    }
+
+    /// Returns `true` if a voter has much longer syncs than the others, but is not slow yet.
+    pub(crate) fn has_suspected_disk(&self) -> bool {
+        self.reports().enumerate().any(|(index, report)| {
+            let mut others: Vec<_> = self.reports().map(|other| other.latency).collect();
+            others.remove(index);
+            let slowness = compare(report.latency, &others);
+            !report.is_slow && matches!(slowness, Some(Slowness::Disk { .. }))
+        })
+    }
+
+    /// Returns `true` if this voter is slow, and its syncs still take at least `limit`.
+    pub(crate) fn is_slower_than(&self, limit: Duration) -> bool {
+        self.slowness.is_some()
+            && self.own.is_some_and(|own| Duration::from_millis(own.sync_ms) >= limit)
     }
 
     /// Makes the voter slow, and restarts its recovery.
@@ -304,6 +323,22 @@ mod tests {
             let mut voters = Voters::default();
             voters.run(10 * MINUTE, sync_times.map(|sync_ms| Latency { sync_ms, ..FAST }));
             assert_eq!((voters.handovers, voters.slow()), (0, [false; 3]), "{sync_times:?}");
+        }
+    }
+
+    #[test]
+    fn disk_is_suspected_only_while_it_differs_and_is_not_slow_yet() {
+        let mut voters = Voters::default();
+        let steps = [
+            (2, [SLOW_DISK; 3], false),
+            (2, [SLOW_DISK, SLOW_DISK, FAST], false),
+            (2, [FAST, SLOW_DISK, FAST], true),
+            (MINUTE, [FAST, SLOW_DISK, FAST], false),
+        ];
+        for (rounds, latencies, expected) in steps {
+            voters.run(rounds, latencies);
+            let suspected = voters.detectors.each_ref().map(SlownessDetector::has_suspected_disk);
+            assert_eq!(suspected, [expected; 3], "{rounds} rounds of {latencies:?}");
         }
     }
 

@@ -30,6 +30,9 @@ pub struct ShardStatus {
     /// Describes a disk or links that are much slower than those of the other voters, until this
     /// replica has recovered.
     pub slowness: Option<String>,
+    /// `true` if this replica is slow, and a sync takes it at least an election timeout. A quorum
+    /// that needs it can fail to keep a leader.
+    pub has_very_slow_disk: bool,
     /// The voters to which this leader should hand over because it is slow, best first. The owner
     /// of the shard makes the transfer, because it knows further reasons against a node.
     pub faster_voters: Vec<NodeId>,

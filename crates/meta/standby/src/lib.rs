@@ -34,6 +34,7 @@ mod options;
 mod peer;
 mod primary;
 mod reports;
+mod sender;
 mod shard_copy;
 mod snapshot;
 mod standby_node;

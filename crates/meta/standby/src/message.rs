@@ -209,6 +209,8 @@ pub(crate) enum Request {
     /// Is answered with `None` and the entries after `after` up to the index `to`. If these are gone,
     /// the answer is the position of a snapshot.
     Pull { receiver: String, shard: u16, after: Option<Position>, to: u64 },
+    /// Names the files that the receiver of a snapshot has kept. It precedes the first chunk.
+    OmitFiles(SnapshotId, Vec<String>),
     /// Is answered with the chunk of a snapshot that has this number, or with `None` after the last.
     ReadChunk(SnapshotId, usize),
     /// Ends the transfer of a snapshot.

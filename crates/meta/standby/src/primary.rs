@@ -11,6 +11,7 @@ use std::{fmt, io};
 
 use consensus::{BoxFuture, Connection, Leadership, Shard, call};
 use futures_util::future::try_join_all;
+use model::budget::MemoryBudget;
 use storage::replica::{Replica, SnapshotSource};
 use tokio::sync::{Mutex, oneshot};
 use wire::Wire;
@@ -108,8 +109,12 @@ impl fmt::Debug for Primary {
 }
 
 impl Primary {
-    /// Starts no task.
-    pub fn new(node: Arc<dyn PrimaryNode>, network: Arc<dyn Network>) -> Self {
+    /// Starts no task. The buffers of snapshots are charged to `budget`.
+    pub fn new(
+        node: Arc<dyn PrimaryNode>,
+        network: Arc<dyn Network>,
+        budget: Arc<MemoryBudget>,
+    ) -> Self {
         Self {
             complete_until_ms: network.unix_ms().into(),
             node,
@@ -117,7 +122,7 @@ impl Primary {
             marking: Mutex::default(),
             marks: AtomicU64::default(),
             reports: std::sync::Mutex::default(),
-            exports: Exports::default(),
+            exports: Exports::new(budget),
         }
     }
 
@@ -207,6 +212,7 @@ impl Primary {
                 }
                 Err(error) => peer.answer::<()>(Err(error)).await,
             },
+            Request::OmitFiles(id, kept) => peer.answer_after(self.exports.omit(&id, kept)).await,
             // The first chunk of a large file takes long, because the whole file is verified first.
             Request::ReadChunk(id, number) => {
                 peer.answer_after(self.exports.chunk(&id, number, self.network.unix_ms())).await

@@ -6,6 +6,7 @@
 //! ```text
 //!  <shard>.staged   the entries after the stored point, or after a snapshot
 //!  <shard>.sealed   the entries up to the stored point, until they are applied
+//!  <shard>.sender   the node that sends a snapshot, until that is installed
 //! ```
 //!
 //! Separate tasks download a snapshot and apply a point, because both can take hours. The entries
@@ -26,6 +27,7 @@ use crate::frame_file::{self, FrameFile};
 use crate::message::{Position, Request, SnapshotId, decode_entry, refuse};
 use crate::options::StandbyOptions;
 use crate::peer::{Peer, describe_all};
+use crate::sender::Sender;
 use crate::snapshot::Download;
 
 /// The size in bytes of the entries that are appended with one sync.
@@ -65,12 +67,19 @@ pub(crate) struct ShardCopy {
     applying: Option<(Position, Task<()>)>,
     /// The source of the last successful pull.
     source: Option<Source>,
+    /// Present from the start of a snapshot until its installation, also across interruptions.
+    sender: Option<Sender>,
+}
+
+fn sender_file(shard: u16) -> String {
+    format!("{shard}.sender")
 }
 
 impl ShardCopy {
     pub(crate) async fn open(options: Arc<StandbyOptions>, shard: u16) -> io::Result<Self> {
         let replica = options.node.open(shard).await?;
         Ok(Self {
+            sender: Sender::load(&*options.files, &sender_file(shard)),
             options,
             shard,
             replica,
@@ -109,6 +118,9 @@ impl ShardCopy {
             Some(*last_entry)
         } else if let Some((position, _)) = &self.staged.snapshot {
             Some(*position)
+        } else if self.sender.is_some() {
+            // An interrupted snapshot is completed, because its files would otherwise stay forever.
+            None
         } else if let Some((target, _)) = &self.applying {
             Some(*target)
         } else if self.replica.damage().is_empty() {
@@ -128,13 +140,21 @@ impl ShardCopy {
         self.poll_tasks()?;
         let mut source = match self.source.take() {
             Some(source) => source,
-            None => find_source(&self.options, self.shard, target).await?,
+            None => self.find_source(target).await?,
         };
 
         let receiver = self.options.name.clone();
         let after = self.staged_end();
         let pull = Request::Pull { receiver, shard: self.shard, after, to: target.index };
         match source.peer.call(pull).await? {
+            // The entries after a snapshot are gone. The next round asks its sender for a newer one.
+            Some(Position { index, .. }) if self.staged.snapshot.is_some() => {
+                self.staged = Staged::default();
+                let id =
+                    SnapshotId { receiver: self.options.name.clone(), shard: self.shard, index };
+                source.peer.call::<()>(Request::ReleaseSnapshot(id)).await?;
+                return Ok(false);
+            }
             Some(position) => self.start_download(&source.name, position, download_pause).await?,
             None => self.receive_entries(&mut source.peer, target).await?,
         }
@@ -142,6 +162,37 @@ impl ShardCopy {
 
         let have_tasks_ended = self.poll_tasks()?;
         Ok(have_tasks_ended && self.staged_end() == Some(target))
+    }
+
+    /// Connects to a node that has an entry. It prefers the sender of an interrupted snapshot, and
+    /// then a follower, which has less work than the leader.
+    async fn find_source(&mut self, target: Position) -> io::Result<Source> {
+        let mut nodes =
+            describe_all(&self.options.network, &self.options.primary, self.shard, target.index)
+                .await?;
+        nodes.retain(|(node, _)| node.has_entry);
+
+        if self.staged.snapshot.is_none()
+            && let Some(sender) = &mut self.sender
+        {
+            if nodes.iter().any(|(node, _)| node.name == sender.name) {
+                sender.missing_since_ms = None;
+                nodes.retain(|(node, _)| node.name == sender.name);
+            } else if sender.note_missing(self.options.network.unix_ms()) {
+                let name = &sender.name;
+                return refuse(format!("its copy waits for node \"{name}\", which has begun it"));
+            }
+        }
+
+        // The first node of the list would otherwise send all shards to all standby nodes.
+        let name_sum: usize = self.options.name.bytes().map(usize::from).sum();
+        let first = (name_sum + usize::from(self.shard)) % nodes.len().max(1);
+        nodes.rotate_left(first);
+
+        match nodes.into_iter().min_by_key(|(node, _)| node.is_leader) {
+            Some((node, peer)) => Ok(Source { name: node.name, peer }),
+            None => refuse("no node in cluster.other_site has it; list all nodes that store data"),
+        }
     }
 
     /// Takes the results of the tasks that have ended. Returns `true` if none is left.
@@ -161,7 +212,12 @@ impl ShardCopy {
         self.finish_apply().await?;
 
         let shard = self.shard;
-        tracing::info!(shard, "copying a whole shard from the primary site");
+        if self.sender.as_ref().is_none_or(|earlier| earlier.name != sender) {
+            let StandbyOptions { files, network, .. } = &*self.options;
+            self.sender =
+                Some(Sender::create(&**files, &sender_file(shard), sender, network.unix_ms())?);
+        }
+
         self.staged = Staged::default();
         let download = Download {
             options: self.options.clone(),
@@ -184,6 +240,7 @@ impl ShardCopy {
             }
             Err(error) => {
                 self.staged = Staged::default();
+                self.source = None;
                 Err(error)
             }
         }
@@ -228,9 +285,15 @@ impl ShardCopy {
         let replica = self.replica.clone();
         let files = self.options.files.clone();
         let name = self.sealed_name();
+        let sender_file = sender_file(self.shard);
+        if snapshot.is_some() {
+            self.sender = None;
+        }
 
         let task = self.spawn(async move {
             if let Some((_, Snapshot::Complete(sink))) = snapshot {
+                frame_file::remove(&*files, &sender_file)?;
+                files.fsync_dir("")?;
                 call(|done| sink.install(done)).await?;
             }
             if files.exists(&name)? {
@@ -275,7 +338,7 @@ impl ShardCopy {
 
     /// Like [`Self::close`], but also removes the files of the entries.
     pub(crate) fn discard(self) -> io::Result<()> {
-        let names = [self.staged_name(), self.sealed_name()];
+        let names = [self.staged_name(), self.sealed_name(), sender_file(self.shard)];
         let files = self.options.files.clone();
         self.close();
         names.iter().try_for_each(|name| frame_file::remove(&*files, name))
@@ -327,19 +390,4 @@ async fn apply_and_purge(replica: &dyn Replica, last: Position) -> io::Result<()
         call(|done| replica.purge(last.into(), done)).await?;
     }
     Ok(())
-}
-
-/// Connects to a node that has an entry. It prefers a follower, which has less work than the leader.
-async fn find_source(options: &StandbyOptions, shard: u16, target: Position) -> io::Result<Source> {
-    let mut nodes = describe_all(&options.network, &options.primary, shard, target.index).await?;
-    nodes.retain(|(node, _)| node.has_entry);
-    // The first node of the list would otherwise send all shards to all standby nodes.
-    let name_sum: usize = options.name.bytes().map(usize::from).sum();
-    let first = (name_sum + usize::from(shard)) % nodes.len().max(1);
-    nodes.rotate_left(first);
-
-    match nodes.into_iter().min_by_key(|(node, _)| node.is_leader) {
-        Some((node, peer)) => Ok(Source { name: node.name, peer }),
-        None => refuse("no node in cluster.other_site has it; list all nodes that store data"),
-    }
 }

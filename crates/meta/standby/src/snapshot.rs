@@ -2,6 +2,7 @@
 //!
 //! The standby node asks for the chunks by number, and has at most [`WINDOW_CHUNKS`] requests in
 //! flight. The primary node keeps that many of its last chunks, so it can repeat any that were lost.
+//! If the snapshot itself is lost, the next one omits the data files that have arrived.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensus::call;
+use model::budget::{MemoryBudget, MemoryClass};
 use storage::replica::{SnapshotSink, SnapshotSource};
 use tokio::sync::Mutex;
 
@@ -22,6 +24,18 @@ const WINDOW_CHUNKS: usize = 8;
 
 /// Maximum number of snapshots that one node sends to standby nodes at the same time.
 const EXPORTS_MAX: usize = 16;
+
+/// The buffers of a snapshot in bytes: the recent chunks, and two copies of the one that is being sent.
+const EXPORT_BYTES: usize = (WINDOW_CHUNKS + 2) << 20;
+
+/// The percentage of the memory budget for these buffers. One snapshot is always allowed.
+const BUDGET_SHARE: u64 = 10;
+
+/// The time after which an unread snapshot is given up for one that waits. Its receiver can be down.
+const EXPORT_EVICTION_MS: i64 = 30_000;
+
+/// Maximum number of files that a snapshot omits, so that their names fit into one request.
+const OMITTED_FILES_MAX: usize = 100_000;
 
 /// The time for which an unread snapshot is kept. It pins files, and so delays their erasure.
 const EXPORT_IDLE_MS: i64 = 600_000;
@@ -39,9 +53,27 @@ struct Export {
     /// The number of the first chunk in `recent`.
     first_recent: usize,
     read_at_ms: i64,
+    budget: Arc<MemoryBudget>,
+    charged_bytes: usize,
+}
+
+impl Drop for Export {
+    fn drop(&mut self) {
+        self.budget.release(MemoryClass::Connections, self.charged_bytes);
+    }
+}
+
+/// Returns `true` if a snapshot has not been read since a time. A locked one is being read.
+fn is_idle(export: &Mutex<Export>, since_ms: i64) -> bool {
+    export.try_lock().is_ok_and(|export| export.read_at_ms < since_ms)
 }
 
 impl Export {
+    fn charge(&mut self, bytes: usize) {
+        self.budget.add(MemoryClass::Connections, bytes);
+        self.charged_bytes += bytes;
+    }
+
     /// Returns the next chunk or a recent one, or `None` after the last one.
     async fn chunk(&mut self, number: usize) -> io::Result<Option<Bytes>> {
         if number == self.first_recent + self.recent.len() {
@@ -62,10 +94,16 @@ impl Export {
 }
 
 /// The snapshots that a node of the primary cluster is sending.
-#[derive(Default)]
-pub(crate) struct Exports(Mutex<BTreeMap<SnapshotId, Arc<Mutex<Export>>>>);
+pub(crate) struct Exports {
+    by_id: Mutex<BTreeMap<SnapshotId, Arc<Mutex<Export>>>>,
+    budget: Arc<MemoryBudget>,
+}
 
 impl Exports {
+    pub(crate) fn new(budget: Arc<MemoryBudget>) -> Self {
+        Self { by_id: Mutex::default(), budget }
+    }
+
     /// Adds a snapshot in place of the receiver's previous one of that shard. Returns its position.
     pub(crate) async fn add(
         &self,
@@ -75,17 +113,48 @@ impl Exports {
         now_ms: i64,
     ) -> io::Result<Position> {
         let Some(position) = source.applied() else { return refuse("its replica is empty") };
-        let mut exports = self.0.lock().await;
+        let mut exports = self.by_id.lock().await;
         exports.retain(|id, _| id.receiver != receiver || id.shard != shard);
-        if exports.len() >= EXPORTS_MAX {
-            return refuse(format!("it waits, because its node is sending {EXPORTS_MAX} copies"));
+
+        let limit =
+            (self.budget.share(BUDGET_SHARE, usize::MAX) / EXPORT_BYTES).clamp(1, EXPORTS_MAX);
+        if exports.len() >= limit {
+            exports.retain(|_, export| !is_idle(export, now_ms - EXPORT_EVICTION_MS));
+        }
+        if exports.len() >= limit {
+            return refuse(format!(
+                "it waits for other copies, of which its node sends {limit} at a time"
+            ));
         }
 
         let id = SnapshotId { receiver, shard, index: position.index };
-        let export =
-            Export { source, recent: VecDeque::new(), first_recent: 0, read_at_ms: now_ms };
+        let mut export = Export {
+            source,
+            recent: VecDeque::new(),
+            first_recent: 0,
+            read_at_ms: now_ms,
+            budget: self.budget.clone(),
+            charged_bytes: 0,
+        };
+        export.charge(EXPORT_BYTES);
         exports.insert(id, Arc::new(Mutex::new(export)));
         Ok(position.into())
+    }
+
+    async fn get(&self, id: &SnapshotId) -> io::Result<Arc<Mutex<Export>>> {
+        match self.by_id.lock().await.get(id) {
+            Some(export) => Ok(export.clone()),
+            None => refuse("its sender has restarted or has waited too long; the copy resumes"),
+        }
+    }
+
+    pub(crate) async fn omit(&self, id: &SnapshotId, kept: Vec<String>) -> io::Result<()> {
+        let export = self.get(id).await?;
+        let mut export = export.lock().await;
+        // The source indexes each name by a part of it.
+        export.charge(2 * kept.iter().map(String::len).sum::<usize>());
+        let source = &mut export.source;
+        call(|done| source.omit(kept, done)).await
     }
 
     pub(crate) async fn chunk(
@@ -94,27 +163,20 @@ impl Exports {
         number: usize,
         now_ms: i64,
     ) -> io::Result<Option<Bytes>> {
-        let Some(export) = self.0.lock().await.get(id).cloned() else {
-            return refuse(
-                "its sender has restarted or has waited too long, so it is copied again",
-            );
-        };
+        let export = self.get(id).await?;
         let mut export = export.lock().await;
         export.read_at_ms = now_ms;
         export.chunk(number).await
     }
 
     pub(crate) async fn remove(&self, id: &SnapshotId) {
-        self.0.lock().await.remove(id);
+        self.by_id.lock().await.remove(id);
     }
 
     /// Removes the snapshots that nobody reads, and those of replicas that this node has given up.
     pub(crate) async fn expire(&self, now_ms: i64, has_replica: impl Fn(u16) -> bool) {
-        self.0.lock().await.retain(|id, export| {
-            // A locked snapshot is being read.
-            let is_idle =
-                export.try_lock().is_ok_and(|export| now_ms - export.read_at_ms > EXPORT_IDLE_MS);
-            !is_idle && has_replica(id.shard)
+        self.by_id.lock().await.retain(|id, export| {
+            !is_idle(export, now_ms - EXPORT_IDLE_MS) && has_replica(id.shard)
         });
     }
 }
@@ -135,7 +197,19 @@ impl Download {
         self,
         mut sink: Box<dyn SnapshotSink>,
     ) -> io::Result<Box<dyn SnapshotSink>> {
+        let mut kept = call(|done| sink.resume(done)).await?;
+        kept.truncate(OMITTED_FILES_MAX);
+        tracing::info!(
+            shard = self.id.shard,
+            sender = self.sender,
+            kept_files = kept.len(),
+            "copying a whole shard from the primary site"
+        );
         let mut peer = self.connect().await?;
+        if !kept.is_empty() {
+            peer.call::<()>(Request::OmitFiles(self.id.clone(), kept)).await?;
+        }
+
         let mut received = 0;
         let mut requested = 0;
         loop {
@@ -189,7 +263,7 @@ impl Download {
             }
             network.sleep(RECONNECT_INTERVAL).await;
         }
-        refuse(format!("node \"{}\" is down, so another node sends it again", self.sender))
+        refuse(format!("its sender, node \"{}\", is down", self.sender))
     }
 }
 
@@ -212,13 +286,17 @@ mod tests {
             None
         }
 
+        fn omit(&mut self, _: Vec<String>, done: ReplicaCallback) {
+            done(Ok(()));
+        }
+
         fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>) {
             done(Ok(self.0.next().map(|number| vec![number].into())));
         }
     }
 
     fn one_export() -> Exports {
-        let exports = Exports::default();
+        let exports = Exports::new(Arc::new(MemoryBudget::new(64 << 20)));
         let adding = exports.add("west".to_owned(), 1, Box::new(Numbered(0..100)), 0);
         adding.now_or_never().unwrap().unwrap();
         exports
@@ -237,6 +315,23 @@ mod tests {
             assert_eq!(read(&exports, number), Some(number));
         }
         assert_eq!(read(&exports, 0), None);
+    }
+
+    #[test]
+    fn export_is_charged_until_it_ends() {
+        let exports = one_export();
+        assert_eq!(exports.budget.used(), EXPORT_BYTES as u64);
+        exports.expire(0, |_| false).now_or_never().unwrap();
+        assert_eq!(exports.budget.used(), 0);
+    }
+
+    #[test]
+    fn export_beyond_the_budget_waits_until_another_is_idle() {
+        let exports = one_export();
+        for (now_ms, is_added) in [(EXPORT_EVICTION_MS, false), (EXPORT_EVICTION_MS + 1, true)] {
+            let adding = exports.add("north".to_owned(), 1, Box::new(Numbered(0..1)), now_ms);
+            assert_eq!(adding.now_or_never().unwrap().is_ok(), is_added);
+        }
     }
 
     #[test]

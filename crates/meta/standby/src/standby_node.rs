@@ -181,6 +181,7 @@ impl Standby {
             | Request::Pause { .. }
             | Request::Resume
             | Request::Pull { .. }
+            | Request::OmitFiles(..)
             | Request::ReadChunk(..)
             | Request::ReleaseSnapshot(_)
             | Request::Stop { .. } => peer.answer::<()>(refuse("both sites are standbys")).await,

@@ -18,7 +18,7 @@
 //! sandbox          the jobs that run in a child process with resource limits
 //! search_expression  the CEL expression of a search, which is one such job
 //! subject_scan     an ordered scan over stored and retained subjects
-//! history          samples all resources, and keeps the samples of the last hour
+//! history          samples all resources, and keeps the samples of the last seven days
 //! monitoring       /varz, /connz, /jsz, /healthz and the $SYS requests; small builds omit them
 //! objects          uploads and downloads of objects; small builds omit them
 //! key_value        the reads and writes of a key-value bucket; small builds omit them
@@ -111,6 +111,7 @@ pub(super) use cursors::CursorTable;
 use error::{ApiResult, HttpError};
 pub(super) use fair_pool::FairPool;
 pub(super) use history::HistoryStore;
+pub use history::persistence::flush_history;
 pub use history::sampler::start_history;
 #[cfg(feature = "standard")]
 use home::with_forwarding;

@@ -137,6 +137,10 @@ async fn serve_stream(
                 reports.iter().map(|report| rates.charge_report(report, now)).collect();
             send(&mut stream, &balances).await
         }
+        AdminRequest::Report(report) => {
+            crate::alarms::receive(&status, report).ok_or(io::ErrorKind::NotConnected)?;
+            send(&mut stream, &()).await
+        }
         AdminRequest::Totals => {
             let services = services()?;
             send(&mut stream, &totals::of_kernel(&status, services)).await

@@ -250,6 +250,13 @@ impl ClusterFront {
         self.kernel(shard).map(|kernel| kernel.status)
     }
 
+    /// Calls [`crate::flush_history`] for the kernel of a shard, if that is open.
+    pub fn flush_history(&self, shard: u16) {
+        if let Some(status) = self.kernel_status(shard) {
+            crate::flush_history(&status);
+        }
+    }
+
     /// Returns the status of each open kernel, ordered by shard.
     pub(super) fn kernel_statuses(&self) -> Vec<Arc<ServerStatus>> {
         self.kernels().values().map(|kernel| kernel.status.clone()).collect()

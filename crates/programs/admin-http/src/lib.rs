@@ -11,6 +11,8 @@
 //! console         the files of the web console; small builds omit it
 //! definitions     the definitions that are imported at startup; small builds omit them
 //! login_sessions  the login sessions of browsers
+//! alarms          collects, stores and publishes the alarms of all nodes
+//! history_table   writes the charts and the past alarms
 //! metrics         the Prometheus endpoint
 //! health          the health probes
 //! usage           adds up the usage of a tenant on several shards
@@ -20,6 +22,7 @@
 //! stream          a connection with or without TLS
 //! ```
 
+mod alarms;
 mod api;
 mod connections;
 #[cfg(feature = "standard")]
@@ -32,6 +35,7 @@ mod forwarded;
 #[cfg(feature = "standard")]
 mod front;
 mod health;
+mod history_table;
 mod listener;
 mod login_sessions;
 mod metrics;
@@ -60,11 +64,12 @@ use model::budget::MemoryBudget;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+pub use alarms::report_alarms;
 #[cfg(feature = "standard")]
 pub use api::openapi;
 #[cfg(feature = "standard")]
 pub use api::system_service;
-pub use api::{serve_sandbox_job, start_history};
+pub use api::{flush_history, serve_sandbox_job, start_history};
 use connections::Connections;
 #[cfg(feature = "standard")]
 pub use definitions::Definitions;
@@ -211,6 +216,8 @@ pub struct ServerStatus {
     nodes: metrics::nodes::NodeHistory,
     /// It is set only in the status of a kernel, and only with `history.enabled`.
     history: OnceLock<api::HistoryStore>,
+    /// It is set only in the kernels of shard 0 and of the default tenant's home.
+    alarms: OnceLock<alarms::AlarmCollector>,
     sandbox: Arc<node::os::sandbox::Sandbox>,
     #[cfg(feature = "standard")]
     objects: metrics::ObjectCounters,
@@ -238,6 +245,7 @@ model::thread_safe!(ServerStatus {
     other_shards,
     nodes,
     history,
+    alarms,
     sandbox,
     #[cfg(feature = "standard")]
     objects,
@@ -274,6 +282,7 @@ impl ServerStatus {
             other_shards: metrics::totals::OtherShards::new(started_ms),
             nodes: metrics::nodes::NodeHistory::default(),
             history: OnceLock::new(),
+            alarms: OnceLock::new(),
             sandbox: Arc::new(node::os::sandbox::Sandbox::new(budget)),
             #[cfg(feature = "standard")]
             objects: metrics::ObjectCounters::default(),

@@ -101,7 +101,7 @@ enum RemoteCommand {
     Overview,
     /// Show the disk usage of streams, queues, pinned records, the WAL and the reserves.
     Disk,
-    /// Show the rates and figures of the server or of a resource during the last hour.
+    /// Show the rates and figures of the server or of a resource during the last seven days.
     History(commands::history::HistoryArgs),
     /// Show the current user with its roles and grants.
     Whoami,
@@ -111,7 +111,7 @@ enum RemoteCommand {
     Doctor,
     /// Print the server's metrics.
     Metrics(server::MetricsArgs),
-    /// List active and cleared alarms, newest first.
+    /// List the alarms of the last seven days, or ask for one when a device is silent.
     #[command(alias = "alarm")]
     Alarms(server::AlarmsArgs),
     /// Show and change the configuration of the running server.
@@ -237,6 +237,9 @@ enum RemoteCommand {
     /// List leaf node links.
     #[command(subcommand, visible_aliases = ["links", "leafnode"])]
     Link(commands::leaf_link::LinkCommand),
+    /// Show what has happened to a device, and list the devices with problems.
+    #[command(subcommand, visible_aliases = ["clients", "device"], alias = "devices")]
+    Client(commands::client::ClientCommand),
     /// List and delete client sessions.
     #[command(subcommand, visible_alias = "sessions")]
     Session(connection::SessionCommand),
@@ -379,6 +382,7 @@ impl RemoteCommand {
             Self::Connection(command) => command.run(cx),
             Self::Cluster(command) => command.run(cx),
             Self::Link(command) => command.run(cx),
+            Self::Client(command) => command.run(cx),
             Self::Session(command) => command.run(cx),
             Self::Subscription(command) => command.run(cx),
             Self::Trace(trace) => trace.run(cx),

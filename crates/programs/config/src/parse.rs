@@ -170,7 +170,7 @@ fn table<T: TableKeys>(
         };
 
         if !row.read(&mut table.values, value.get_ref()) {
-            let is_secret = row.expected == Secret::EXPECTED;
+            let is_secret = row.expected == Secret::EXPECTED || row.name == "headers";
             let found = if is_secret { "a value of another type" } else { &found(source, value) };
             return Err(source.invalid(offset, bad_value(&row.path(), row.expected, found)));
         }

@@ -9,7 +9,7 @@ mod table_sink;
 use std::sync::Arc;
 
 use model::subject::Subject;
-use pipeline::{BatchDefinition, Definition, Plan, WindowDefinition};
+use pipeline::{BatchDefinition, Definition, Plan, SilenceDefinition, WindowDefinition};
 use service::task::{FilterSet, Input, Start, SubjectTemplate};
 
 use super::tables::{Table, TableKeys};
@@ -19,6 +19,8 @@ use crate::spelling;
 /// The keys that apply only to windows.
 const WINDOW_KEYS: [&str; 7] =
     ["slide", "aggregate", "time", "time_unit", "allowed_lateness", "late", "idle_timeout"];
+/// The time for which a silent group is remembered, unless `key_expiry` is set.
+const SILENT_GROUP_EXPIRY_MS: u64 = 366 * 86_400_000;
 /// The units of an event time, in nanoseconds.
 const TIME_UNITS: [(&str, Option<u32>); 5] = [
     ("s", Some(1_000_000_000)),
@@ -50,8 +52,18 @@ pub use rule::RuleText;
 
 /// Checks that a pipeline has the keys that it needs, and none that would have no effect.
 fn check_pipeline_keys(table: &Table<PipelineConfig>) -> Result<(), ConfigError> {
-    table.require(&["from", "to"])?;
+    table.require(&["from"])?;
     let keys = &table.values;
+    let watches_silence = keys.silent_after.0.is_some();
+    if watches_silence {
+        table.forbid(&["select", "text", "on_change", "window"], "together with `silent_after`")?;
+    } else {
+        table.require(&["to"])?;
+        table.forbid(&["groups"], "without `silent_after`")?;
+    }
+    if keys.to.is_empty() {
+        table.forbid(&["retain", "batch_size"], "without `to`")?;
+    }
 
     if keys.window.0.is_none() {
         table.forbid(&WINDOW_KEYS, "without `window`")?;
@@ -59,7 +71,7 @@ fn check_pipeline_keys(table: &Table<PipelineConfig>) -> Result<(), ConfigError>
     if keys.batch_size.0.is_none() {
         table.forbid(&["batch_timeout"], "without `batch_size`")?;
     }
-    if keys.window.0.is_none() && !table.is_set("on_change") {
+    if keys.window.0.is_none() && !table.is_set("on_change") && !watches_silence {
         table.forbid(&["max_keys", "key_expiry"], "without `window` or `on_change`")?;
     }
 
@@ -81,14 +93,18 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
     let given = |key: &str, text: &String| table.is_set(key).then(|| text.clone());
     let ms = |span: ConfigDuration| span.0;
     let given_keys = PipelineConfig::KEYS.iter().filter(|key| table.is_set(key.name));
-    let definition = Definition {
+    let dead_letter = dead_letter(table, &keys.dead_letter)?;
+    // A pipeline that only raises an alarm keeps its state in the stream of its dead letters.
+    let raises_alarm = keys.silent_after.0.is_some() && keys.to.is_empty();
+    let to = if raises_alarm { dead_letter.to_string() } else { keys.to.clone() };
+    let mut definition = Definition {
         source: given_keys.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
         name: keys.name.clone(),
         tenant: keys.tenant.clone(),
         input: input(table, &keys.from, &keys.stream, &keys.start)?,
-        to: template(table, &keys.to)?,
+        to: template(table, &to)?,
         retain: keys.retain,
-        dead_letter: dead_letter(table, &keys.dead_letter)?,
+        dead_letter,
         for_each: given("for_each", &keys.for_each),
         filter: given("filter", &keys.filter),
         select: keys.select.0.clone(),
@@ -106,6 +122,7 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
             drop_late,
             aggregates: keys.aggregate.0.clone(),
         }),
+        silence: None,
         batch: keys.batch_size.0.map(|size| BatchDefinition {
             size: size as usize,
             timeout_ms: ms(keys.batch_timeout),
@@ -118,8 +135,34 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
             .unwrap_or(usize::MAX),
         key_expiry_ms: ms(keys.key_expiry),
     };
+    if let Some(after) = keys.silent_after.0 {
+        add_silence(&mut definition, table, after);
+    }
 
     Plan::compile(definition).map(Arc::new).map_err(|error| table.invalid(error.key, error.message))
+}
+
+/// Makes a pipeline watch for silence, with the defaults that suit this purpose.
+fn add_silence(definition: &mut Definition, table: &Table<PipelineConfig>, after: ConfigDuration) {
+    let keys = &table.values;
+    if !table.is_set("start") {
+        definition.input.start = Start::New;
+    }
+    if !table.is_set("key_expiry") {
+        definition.key_expiry_ms = SILENT_GROUP_EXPIRY_MS;
+    }
+
+    // Subjects without wildcards are known before their first records.
+    let filters = &definition.input.filter;
+    let names_groups = keys.group_by == "subject" && filters.iter().all(|it| it.is_literal());
+    let groups = if keys.groups.is_empty() && names_groups {
+        let subjects = filters.iter().filter_map(|filter| filter.as_literal());
+        subjects.map(|subject| String::from_utf8_lossy(subject.as_bytes()).into_owned()).collect()
+    } else {
+        keys.groups.iter().cloned().collect()
+    };
+    let raises_alarm = keys.to.is_empty();
+    definition.silence = Some(SilenceDefinition { after_ms: after.0, groups, raises_alarm });
 }
 
 /// Returns the meaning of a key that takes one of several words.

@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{AuthRequest, AuthResult, Authenticator, LoginStatus, TenantBroker};
-use broker_api::{Certificate, ConnId, Credentials, PeerInfo};
+use broker_api::{Certificate, ClientLabel, ConnId, Credentials, LoggedClient, PeerInfo};
 use bytes::Bytes;
 use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
 use tokio::sync::oneshot;
@@ -145,6 +145,15 @@ impl AuthAttempt {
     /// Returns `true` if the current pool may compute a slow hash.
     fn can_hash(&self) -> bool {
         self.stage != Stage::First
+    }
+
+    /// Describes the client for a log line. Like [`Self::failure`], it names only an existing user.
+    fn logged_client(&self) -> LoggedClient {
+        let label = match self.user_name().and_then(|name| self.policy.user(name)) {
+            Some(user) => ClientLabel::new(&self.client, user.name.as_bytes(), &user.tenant),
+            None => ClientLabel::default().with_client(&self.client),
+        };
+        label.at(self.origin.remote)
     }
 
     /// Returns a failure, which names the user only if it exists.
@@ -534,8 +543,9 @@ impl AuthChain {
     fn run_stage(&self, attempt: &AuthAttempt) -> StageOutcome {
         let now = Instant::now();
         let keys = attempt.throttle_keys.as_ref();
-        let decision =
-            keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
+        let decision = keys.map_or(ThrottleDecision::Verify, |keys| {
+            self.throttle.decide_for(keys, now, || attempt.logged_client())
+        });
         if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
             return Decided(AuthResult::Unavailable);
         }
@@ -576,7 +586,11 @@ impl AuthChain {
             && attempt.allows(LoginMethod::OperatorMode)
         {
             let address = attempt.origin.remote.map(|address| address.ip());
-            return Decided(self.trusted_accounts.authenticate(credentials, address));
+            return Decided(self.trusted_accounts.authenticate(
+                credentials,
+                &attempt.client,
+                address,
+            ));
         }
 
         if attempt.allows(LoginMethod::Builtin)
@@ -624,6 +638,11 @@ impl AuthChain {
 
     /// Queries the external backends, until the attempt's deadline at most.
     fn check_external(&self, attempt: &AuthAttempt) -> AuthResult {
+        // The backends know only the credentials, so a span adds the client to their log lines.
+        let LoggedClient { label, peer } = attempt.logged_client();
+        let peer = peer.map(tracing::field::display);
+        let _span = tracing::warn_span!("login", client = label.client(), peer).entered();
+
         match self.external.as_ref().map_or(Ok(None), |external| external.authenticate(attempt)) {
             Ok(Some(external)) => self.accept_external(attempt, external),
             Ok(None) => {

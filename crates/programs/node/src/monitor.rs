@@ -4,6 +4,7 @@
 //! The *load* of a sample is its value relative to the alarm's threshold, which is a load of 1. The
 //! *kernel* is the storage engine with the brokers of all tenants, and is not always open.
 
+mod alarm_log;
 mod alarms;
 mod damage;
 mod limit_log;
@@ -27,6 +28,7 @@ use crate::registry::ServerState;
 use crate::registry::services::RunningServices;
 use config::AlarmsConfig;
 
+pub use alarm_log::{AlarmLog, NodeReport};
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 use damage::DamageSampler;
 pub use damage::damage_owners;
@@ -174,6 +176,7 @@ pub struct HealthMonitor {
     kernel: Mutex<Option<KernelSources>>,
     /// The tenants and the services of the kernels of all shards.
     all_kernels: Mutex<Vec<(Weak<Tenants>, WatchedServices)>>,
+    rule_alarms: services::RuleAlarms,
     /// The longest delay of each background job.
     delays: Mutex<Vec<JobDelay>>,
     disk_free: AtomicU64,
@@ -370,7 +373,8 @@ fn poll(
 
     let max_delay = Duration::from_millis(thresholds.max_background_delay.0);
     samples.push(monitor.sample_delays(stats.delays.clone(), max_delay));
-    samples.extend(services::samples(&monitor.watched_services(), sources.power_loss));
+    let watched = monitor.watched_services();
+    samples.extend(services::samples(&watched, &monitor.rule_alarms, sources.power_loss));
 
     monitor.open_files.store(process::open_files(), Ordering::Relaxed);
     samples.push(open_files_sample(monitor.open_files(), process::open_files_max()));

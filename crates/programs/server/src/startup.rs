@@ -473,6 +473,7 @@ fn run_single_node(
     driver.start_accepting();
     server.serve_quic(quic_sockets, &driver.injector())?;
     server.start_monitor(&node, power_loss)?;
+    admin_http::report_alarms(&server.status, &server.runtime);
     #[cfg(feature = "standard")]
     {
         // The other protocols and the admin API are available meanwhile.
@@ -487,6 +488,7 @@ fn run_single_node(
 
     systemd::stopping();
     driver.drain();
+    admin_http::flush_history(&server.status);
     kernel.tenants.flush(read_clocks());
     engine.close();
     tracing::info!("shutdown complete");

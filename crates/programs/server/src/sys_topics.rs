@@ -84,6 +84,7 @@ pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
         extra.push(("$SYS/broker/clients/maximum".to_owned(), peak_clients.to_string()));
 
         for (topic, value) in topics(services, numbers).into_iter().chain(extra) {
+            services.tenants.count_own_message();
             publish_value(&client, &topic, value).await;
         }
     }

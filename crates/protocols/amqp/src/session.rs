@@ -417,7 +417,10 @@ impl AmqpSession {
             }
             // No action is needed: deliveries are not buffered here, and TCP backpressure throttles
             // publishers.
-            Notice::PermissionsReduced(_) | Notice::Throttled(_) | Notice::Interest(_) => Ok(()),
+            Notice::PermissionsReduced(_)
+            | Notice::Throttled(_)
+            | Notice::Interest(_)
+            | Notice::LinkReopened(_) => Ok(()),
             // AMQP cannot announce a shutdown or other servers.
             Notice::LameDuck | Notice::BrokersChanged | Notice::Shard(_) => Ok(()),
             Notice::ReportClient | Notice::ShareSuspended => Ok(()),

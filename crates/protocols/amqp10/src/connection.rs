@@ -10,8 +10,8 @@ use amqp10_codec::send;
 use amqp10_codec::types::definitions::ConnectionError;
 use amqp10_codec::types::performatives::{self, Begin, End, Flow, Performative};
 use broker_api::{
-    Authenticated, Calls, Close, Delete, Node, Peer, QueueRequest, Reply, Request, RequestError,
-    RequestId, SessionRequest, Settle, Settlement, Task,
+    Authenticated, Calls, ClientLabel, Close, Delete, Node, Peer, QueueRequest, Reply, Request,
+    RequestError, RequestId, SessionRequest, Settle, Settlement, Task,
 };
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
@@ -43,6 +43,7 @@ pub(crate) enum Termination {
 /// The identity and the limits of the client.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
+    pub(crate) label: ClientLabel,
     pub(crate) user: Vec<u8>,
     /// The SASL mechanism of the login.
     pub(crate) mechanism: String,

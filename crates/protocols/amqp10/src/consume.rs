@@ -99,6 +99,15 @@ fn settlement(state: &DeliveryState, totals: &ChannelTotals) -> Option<Settlemen
     }
 }
 
+/// Returns `true` if Qpid JMS releases a range of deliveries because a listener has thrown an exception.
+///
+/// The client also releases messages that the application has not seen: after a rollback, and when a
+/// consumer closes before it has acknowledged an earlier message.
+fn is_listener_failure(session: &Session, first: u32, last: Option<u32>) -> bool {
+    let is_single = last.is_none_or(|last| last == first);
+    is_single && !session.is_transacted && session.is_oldest_of_link(first)
+}
+
 impl Consumer {
     pub(crate) fn new(
         link: Link,
@@ -571,6 +580,11 @@ impl Connection {
             return Ok(());
         }
         let outcome = match client_outcome {
+            Some(Settlement::RequeueUndelivered)
+                if self.client.is_qpid_jms && is_listener_failure(session, first, last) =>
+            {
+                Settlement::Requeue
+            }
             Some(outcome) => outcome,
             None if settled => Settlement::Requeue,
             None => return Ok(()),

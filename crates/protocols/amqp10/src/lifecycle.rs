@@ -17,8 +17,8 @@ use amqp10_codec::types::performatives::{self, ChannelMax, MaxFrameSize, Open, P
 use amqp10_codec::types::primitives::{Symbol, Value};
 use amqp10_codec::types::sasl::{SaslCode, SaslInit};
 use broker_api::{
-    AccessRequest, Authenticate, ClientDescription, Close, Input, Notice, Now, Outbox, Peer,
-    Published, Reply, RequestError, RequestId, Session, SessionStats, Settlement,
+    AccessRequest, Authenticate, ClientDescription, ClientLabel, Close, Input, Notice, Now, Outbox,
+    Peer, Published, Reply, RequestError, RequestId, Session, SessionStats, Settlement,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
@@ -443,6 +443,14 @@ impl Session for Lifecycle {
             connection.on_reply(cx, *id, Reply::Published(*published))
         });
         self.end_input(cx, result)
+    }
+
+    fn set_label(&mut self, label: &ClientLabel) {
+        if let Stage::Open(connection) = &mut self.stage {
+            connection.client.label = label.clone();
+        } else {
+            self.client.label = label.clone();
+        }
     }
 
     fn deadline(&self) -> Option<Instant> {

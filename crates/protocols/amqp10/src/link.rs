@@ -13,8 +13,8 @@ use amqp10_codec::types::definitions::{
 };
 use amqp10_codec::types::performatives::{Attach, Detach, Performative};
 use broker_api::{
-    Call, Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Request, RequestError,
-    Settlement,
+    Call, Calls, ClientLabel, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Request,
+    RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::budget::heap_bytes;
@@ -23,7 +23,7 @@ use model::reached_limits::{describe, exceeds};
 use crate::address::{has, symbols};
 use crate::connection::{Connection, barrier, session_of};
 use crate::consume::Consumer;
-use crate::error::{Error, error, not_implemented};
+use crate::error::{Condition, Error, error, not_implemented};
 use crate::publish::Publisher;
 use crate::session::HANDLE_MAX;
 use crate::{source, target};
@@ -126,6 +126,7 @@ pub(crate) struct Attaching {
     /// The client's frame. The lookup replaces the server's terminus with the one that is in effect.
     pub(crate) attach: Attach,
     pub(crate) container: String,
+    pub(crate) label: ClientLabel,
     /// A random name, in case the link needs a temporary node.
     pub(crate) unique_name: ShortStr,
 }
@@ -218,6 +219,34 @@ fn answer(attach: Attach, is_refused: bool, max_message_bytes: usize) -> Attach 
     answer
 }
 
+/// Sends the server's attach. It repeats the client's termini with their filters, so it can exceed
+/// the client's frame size (§2.7.1). It is then sent without them, and the link must be detached.
+fn send_answer(
+    cx: &mut Context<'_>,
+    channel: u16,
+    answer: Attach,
+    frame_max: usize,
+) -> Result<(), Error> {
+    let out = cx.out.buffer();
+    let start = out.len();
+    let frame = Performative::Attach(answer);
+    send::put(out, channel, &frame);
+    let size = out.len() - start;
+    if size <= frame_max {
+        return Ok(());
+    }
+
+    let Performative::Attach(answer) = frame else { unreachable!("the frame was built above") };
+    let refusal = Attach { source: None, target: None, properties: None, ..answer };
+    out.truncate(start);
+    send::put(out, channel, &Performative::Attach(refusal));
+    let text = format!(
+        "the link needs a frame of {size} bytes, but the client accepts only {frame_max}; shorten \
+         its selector or address, or raise the max-frame-size of the client"
+    );
+    Err(error(Condition::FrameSizeTooSmall, text))
+}
+
 fn send_error(cx: &mut Context<'_>, link: &Link, error: Error) {
     let detach = Detach { handle: Handle(link.handle), closed: true, error: Some(error) };
     send::put(cx.out.buffer(), link.channel, &Performative::Detach(detach));
@@ -252,12 +281,13 @@ impl Connection {
         let now = cx.now;
         let is_jms = self.client.is_qpid_jms;
         let container = self.client.container.clone();
+        let label = self.client.label.clone();
         let unique_name = ShortStr::new(self.names.queue()).unwrap_or_default();
         let link_count = self.publishers.len() + self.consumers.len();
         let work = move |calls| async move {
             let topology = Topology { calls, node, now, is_jms };
             let mut attaching =
-                Attaching { topology, number, link, attach, container, unique_name };
+                Attaching { topology, number, link, attach, container, label, unique_name };
             let result = attaching.open(link_count).await;
             (result, attaching)
         };
@@ -280,15 +310,22 @@ impl Connection {
         let initial_count = attach.initial_delivery_count;
         let max_bytes = attach.max_message_size;
         let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
-        send::put(cx.out.buffer(), link.channel, &Performative::Attach(answer));
+        let answered = send_answer(cx, link.channel, answer, self.client.frame_max);
 
         match result {
             Ok(Attached::Publisher(target)) => {
+                if matches!(target, target::Target::Coordinator)
+                    && let Some(session) = self.sessions.get_mut(&link.channel)
+                {
+                    session.is_transacted = true;
+                }
                 link.delivery_count = initial_count.unwrap_or(0);
                 let publisher = Publisher::new(link, target);
                 self.publisher_bytes += publisher.memory();
                 self.publishers.insert(number, publisher);
-                self.grant_credit(cx, number);
+                if answered.is_ok() {
+                    self.grant_credit(cx, number);
+                }
             }
             Ok(Attached::Consumer(source)) => {
                 self.consumers.insert(number, Consumer::new(link, source, is_settled, max_bytes));
@@ -296,7 +333,13 @@ impl Connection {
             Err(refusal) => {
                 self.delete_temporary_queue(cx, &link);
                 send_error(cx, &link, self.client.error(refusal));
+                return;
             }
+        }
+
+        // The link was registered all the same, so that its end releases what it has opened.
+        if let Err(too_large) = answered {
+            self.fail_link(cx, number, too_large);
         }
     }
 

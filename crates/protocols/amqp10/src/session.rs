@@ -22,6 +22,8 @@ use crate::link::Link;
 pub(crate) const HANDLE_MAX: u32 = 1023;
 /// The server's windows, which each flow renews. Link credit alone limits publishers.
 const WINDOW: u32 = u32::MAX / 2;
+/// The number of deliveries among which an earlier one of the same link is searched.
+const EARLIER_DELIVERIES_MAX: usize = 4096;
 
 /// A delivery whose outcome the client has not sent yet.
 #[derive(Debug)]
@@ -52,6 +54,8 @@ pub(crate) struct Session {
     blocked: VecDeque<u32>,
     /// The deliveries by their ids.
     pub(crate) unsettled: BTreeMap<u32, Unsettled>,
+    /// Whether a link to the transaction coordinator was ever attached.
+    pub(crate) is_transacted: bool,
     pub(crate) meter: MessageMeter,
 }
 
@@ -96,6 +100,7 @@ impl Session {
             unfinished: None,
             blocked: VecDeque::new(),
             unsettled: BTreeMap::new(),
+            is_transacted: false,
             meter: MessageMeter::default(),
         }
     }
@@ -197,6 +202,13 @@ impl Session {
                 out.frame(&chunk);
             }
         }
+    }
+
+    /// Returns `true` if a delivery is the oldest unsettled one of its link.
+    pub(crate) fn is_oldest_of_link(&self, id: u32) -> bool {
+        let Some(delivery) = self.unsettled.get(&id) else { return false };
+        let mut earlier = self.unsettled.range(..id).rev().take(EARLIER_DELIVERIES_MAX);
+        earlier.all(|(_, other)| other.consumer != delivery.consumer)
     }
 
     /// Removes the unsettled deliveries from `first` to `last`, and passes their tags to `take`.

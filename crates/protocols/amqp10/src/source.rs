@@ -10,6 +10,7 @@ use amqp10_codec::types::messaging::{self, DistributionMode, FilterSet, Modified
 use amqp10_codec::types::primitives::{Symbol, Value};
 use broker_api::{
     Browse, Consume, QueueDeclaration, QueueRequest, RequestError, StartPosition, TailBatch,
+    log_client,
 };
 use bytes::Bytes;
 use model::log_throttle::KeyedLogThrottle;
@@ -294,14 +295,14 @@ async fn open_queue(
 
     consume(attaching, &name, Access::Shared, filters.selector.clone()).await?;
     if attaching.topology.is_jms {
-        report_missing_defaults(&declaration, attaching.topology.now.unix_ms);
+        report_missing_defaults(&declaration, attaching);
     }
     let timeout = declaration.options().consumer_timeout_ms.map(Duration::from_millis);
     Ok(Source::Queue { timeout })
 }
 
 /// Logs what a JMS consumer lacks on a queue that was declared in another way.
-fn report_missing_defaults(queue: &QueueDeclaration, unix_ms: i64) {
+fn report_missing_defaults(queue: &QueueDeclaration, attaching: &Attaching) {
     static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(1);
     let options = queue.options();
     let lacks_limit = options.delivery_limit.is_none() && options.fallback_queue.is_none();
@@ -315,8 +316,10 @@ fn report_missing_defaults(queue: &QueueDeclaration, unix_ms: i64) {
 
     // The declaration is empty if the client may not describe the queue.
     let is_exempt = queue.name.is_empty() || queue.name == JMS_DEAD_LETTER_QUEUE;
-    if !is_exempt && THROTTLE.admit(&queue.name, unix_ms).is_some() {
-        tracing::info!(
+    if !is_exempt && THROTTLE.admit(&queue.name, attaching.topology.now.unix_ms).is_some() {
+        log_client!(
+            INFO,
+            attaching.label.clone().into(),
             "a JMS client consumes queue {}, which has no {missing}; let JMS create the queue, or \
              declare it with the argument x-jms=true",
             queue.name.escape_ascii()

@@ -24,7 +24,7 @@ use kafka_codec::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Limits, Text};
 use crate::handler::RequestStatus;
 use crate::internal::{coordinate, encoded_command};
 use crate::task::TaskContext;
-use crate::{offset_commit, offset_fetch};
+use crate::{offset_commit, offset_fetch, resume_offsets};
 
 /// The error code for a coordinator that does not respond. It makes the client look up the
 /// coordinator again.
@@ -129,6 +129,10 @@ pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) ->
     };
 
     let code = match call_group(&group, api, cx.version(), &body, &cx).await {
+        Ok(body) if api == ApiKey::OffsetFetch => {
+            let body = resume_offsets::adjust_single_group(body, &cx).await;
+            return RequestStatus::EncodedResponse(body);
+        }
         Ok(body) => return RequestStatus::EncodedResponse(body),
         // Report an unavailable coordinator, because the Java consumer fails if a membership
         // request gets REQUEST_TIMED_OUT.
@@ -273,7 +277,13 @@ async fn fetch_each(request: OffsetFetchRequest, cx: &TaskContext) -> AnyRespons
         };
         GroupCall { group_id, request: single.into(), fallback: response.into() }
     });
-    call_groups(groups.collect(), OffsetFetchResponse::default().into(), cx).await
+
+    let mut response =
+        call_groups(groups.collect(), OffsetFetchResponse::default().into(), cx).await;
+    if let AnyResponse::OffsetFetch(response) = &mut response {
+        resume_offsets::adjust_groups(&mut response.groups, cx).await;
+    }
+    response
 }
 
 /// Returns the OffsetFetch result of a group whose coordinator did not respond.

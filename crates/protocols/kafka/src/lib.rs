@@ -59,6 +59,7 @@ mod produce;
 mod producer_order;
 mod quorum;
 mod reassignments;
+mod resume_offsets;
 mod sasl;
 mod scram_users;
 mod session;

@@ -19,6 +19,7 @@ use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text, Uuid};
 use crate::group_requests::{UNAVAILABLE, call_group, coordinator_error};
 use crate::internal::{by_name, look_up};
 use crate::metadata::text;
+use crate::resume_offsets;
 use crate::task::TaskContext;
 
 /// The last version that identifies topics by name.
@@ -75,6 +76,7 @@ async fn fetch_groups(
     for (id, reply) in pending {
         groups.push(group_result(id, reply.await));
     }
+    resume_offsets::adjust_groups(&mut groups, cx).await;
 
     // A group that has requested all its offsets needs the IDs of their topics.
     let unfiltered =

@@ -570,6 +570,7 @@ impl Session for KafkaSession {
                 Notice::SessionTakenOver
                 | Notice::ConsumerCancelled(_)
                 | Notice::Interest(_)
+                | Notice::LinkReopened(_)
                 | Notice::Interrupted
                 | Notice::LameDuck
                 | Notice::BrokersChanged

@@ -13,7 +13,7 @@ use kafka_codec::{ApiKey, RequestHeader};
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 /// The number of broker requests that [`TaskContext::call_each`] has in flight. Each takes about 1 KiB.
-const CALLS_MAX: usize = 1024;
+pub(crate) const CALLS_MAX: usize = 1024;
 
 /// Gives an `async` handler access to the connection's identity and to the broker.
 #[derive(Debug)]

@@ -69,6 +69,12 @@ impl Announcements {
         ready
     }
 
+    /// Expects the first notice of a new leader.
+    pub(crate) fn restart_sequence(&mut self) {
+        self.next_sequence = 0;
+        self.early = BTreeMap::new();
+    }
+
     /// Returns `true` while a change waits for an earlier one. A request must not overtake the
     /// announcement of its inbox.
     pub(crate) fn has_gap(&self) -> bool {

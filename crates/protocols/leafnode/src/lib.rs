@@ -15,6 +15,7 @@
 //! rules          allow and deny lists
 //! ```
 
+mod announced_interest;
 mod announcements;
 mod compression;
 mod keepalive;
@@ -80,6 +81,10 @@ impl Protocol for Leafnode {
             works_without_home: false,
             needs_handover: false,
         }
+    }
+
+    fn survives_failover(&self) -> bool {
+        true
     }
 
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {

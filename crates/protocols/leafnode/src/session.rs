@@ -1,6 +1,7 @@
 //! One link, on the hub or on the connecting side.
 //!
 //! ```text
+//! failover   the change of a leader in a cluster
 //! handshake  INFO, compression, CONNECT and authentication
 //! inbound    LS+, LS- and messages from the other server, including JetStream requests
 //! loops      the markers that detect loops
@@ -11,6 +12,7 @@
 //! The connecting side has *dialed*, and is the leaf node. A *metered* link saves traffic with
 //! fewer pings. Only such a link has a [`Keepalive`].
 
+mod failover;
 mod handshake;
 mod inbound;
 mod loops;
@@ -23,8 +25,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Close, Input, LeafLinkRequest, Notice, Now, Outbox, Peer, Reply, RequestError, RequestId,
-    Session, SessionRequest, SessionStats,
+    ClientLabel, Close, Input, LeafLinkRequest, LoggedClient, Notice, Now, Outbox, Peer, Reply,
+    RequestError, RequestId, Session, SessionRequest, SessionStats, log_client,
 };
 use bytes::BytesMut;
 use jetstream::{HeldAcks, JetStream};
@@ -34,6 +36,7 @@ use nats_codec::{Limits, encode};
 
 use self::inbound::PendingAck;
 use self::loops::{LOOP_DELAY, LOOP_DETECTED};
+use crate::announced_interest::AnnouncedInterest;
 use crate::announcements::Announcements;
 use crate::compression::{self, DICTIONARY_BYTES, Dictionary};
 use crate::keepalive::Keepalive;
@@ -102,6 +105,7 @@ struct PeerDetails {
 #[derive(Debug)]
 pub(crate) struct LeafLinkSession {
     peer: Peer,
+    label: ClientLabel,
     links: Arc<LeafLinks>,
     /// Set if this server has made the connection.
     dialed: Option<Box<Dialed>>,
@@ -130,6 +134,11 @@ pub(crate) struct LeafLinkSession {
     sender: Sender,
     subscriptions: Subscriptions,
     announcements: Announcements,
+    /// `None` if the link cannot continue with another leader: outside a cluster, if this server
+    /// has dialed, or if the interest was too large to remember.
+    announced: Option<Box<AnnouncedInterest>>,
+    /// A leader of the cluster has changed while the link was open.
+    was_interrupted: bool,
     jetstream: Option<Box<JetStream>>,
     /// The publishes whose acknowledgement the peer waits for.
     acks: HashMap<RequestId, PendingAck>,
@@ -154,6 +163,8 @@ pub(crate) struct LeafLinkSession {
 impl LeafLinkSession {
     pub(crate) fn new(now: Now, peer: Peer, links: Arc<LeafLinks>, dialed: Option<Dialed>) -> Self {
         let rate = dialed.as_ref().and_then(|dialed| dialed.options.bytes_per_second);
+        // Each leader dials its own links.
+        let survives_failover = dialed.is_none() && peer.node.topology.get().is_some();
 
         Self {
             sender: Sender::new(now.instant, rate, peer.node.limits.max_pending_bytes / 2),
@@ -161,6 +172,7 @@ impl LeafLinkSession {
             is_websocket: dialed.as_ref().is_some_and(|dialed| dialed.is_websocket),
             dialed: dialed.map(Box::new),
             peer,
+            label: ClientLabel::default(),
             links,
             private: Exchange::named("nats"),
             details: PeerDetails::default(),
@@ -176,6 +188,8 @@ impl LeafLinkSession {
             is_yielding: false,
             subscriptions: Subscriptions::default(),
             announcements: Announcements::default(),
+            announced: survives_failover.then(Box::default),
+            was_interrupted: false,
             jetstream: None,
             acks: HashMap::new(),
             ack_bytes: 0,
@@ -202,7 +216,7 @@ impl LeafLinkSession {
                 self.deliver(now, deliveries, out);
                 Ok(())
             }
-            Input::Notice(notice) => self.on_notice(notice),
+            Input::Notice(notice) => self.on_notice(now, notice, out),
             Input::Timeout => self.on_timeout(now, out),
             Input::End => {
                 if self.jetstream.is_some() {
@@ -369,7 +383,9 @@ impl LeafLinkSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         match (id, reply) {
-            (_, Reply::Error(error @ RequestError::UnknownOutcome)) => {
+            (id, Reply::Error(error @ RequestError::UnknownOutcome))
+                if !self.survives_unknown_outcome(id) =>
+            {
                 return Err(Close::Rejected(error.to_string()));
             }
             (id, reply) if JetStream::handles_reply(id) => {
@@ -388,17 +404,21 @@ impl LeafLinkSession {
         Ok(())
     }
 
+    fn logged_client(&self) -> LoggedClient {
+        self.label.at(Some(self.peer.remote))
+    }
+
     fn set_up(&self) {
         let Some(link) = &self.link else { return };
         self.links.set_up(link);
-        tracing::info!(peer = %link.address, user = %link.user, "link to {:?} is up", link.name);
+        log_client!(INFO, self.label.at(Some(&link.address)), "link to {:?} is up", link.name);
     }
 
-    fn on_notice(&mut self, notice: Notice) -> Result<(), Close> {
+    fn on_notice(&mut self, now: Now, notice: Notice, out: &mut Outbox) -> Result<(), Close> {
         match notice {
             Notice::Interest(changes) => {
                 let ready = self.announcements.reorder(*changes);
-                self.announce(&ready);
+                self.on_interest(&ready);
             }
             Notice::SessionTakenOver => {
                 self.links.totals.replaced.fetch_add(1, Ordering::Relaxed);
@@ -406,9 +426,9 @@ impl LeafLinkSession {
                 return Err(Close::SessionTakenOver);
             }
             Notice::PublishDenied(_) => self.reject(format_args!("a message: permission denied")),
-            Notice::Draining | Notice::BrokerClosed | Notice::Interrupted => {
-                return Err(Close::Draining);
-            }
+            Notice::Draining | Notice::BrokerClosed => return Err(Close::Draining),
+            Notice::Interrupted => self.on_interrupted(now, out)?,
+            Notice::LinkReopened(opened) => self.on_reopened(now, &opened)?,
             // No -ERR is sent, because nats-server would wait long before it reconnects.
             Notice::Kicked => {
                 let reason = "its permissions have changed, or an administrator has closed it";
@@ -432,6 +452,7 @@ impl LeafLinkSession {
     /// interval, it also closes a silent link or else pings the peer.
     fn on_timeout(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
         self.is_yielding = false;
+        self.withdraw_stale_interest(now);
         while let Some(ack) = self.held_acks.take_due(now.instant) {
             self.respond(ack);
         }
@@ -533,7 +554,13 @@ impl LeafLinkSession {
         self.links.totals.rejected.fetch_add(1, Ordering::Relaxed);
         let count = link.counters.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() {
-            tracing::warn!(count, "the link to {:?} rejected {what}", link.name);
+            log_client!(
+                WARN,
+                self.logged_client(),
+                count,
+                "the link to {:?} rejected {what}",
+                link.name
+            );
         }
     }
 
@@ -543,7 +570,13 @@ impl LeafLinkSession {
         self.links.totals.dropped.fetch_add(1, Ordering::Relaxed);
         let count = link.counters.dropped.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() {
-            tracing::warn!(count, "the link to {:?} dropped a message: {cause}", link.name);
+            log_client!(
+                WARN,
+                self.logged_client(),
+                count,
+                "the link to {:?} dropped a message: {cause}",
+                link.name
+            );
         }
     }
 
@@ -555,7 +588,12 @@ impl LeafLinkSession {
         let was_up = link.as_ref().is_some_and(|link| link.is_up());
         if let Some(link) = link {
             self.links.remove(&link);
-            tracing::info!(peer = %link.address, "link to {:?} is down: {reason}", link.name);
+            log_client!(
+                INFO,
+                self.label.at(Some(&link.address)),
+                "link to {:?} is down: {reason}",
+                link.name
+            );
         }
         if let Some(dialed) = self.dialed.take() {
             (dialed.on_end)(LeafLinkEnd { reason, delay, was_up });
@@ -598,10 +636,16 @@ impl Session for LeafLinkSession {
         Ok(())
     }
 
+    fn set_label(&mut self, label: &ClientLabel) {
+        self.label = label.clone();
+    }
+
     fn deadline(&self) -> Option<Instant> {
         let resume = self.is_yielding.then_some(self.heard_at);
         let paced = if self.announcements.has_gap() { None } else { self.sender.deadline() };
-        [Some(self.tick_at), resume, paced, self.held_acks.deadline()].into_iter().flatten().min()
+        let withdrawal = self.announced.as_ref().and_then(|announced| announced.deadline());
+        let times = [Some(self.tick_at), resume, paced, withdrawal, self.held_acks.deadline()];
+        times.into_iter().flatten().min()
     }
 
     fn on_read_delayed(&mut self, now: Now) {
@@ -617,6 +661,7 @@ impl Session for LeafLinkSession {
             + self.dictionary.as_ref().map_or(0, |_| 2 * DICTIONARY_BYTES)
             + self.subscriptions.memory()
             + self.announcements.memory()
+            + self.announced.as_ref().map_or(0, |announced| announced.memory())
             + self.ack_bytes
             + self.held_acks.memory()
             + self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory())

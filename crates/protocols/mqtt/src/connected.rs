@@ -11,6 +11,7 @@ use broker_api::{
     PartitionOffset, Published, PutSessionState, Reply, Request, RequestError, RequestId,
     SessionAttached, SessionRequest, TailBatch,
 };
+use bytes::Bytes;
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
 
@@ -35,7 +36,8 @@ const STATE_WRITE_FAILED: &str = "failed to persist session state";
 pub(crate) struct Connected {
     writer: PacketWriter,
     pub(crate) keep_alive: KeepAlive,
-    expiry: Expiry,
+    /// The Session Expiry Interval, which is smaller than an [`Expiry`].
+    expiry_secs: u32,
     will: WillState,
     /// The Clean Start flag of the CONNECT.
     pub(crate) clean_start: bool,
@@ -44,13 +46,15 @@ pub(crate) struct Connected {
     pending_subacks: Option<Box<PendingSubAcks>>,
     /// Maximum number of QoS 1 and 2 messages in flight to the client.
     window: u16,
-    /// Allocated on the client's first PUBLISH.
+    /// Allocated for a PUBLISH, and kept once the client uses acknowledgements or topic aliases.
     inbound: Option<Box<Inbound>>,
     /// Allocated for the first QoS 1 or 2 delivery, or at once if the client accepts topic aliases.
     outbound: Option<Box<Outbound>>,
     enhanced_auth: Option<Box<EnhancedAuth>>,
     /// The client's `$stream/` subscriptions.
     streams: StreamSubscriptions,
+    /// The client identifier, only in a cluster: shard 0 lists connections but has no sessions.
+    pub(crate) name: Option<Box<Bytes>>,
 }
 
 /// The state of the will that the broker keeps for a connection.
@@ -69,7 +73,7 @@ pub(crate) enum WillState {
 pub(crate) struct Negotiated {
     pub(crate) writer: PacketWriter,
     pub(crate) keep_alive_secs: u16,
-    pub(crate) expiry: Expiry,
+    pub(crate) expiry_secs: u32,
     pub(crate) will: WillState,
     /// Maximum number of QoS 1 and 2 messages in flight to the client.
     pub(crate) window: u16,
@@ -84,13 +88,13 @@ impl Connected {
         let Negotiated {
             writer,
             keep_alive_secs,
-            expiry,
+            expiry_secs,
             will,
             window,
             topic_alias_maximum,
             enhanced_auth,
         } = negotiated;
-        let durable = expiry.is_durable();
+        let durable = expiry_secs > 0;
         // Without topic aliases, the outbound state is allocated only at its first use.
         let outbound = OutboundAliases::new(topic_alias_maximum)
             .map(|aliases| Box::new(Outbound::new(window, durable, Some(aliases))));
@@ -98,11 +102,12 @@ impl Connected {
         Self {
             writer,
             keep_alive: KeepAlive::new(keep_alive_secs, now),
-            expiry,
+            expiry_secs,
             will,
             clean_start: false,
             subscriptions: Subscriptions::default(),
             pending_subacks: None,
+            name: None,
             window,
             inbound: None,
             outbound,
@@ -125,10 +130,7 @@ impl Connected {
             },
             clean_start: self.clean_start,
             keep_alive_secs: self.keep_alive.secs(),
-            expiry_secs: match self.expiry {
-                Expiry::After(ms) => ms / 1000,
-                Expiry::Never => u32::MAX.into(),
-            },
+            expiry_secs: self.expiry_secs.into(),
         }
     }
 
@@ -138,7 +140,7 @@ impl Connected {
     }
 
     fn durable(&self) -> bool {
-        self.expiry.is_durable()
+        self.expiry_secs > 0
     }
 
     #[inline(always)]
@@ -149,7 +151,7 @@ impl Connected {
     #[inline(always)]
     fn outbound(&mut self) -> &mut Outbound {
         let window = self.window;
-        let durable = self.expiry.is_durable();
+        let durable = self.durable();
         self.outbound.get_or_insert_with(|| Box::new(Outbound::new(window, durable, None)))
     }
 
@@ -340,6 +342,13 @@ impl Connected {
         self.inbound().publish(publish, writer, durable, limits, cx)
     }
 
+    /// Frees the receiving state of a client that has only published with QoS 0.
+    pub(crate) fn free_unused_inbound(&mut self) {
+        if self.inbound.as_ref().is_some_and(|inbound| inbound.is_unused()) {
+            self.inbound = None;
+        }
+    }
+
     /// Handles a DISCONNECT. Only a normal disconnect discards the will [MQTT-3.14.4-3].
     fn disconnect(&mut self, disconnect: &Disconnect) -> Result<(), DisconnectCause> {
         let expiry = disconnect.properties.as_ref().and_then(|inner| inner.session_expiry_secs);
@@ -348,7 +357,7 @@ impl Connected {
                 let reason = "DISCONNECT sets a session expiry, but CONNECT set none"; // §3.14.2.2.2
                 return unexpected(reason);
             }
-            self.expiry = expiry_of(secs);
+            self.expiry_secs = secs;
         }
         if disconnect.code == ReasonCode::Success && self.will == WillState::Present {
             self.will = WillState::Discarded;
@@ -727,7 +736,7 @@ impl Connected {
             None
         };
 
-        let expiry = Some(self.expiry);
+        let expiry = Some(expiry_of(self.expiry_secs));
         let discard_will = self.has_discarded_will();
         let detach = Request::Session(SessionRequest::Detach(DetachSession {
             expiry,
@@ -752,10 +761,13 @@ impl Connected {
     }
 }
 
+/// The Session Expiry Interval of a session that does not expire.
+pub(crate) const NEVER_EXPIRES: u32 = u32::MAX;
+
 /// Converts an MQTT 5 Session Expiry Interval (§3.1.2.11.2).
 pub(crate) const fn expiry_of(secs: u32) -> Expiry {
     match secs {
-        u32::MAX => Expiry::Never,
+        NEVER_EXPIRES => Expiry::Never,
         secs => Expiry::After(secs as u64 * 1000),
     }
 }
@@ -771,6 +783,7 @@ mod tests {
     #[test]
     fn idle_connection_is_small() {
         let size = size_of::<Connected>();
-        assert!(size <= 136, "{size} bytes per established connection");
+        // The next size class of the allocator has 160 bytes.
+        assert!(size <= 128, "{size} bytes per established connection");
     }
 }

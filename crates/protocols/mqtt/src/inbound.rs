@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::num::NonZeroU16;
 
 use broker_api::{
-    AckLevel, BoxedExtras, Published, PutSessionState, Reply, Request, RequestError, SessionRequest,
+    AckLevel, BoxedExtras, ClientReport, Published, PutSessionState, Reply, Request, RequestError,
+    SessionRequest,
 };
 use bytes::Bytes;
 use model::limits::Limits;
@@ -79,6 +80,11 @@ impl Inbound {
         }
     }
 
+    /// Returns `true` if the state still equals a new one.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.first == 0 && self.pending.is_empty() && self.qos2.is_empty() && self.aliases.is_none()
+    }
+
     /// Returns `true` if the client is waiting for an acknowledgement.
     pub(crate) fn has_pending_acks(&self) -> bool {
         !self.pending.is_empty()
@@ -123,6 +129,8 @@ impl Inbound {
             return self.reject(publish_qos, ReasonCode::PayloadFormatInvalid, writer, cx);
         }
         if will::is_reserved(&to) {
+            let reason = "only the server publishes to $SYS and to Sparkplug certificates";
+            report_rejection(reason.to_owned(), cx);
             return self.deny(publish_qos, writer, cx);
         }
 
@@ -214,6 +222,7 @@ impl Inbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
+        report_rejection(format!("PUBLISH rejected: {code:?}"), cx);
         match publish_qos.packet_id() {
             Some(id) if writer.version.is_v5() => {
                 self.queue_ack(id, publish_qos.level(), Some(code));
@@ -413,6 +422,12 @@ fn exceeded(ReceiveMaximumExceeded: ReceiveMaximumExceeded) -> DisconnectCause {
 /// Returns the reason code for a message that the broker has accepted.
 pub(crate) fn success_code(published: Published) -> ReasonCode {
     if published.matched == 0 { ReasonCode::NoMatchingSubscribers } else { ReasonCode::Success }
+}
+
+/// Reports a message that does not reach the broker, for the history of the client.
+#[cold]
+fn report_rejection(reason: String, cx: &mut Context<'_>) {
+    cx.out.send_oneway(SessionRequest::Report(ClientReport::Rejected(reason)));
 }
 
 /// Maps the broker's reply to an acknowledgement or a disconnect.

@@ -44,6 +44,10 @@ impl InboundQos2 {
         Self { entries: BTreeMap::new(), receive_maximum }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Restores a message that a previous connection of the session stored.
     pub(crate) fn restore(&mut self, id: PacketId, content: u32) {
         self.entries.insert(id, Qos2Entry { content, stored: true });

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AccessRequest, AttachSession, Authenticate, ClientDescription, Close, Credentials, Expiry,
-    Input, Node, Notice, Now, Outbox, Peer, Published, Reply, RequestError, RequestId, Secret,
-    Seed, SessionRequest, SessionStats, Will,
+    AccessRequest, AttachSession, Authenticate, ClientDescription, ClientReport, Close,
+    Credentials, Input, Node, Notice, Now, Outbox, Peer, Published, RefusalReport, Reply,
+    RequestError, RequestId, Secret, Seed, SessionRequest, SessionStats, Will,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
@@ -28,7 +28,9 @@ use mqtt_codec::{
 };
 
 use crate::client_rewriter::ClientRewriter;
-use crate::connected::{Connected, DETACH_REQUEST, Negotiated, WillState, expiry_of};
+use crate::connected::{
+    Connected, DETACH_REQUEST, NEVER_EXPIRES, Negotiated, WillState, expiry_of,
+};
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
 use crate::error::{ErrorClass, auth_failure};
@@ -59,8 +61,6 @@ pub struct Session {
     node: Arc<Node>,
     /// Present if topic rewriting is configured.
     rewriter: Option<Box<ClientRewriter>>,
-    /// The client identifier, only in a cluster: shard 0 lists connections but has no sessions.
-    name: Option<Box<Bytes>>,
     state: State,
 }
 
@@ -142,7 +142,6 @@ impl Session {
         Self {
             node: Arc::clone(&peer.node),
             rewriter: ClientRewriter::new(rules),
-            name: None,
             state: State::AwaitingConnect(Box::new(awaiting)),
         }
     }
@@ -257,7 +256,10 @@ impl Session {
                     if let Some(rewriter) = &mut self.rewriter {
                         rewriter.on_connect(&mut connect);
                     }
-                    self.connect(&connect, awaiting, cx)?;
+                    if let Err(cause) = self.connect(&connect, awaiting, cx) {
+                        report_refusal(&connect, &cause, cx);
+                        return Err(cause);
+                    }
                 }
                 Err(error) => return Err(reject_malformed(error, protocol_level, cx)),
             }
@@ -315,6 +317,7 @@ impl Session {
             packets += 1;
         }
 
+        connected.free_unused_inbound();
         connected.keep_alive.received(packets, buffer.len(), cx.now.instant);
         Ok(())
     }
@@ -326,6 +329,10 @@ impl Session {
         AwaitingConnect { deadline, seed, login }: AwaitingConnect,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
+        let assigned = connect.client_id.is_empty().then(|| assigned_id(seed));
+        let name = assigned.clone().unwrap_or_else(|| connect.client_id.detached()).into_bytes();
+        cx.out.client_id = Some(name.clone());
+
         let no_properties = Properties::default();
         let props = connect.properties.as_deref().unwrap_or(&no_properties);
         let version = connect.version;
@@ -346,8 +353,6 @@ impl Session {
             Some(Err((code, reason))) => return Err(reject(writer, code, reason, cx)),
         };
 
-        let assigned = connect.client_id.is_empty().then(|| assigned_id(seed));
-        let name = assigned.clone().unwrap_or_else(|| connect.client_id.detached()).into_bytes();
         let enhanced_auth = match &props.authentication_method {
             None => None,
             Some(method) => match EnhancedAuth::new(method, name.clone()) {
@@ -374,7 +379,7 @@ impl Session {
         let negotiated = Negotiated {
             writer,
             keep_alive_secs,
-            expiry: expiry_at(connect, props),
+            expiry_secs: requested_expiry_secs(connect, props),
             will: if will.is_some() { WillState::Present } else { WillState::Absent },
             window: props.receive_maximum.map_or(WINDOW_MAX, |max| max.get().min(WINDOW_MAX)),
             topic_alias_maximum: props.topic_alias_maximum.unwrap_or(0),
@@ -501,7 +506,7 @@ impl Session {
 
         // Keep the name for the list of connections, which in a cluster cannot ask the sessions.
         let is_in_cluster = self.node.topology.get().is_some();
-        self.name = is_in_cluster.then(|| Box::new(Bytes::copy_from_slice(&name)));
+        connected.name = is_in_cluster.then(|| Box::new(Bytes::copy_from_slice(&name)));
         self.state = State::Connected(connected);
         Ok(())
     }
@@ -558,6 +563,7 @@ impl Session {
             Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
             | Notice::Interest(_)
+            | Notice::LinkReopened(_)
             | Notice::LameDuck
             | Notice::BrokersChanged
             | Notice::ReportClient
@@ -712,7 +718,8 @@ impl Attaching {
 
     fn attach(&mut self, cx: &mut Context<'_>) {
         self.step = HandshakeStep::Attach;
-        let Negotiated { expiry, window, .. } = self.negotiated;
+        let Negotiated { expiry_secs, window, .. } = self.negotiated;
+        let expiry = expiry_of(expiry_secs);
         let name = self.name.clone();
         let clean = self.clean;
         let will = self.will.take();
@@ -723,12 +730,12 @@ impl Attaching {
 }
 
 /// Returns how long the session lasts after the connection closes.
-fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
+fn requested_expiry_secs(connect: &Connect, props: &Properties) -> u32 {
     match connect.version {
-        Version::V5 => expiry_of(props.session_expiry_secs.unwrap_or(0)),
+        Version::V5 => props.session_expiry_secs.unwrap_or(0),
         // [MQTT311-3.1.2-4] [MQTT311-3.1.2-6]
-        Version::V31 | Version::V311 if connect.clean_start => Expiry::After(0),
-        Version::V31 | Version::V311 => Expiry::Never,
+        Version::V31 | Version::V311 if connect.clean_start => 0,
+        Version::V31 | Version::V311 => NEVER_EXPIRES,
     }
 }
 
@@ -799,7 +806,8 @@ impl broker_api::Session for Session {
     }
 
     fn stats(&self) -> Option<SessionStats> {
-        let name = String::from_utf8_lossy(self.name.as_deref()?).into_owned();
+        let State::Connected(connected) = &self.state else { return None };
+        let name = String::from_utf8_lossy(connected.name.as_deref()?).into_owned();
         Some(SessionStats { name, ..SessionStats::default() })
     }
 
@@ -822,6 +830,16 @@ fn reject(
     };
     writer.send_with_reason(reason, packet, cx);
     DisconnectCause::Close(Close::Rejected(reason.to_owned()))
+}
+
+/// Reports a CONNECT that does not reach the broker, for the history of the client.
+#[cold]
+fn report_refusal(connect: &Connect, cause: &DisconnectCause, cx: &mut Context<'_>) {
+    if let DisconnectCause::Close(Close::Rejected(detail)) = cause {
+        let name = connect.client_id.detached().into_bytes();
+        let report = RefusalReport { name, detail: detail.clone() };
+        cx.out.send_oneway(SessionRequest::Report(ClientReport::Refused(Box::new(report))));
+    }
 }
 
 /// Redirects the client to another server (MQTT 5.0 §4.11).

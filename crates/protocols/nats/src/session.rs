@@ -790,6 +790,7 @@ impl NatsSession {
             | Notice::Shard(_)
             | Notice::PublishingBlocked(_)
             | Notice::Interest(_)
+            | Notice::LinkReopened(_)
             | Notice::Throttled(_)
             | Notice::PermissionsReduced(_) => Ok(()),
         }

@@ -192,8 +192,7 @@ pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response>
         ["alarms" | "local-alarms" | "is-in-service" | "ready-to-serve-clients"] => {
             state.not_ready.map(BlockedReason::text).or_else(|| missing_home_leader(state))
         }
-        // A server that answers has opened all tenants.
-        ["virtual-hosts"] => None,
+        ["virtual-hosts"] => missing_home_leader(state),
         ["port-listener", wanted] => require_listener(&|_, port| port.to_string() == *wanted),
         ["protocol-listener", "amqp091"] => require_listener(&|protocol, _| protocol == "amqp"),
         ["protocol-listener", wanted] => require_listener(&|protocol, _| protocol == *wanted),

@@ -75,6 +75,10 @@ async fn route(admin: Admin<'_>, request: Request<'_>) -> ApiResult<Response> {
         ("GET" | "HEAD", ["health", "checks", check @ ..]) => {
             monitoring::health(&admin.0.state(), check)
         }
+        ("GET" | "HEAD", ["aliveness-test", vhost]) => {
+            admin.check_vhost(vhost).await?;
+            monitoring::health(&admin.0.state(), &["virtual-hosts"])
+        }
         ("GET" | "HEAD", path) => {
             if let Some(response) = Box::pin(long_lists::get(admin, path, query)).await? {
                 return Ok(response);
@@ -220,9 +224,6 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
         ["overview"] => monitoring::overview(admin).await,
         ["whoami"] => monitoring::whoami(admin).await,
         ["cluster-name"] => Ok(json!({ "name": admin.0.state().node.cluster_name() })),
-        ["aliveness-test", vhost] => {
-            admin.check_vhost(vhost).await.map(|()| json!({ "status": "ok" }))
-        }
         ["definitions"] | ["definitions", _] => {
             definitions::export(admin, path.get(1).copied()).await
         }

@@ -5,8 +5,11 @@ use std::hash::Hash;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use broker_api::{Authenticate, Call, Credentials, Now, Peer, RequestError};
+use broker_api::{
+    Authenticate, Call, ClientLabel, Credentials, LoggedClient, Now, Peer, RequestError, log_client,
+};
 use bytes::Bytes;
+use model::log_throttle::LogThrottle;
 
 use crate::connection::{BrokerConnection, Charge, Connection, lock};
 use crate::deliveries::Deliveries;
@@ -223,6 +226,27 @@ impl Client {
             login.verified.push_front(signature);
         }
         Ok(())
+    }
+
+    pub(crate) fn set_label(&self, label: &ClientLabel) {
+        *lock(&self.label) = label.clone();
+    }
+
+    pub(crate) fn logged_client(&self) -> LoggedClient {
+        let mut label = lock(&self.label).clone();
+        // A classic client names itself only after its login.
+        if label.client().is_none() {
+            label = label.with_client(self.registrations.client_id().as_bytes());
+        }
+        label.at(Some(self.peer.remote))
+    }
+
+    /// Logs a problem that no response reports, at a limited rate.
+    pub(crate) fn warn(&self, message: std::fmt::Arguments<'_>) {
+        static LOG: LogThrottle = LogThrottle::new(10);
+        if let Some(suppressed) = LOG.admit(self.now().unix_ms) {
+            log_client!(WARN, self.logged_client(), suppressed, "{message}");
+        }
     }
 
     /// Returns `true` once the broker has accepted a request's credentials, or their absence.

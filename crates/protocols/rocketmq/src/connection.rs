@@ -10,11 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use broker_api::{Call, Calls, Close, Now, Peer, Request, RequestError, SecureRandom};
+use broker_api::{Call, Calls, ClientLabel, Close, Now, Peer, Request, RequestError, SecureRandom};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use model::limits::SizeLimit;
-use model::log_throttle::LogThrottle;
 use tokio::sync::oneshot;
 
 use crate::error::{Error, ErrorKind};
@@ -51,6 +50,7 @@ pub(crate) struct Connection {
     pub(crate) peer: Peer,
     pub(crate) shared: Arc<Shared>,
     pub(crate) calls: Calls,
+    pub(crate) label: Mutex<ClientLabel>,
     buffers: Mutex<Buffers>,
     memory: Arc<AtomicUsize>,
     /// The bytes from [`Connection::track_output`] that the driver has not written yet.
@@ -81,6 +81,7 @@ impl Connection {
             peer,
             shared,
             calls: Calls::default(),
+            label: Mutex::default(),
             buffers,
             memory: Arc::default(),
             unsent: Arc::default(),
@@ -123,14 +124,6 @@ impl Connection {
     /// Ends the connection after the current input.
     pub(crate) fn close(&self, reason: Close) {
         self.buffers().close.get_or_insert(reason);
-    }
-
-    /// Logs a problem that no response reports, at a limited rate.
-    pub(crate) fn warn(&self, message: std::fmt::Arguments<'_>) {
-        static LOG: LogThrottle = LogThrottle::new(10);
-        if let Some(suppressed) = LOG.admit(self.now().unix_ms) {
-            tracing::warn!(peer = %self.peer.remote, suppressed, "{message}");
-        }
     }
 
     pub(crate) async fn sleep(&self, duration: Duration) {

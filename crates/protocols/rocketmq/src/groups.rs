@@ -138,6 +138,8 @@ async fn committed_position(
     let stream = Bytes::from(at.stream.clone());
     let end = topic::locate(broker, &stream, at.queue, Position::Latest).await.ok()?;
     let first = topic::locate(broker, &stream, at.queue, Position::Earliest).await;
+    let unread = offset.max(first.unwrap_or(0));
+    let lag = topic::distance_to_end(broker, &stream, at.queue, unread, end).await.ok()?;
     Some(RocketMqPosition {
         topic: topic_name(&at.stream),
         stream: at.stream.clone(),
@@ -145,7 +147,7 @@ async fn committed_position(
         protocol: "remoting".to_owned(),
         offset,
         in_flight: 0,
-        lag: end.saturating_sub(offset.max(first.unwrap_or(0))),
+        lag,
     })
 }
 

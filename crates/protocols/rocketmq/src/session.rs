@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-use broker_api::{Close, Input, Notice, Now, Outbox, Reply, RequestError, Session, SessionStats};
+use broker_api::{
+    ClientLabel, ClientReport, Close, Input, Notice, Now, Outbox, Reply, RequestError, Session,
+    SessionRequest, SessionStats,
+};
 use bytes::BytesMut;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -49,13 +52,23 @@ pub(crate) struct TaskSession<F> {
     flag: Arc<WakeFlag>,
     opened: Instant,
     last_input: Instant,
+    /// `true` once the broker knows the client id, or has been told to ask for it.
+    is_named: bool,
 }
 
 impl<F: FrontEnd> TaskSession<F> {
     pub(crate) fn new(client: Arc<Client>, front_end: F) -> Self {
         let opened = client.now().instant;
         let tasks = FuturesUnordered::new();
-        Self { front_end, client, tasks, flag: Arc::default(), opened, last_input: opened }
+        Self {
+            front_end,
+            client,
+            tasks,
+            flag: Arc::default(),
+            opened,
+            last_input: opened,
+            is_named: false,
+        }
     }
 
     fn expires_at(&self) -> Instant {
@@ -153,6 +166,7 @@ impl<F: FrontEnd> TaskSession<F> {
             | Notice::Kicked
             | Notice::SlowReceiver
             | Notice::Interest(_)
+            | Notice::LinkReopened(_)
             | Notice::BrokersChanged
             | Notice::ReportClient
             | Notice::ShareSuspended
@@ -196,6 +210,12 @@ impl<F: FrontEnd> Session for TaskSession<F> {
         let result = self.accept(now, input, out);
         self.run_tasks();
 
+        // A classic client names itself only in a heartbeat, which follows its login.
+        if !self.is_named && !self.client.registrations.client_id().is_empty() {
+            self.is_named = true;
+            out.send_oneway(SessionRequest::Report(ClientReport::Named));
+        }
+
         let mut buffers = self.client.buffers();
         out.requests.extend(self.client.calls.take_requests());
         buffers.chunks.drain(..).for_each(|chunk| out.frame(&chunk));
@@ -211,6 +231,11 @@ impl<F: FrontEnd> Session for TaskSession<F> {
         }
         out.oversized = buffers.oversized.take();
         buffers.close.take().map_or(result, Err)
+    }
+
+    fn set_label(&mut self, label: &ClientLabel) {
+        self.is_named |= label.client().is_some();
+        self.client.set_label(label);
     }
 
     fn deadline(&self) -> Option<Instant> {

@@ -389,6 +389,22 @@ pub(crate) async fn bounds(client: &Client, topic: &Topic, queue: u32) -> Result
     tokio::try_join!(locate(Position::Earliest), locate(Position::Latest))
 }
 
+/// Returns the number of offsets from `offset` to the `end` of a queue, without those that the forced
+/// promotion of a standby cluster has skipped.
+pub(crate) async fn distance_to_end(
+    broker: &impl BrokerConnection,
+    stream: &Bytes,
+    queue: u32,
+    offset: u64,
+    end: u64,
+) -> Result<u64> {
+    if end < Position::SKIPPED_IN_PROMOTION {
+        return Ok(end.saturating_sub(offset));
+    }
+    let origin = locate(broker, stream, queue, Position::LagOrigin(offset)).await?;
+    Ok(end.saturating_sub(origin))
+}
+
 /// Returns the offset of a position in a queue. A time after the last message gives the end.
 pub(crate) async fn locate(
     broker: &impl BrokerConnection,

@@ -10,7 +10,9 @@
 
 use std::sync::Arc;
 
-use broker_api::{Bookmark, Call, PartitionRef, ReadBookmark, RequestError, StreamViolation};
+use broker_api::{
+    Bookmark, Call, PartitionRef, ReadBookmark, RequestError, StreamViolation, log_client,
+};
 use bytes::Bytes;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use prost::Message as _;
@@ -213,7 +215,9 @@ pub(crate) async fn check(
         Ok(Some(half)) => {
             let message = &half.stored.message.id;
             let topic = &transaction.topic;
-            tracing::warn!(
+            log_client!(
+                WARN,
+                client.logged_client(),
                 "discarding transactional message {message:?} of topic {topic} after {CHECKS_MAX} checks without an outcome"
             );
             resolve(client, half, Counter::Abandoned).await

@@ -8,6 +8,7 @@ use service::task::{
 };
 use service::{LocalClient, ServiceContext};
 
+use crate::alarm_sink::{self, AlarmSink};
 use crate::amqp::{AmqpSink, AmqpSource};
 use crate::connector_client::{ConnectorClient, position_key};
 use crate::kafka::{KafkaSink, KafkaSource, TopicCopies};
@@ -24,6 +25,8 @@ pub struct Connector {
     pub copy: Option<TopicCopies>,
     definition: Arc<Definition>,
     context: ServiceContext,
+    /// Only a webhook for the alarms has it.
+    alarm_sink: Option<AlarmSink>,
 }
 
 impl Connector {
@@ -47,7 +50,11 @@ impl Connector {
         } else {
             None
         };
-        let connector = Arc::new(Self { monitor, copy, definition, context: context.clone() });
+        let posts_alarms = matches!(definition.kind, Kind::WebhookSink { .. })
+            && definition.input().is_some_and(alarm_sink::reads_alarms);
+        let alarm_sink = posts_alarms.then(AlarmSink::new);
+        let connector =
+            Arc::new(Self { monitor, copy, alarm_sink, definition, context: context.clone() });
 
         // Make the broker store every message of a sink's input, even those with QoS 0.
         connector.update_capture();
@@ -84,9 +91,12 @@ impl Connector {
     /// Fails if a bookmark cannot be deleted.
     pub async fn forget(&self) -> Result<(), TaskError> {
         let client = self.monitor.connect_system()?;
-        let key = position_key(&self.definition, &self.monitor);
-        let removed = BookmarkSlot::remove(&client, &default_partition(), key.as_bytes()).await;
-        removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
+        let definition = &self.definition;
+        for key in [position_key(definition, &self.monitor), alarm_sink::position_key(definition)] {
+            let removed = BookmarkSlot::remove(&client, &default_partition(), key.as_bytes()).await;
+            removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
+        }
+        Ok(())
     }
 
     /// Makes one attempt: connects to the remote system, and copies records until a failure.
@@ -98,7 +108,9 @@ impl Connector {
         let Definition { kind, remote, batch_size, .. } = &*self.definition;
 
         if is_paused {
-            if let Some(input) = self.definition.input() {
+            if let Some(input) = self.definition.input()
+                && self.alarm_sink.is_none()
+            {
                 // The monitor needs the position for the backlog.
                 open_reader(local, input).await?;
             }
@@ -117,10 +129,13 @@ impl Connector {
                 let sink = KafkaSink::connect(remote, &local.client_id, topic).await?;
                 sink::run(local, reader, sink, memory).await
             }
-            Kind::WebhookSink { input, format } => {
+            Kind::WebhookSink { input, format, headers } => {
+                let sink = WebhookSink::new(remote, format, headers, &self.monitor);
+                if let Some(alarms) = &self.alarm_sink {
+                    return Box::pin(alarms.run(&self.context, local, input, sink)).await;
+                }
                 let reader = open_reader(local, input).await?;
-                sink::run(local, reader, WebhookSink::new(remote, *format, &self.monitor), memory)
-                    .await
+                sink::run(local, reader, sink, memory).await
             }
             Kind::TableSink { input, table } => {
                 let reader = open_reader(local, input).await?;

@@ -9,8 +9,9 @@ use base64::engine::general_purpose::STANDARD;
 use model::subject::Subject;
 use service::AllowedHosts;
 use service::task::{Destination, FilterSet, Input, Start, SubjectTemplate, TaskError};
+use ureq::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::{Table, TlsSettings};
+use crate::{BodyTemplate, Table, TlsSettings};
 
 /// The settings of a connector.
 #[derive(Debug)]
@@ -52,6 +53,9 @@ impl Definition {
 
     /// Returns `true` if the connector writes the client id or the user of a record's sender.
     pub(crate) fn needs_sender(&self) -> bool {
+        if let Kind::WebhookSink { format: WebhookFormat::Template(body), .. } = &self.kind {
+            return body.needs_sender();
+        }
         matches!(&self.kind, Kind::TableSink { table, .. } if table.needs_sender())
     }
 
@@ -141,6 +145,8 @@ pub enum Kind {
         input: Input,
         /// The form of the request body.
         format: WebhookFormat,
+        /// Further headers of each request.
+        headers: WebhookHeaders,
     },
     /// Writes a row for each record to a database or to Parquet files.
     TableSink {
@@ -152,12 +158,53 @@ pub enum Kind {
 }
 
 /// The body of a webhook request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum WebhookFormat {
     /// A JSON array with one object for each record of a batch.
     Json,
     /// The payload of one record.
     Raw,
+    /// A text that is filled in for one record.
+    Template(BodyTemplate),
+}
+
+/// The configured headers of a webhook. Its `Debug` form omits their values.
+#[derive(Debug, Default)]
+pub struct WebhookHeaders(pub(crate) HeaderMap);
+
+impl WebhookHeaders {
+    /// The headers that delimit or route a request.
+    const RESERVED: [&str; 6] =
+        ["connection", "content-length", "expect", "host", "transfer-encoding", "upgrade"];
+    /// Maximum number of headers.
+    const MAX: usize = 32;
+
+    /// Adds a header.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message without the value if the header is invalid or reserved, or is one too many.
+    pub fn insert(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let name = HeaderName::from_bytes(name.as_bytes())
+            .map_err(|_| format!("{name:?} is not a valid name for a header"))?;
+        if Self::RESERVED.contains(&name.as_str()) {
+            return Err(format!("the connector sets the header {name} itself; remove it"));
+        }
+        if self.0.len() >= Self::MAX {
+            return Err(format!("expected at most {} headers", Self::MAX));
+        }
+
+        let mut value = HeaderValue::from_str(value)
+            .map_err(|_| format!("the value of {name} has a control character; remove it"))?;
+        value.set_sensitive(true);
+        self.0.insert(name, value);
+        Ok(())
+    }
+
+    /// Returns the configured `Content-Type`.
+    pub fn content_type(&self) -> Option<&str> {
+        self.0.get("content-type")?.to_str().ok()
+    }
 }
 
 /// A remote system. Its `Debug` form has no secrets.

@@ -11,6 +11,7 @@
 //! source      the loop of every source
 //! mqtt, kafka, amqp, webhook
 //!             one remote system each
+//! alarm_sink  posts the alarms to a webhook, even if nothing can be stored
 //! table       the sinks for databases and Parquet files
 //! schemas     copies a schema registry
 //! connector   starts a connector
@@ -19,6 +20,7 @@
 //!
 //! To add a connector, implement `Sink` or `Source` in a new module and add a variant to [`Kind`].
 
+mod alarm_sink;
 mod amqp;
 mod connector;
 mod connector_client;
@@ -39,8 +41,8 @@ mod webhook;
 
 pub use self::kafka::{CopyCommand, CopyCommands, CopyError, TopicCopies};
 pub use connector::Connector;
-pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat};
+pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat, WebhookHeaders};
 pub use schemas::{LocalRegistry, RegistryReply, copy_schemas};
-pub use table::{COLUMNS_MAX, Column, ColumnType, Files, Table, Target};
+pub use table::{BodyTemplate, COLUMNS_MAX, Column, ColumnType, Files, Table, Target};
 pub use tls::TlsSettings;
 pub use trial::{preview, probe};

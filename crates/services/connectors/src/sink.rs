@@ -39,6 +39,13 @@ pub(crate) struct Outgoing {
     has_failed_before: bool,
 }
 
+impl From<InputRecord> for Outgoing {
+    /// Wraps a record that comes from no stream, for a system without topics.
+    fn from(input: InputRecord) -> Self {
+        Self { input, topic: String::new(), place: None, has_failed_before: false }
+    }
+}
+
 impl Deliverable for Outgoing {
     fn record(&self) -> &Record {
         &self.input.record

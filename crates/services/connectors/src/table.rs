@@ -3,6 +3,7 @@
 //! ```text
 //! cell        the types and values of columns
 //! column      the source of a column, and the search for it in a payload
+//! template    the body of a webhook, whose placeholders have the same sources
 //! mapper      turns records into rows, with the schema of their stream
 //! lines       inserts rows in a text format, and finds those that the target refuses
 //! http        requests to a database
@@ -22,6 +23,7 @@ mod lines;
 mod mapper;
 mod parquet;
 mod postgres;
+mod template;
 mod upsert;
 
 use std::time::Duration;
@@ -43,6 +45,7 @@ use crate::{Definition, sink};
 
 pub use self::cell::ColumnType;
 pub use self::column::{COLUMNS_MAX, Column};
+pub use self::template::BodyTemplate;
 
 /// The destination of rows, and their columns.
 #[derive(Debug)]

@@ -59,6 +59,9 @@ pub fn preview(definition: &Definition, input: &InputRecord) -> PipelineOutput {
         Kind::WebhookSink { format: WebhookFormat::Json, .. } => {
             Ok((subject, webhook::to_json(input).to_string()))
         }
+        Kind::WebhookSink { format: WebhookFormat::Template(body), .. } => {
+            body.render(input).map(|text| (subject, text))
+        }
         Kind::WebhookSink { format: WebhookFormat::Raw, .. }
         | Kind::MqttSource { .. }
         | Kind::KafkaSource { .. }

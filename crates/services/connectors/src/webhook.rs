@@ -14,7 +14,7 @@ use ureq::http::HeaderValue;
 
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::transport::http_agent;
-use crate::{Remote, WebhookFormat};
+use crate::{Remote, WebhookFormat, WebhookHeaders};
 
 /// The statuses that blame the content of a request.
 const REJECTING_STATUSES: [u16; 4] = [400, 413, 415, 422];
@@ -31,7 +31,8 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct WebhookSink<'a> {
     remote: &'a Remote,
-    format: WebhookFormat,
+    format: &'a WebhookFormat,
+    headers: &'a WebhookHeaders,
     agent: Agent,
     monitor: &'a TaskMonitor,
     /// The number of failed requests for single records since the last success.
@@ -41,10 +42,16 @@ pub(crate) struct WebhookSink<'a> {
 }
 
 impl<'a> WebhookSink<'a> {
-    pub(crate) fn new(remote: &'a Remote, format: WebhookFormat, monitor: &'a TaskMonitor) -> Self {
+    pub(crate) fn new(
+        remote: &'a Remote,
+        format: &'a WebhookFormat,
+        headers: &'a WebhookHeaders,
+        monitor: &'a TaskMonitor,
+    ) -> Self {
         Self {
             remote,
             format,
+            headers,
             agent: http_agent(remote),
             monitor,
             failures: 0,
@@ -91,7 +98,7 @@ impl<'a> WebhookSink<'a> {
     }
 
     /// Sends one request, and returns its rejection. Fails if the receiver is not available.
-    async fn post(&self, batch: &[Outgoing]) -> Result<Option<Rejection>, TaskError> {
+    pub(crate) async fn post(&self, batch: &[Outgoing]) -> Result<Option<Rejection>, TaskError> {
         let remote = self.remote;
         let mut request = self.agent.post(format!("{remote}{}", remote.path));
         if let Some(authorization) = remote.authorization_header() {
@@ -110,11 +117,25 @@ impl<'a> WebhookSink<'a> {
                 .header("robust-epoch", format!("{:016x}", input.epoch))
                 .header("robust-offset", input.offset);
             input.record.payload()
+        } else if let (WebhookFormat::Template(body), [Outgoing { input, .. }]) =
+            (self.format, batch)
+        {
+            let content_type =
+                if body.is_json { "application/json" } else { "text/plain; charset=utf-8" };
+            request = request.header("content-type", content_type);
+            match body.render(input) {
+                Ok(text) => Bytes::from(text),
+                Err(reason) => return Ok(Some(Rejection::Invalid(reason))),
+            }
         } else {
             request = request.header("content-type", "application/json");
             let records: Json = batch.iter().map(|outgoing| to_json(&outgoing.input)).collect();
             Bytes::from(records.to_string())
         };
+        // The configured headers replace those of the same names.
+        if let Some(headers) = request.headers_mut() {
+            headers.extend(self.headers.0.clone());
+        }
 
         let exchange = tokio::task::spawn_blocking(move || {
             let mut response = request.send(&body[..])?;
@@ -153,14 +174,14 @@ impl<'a> WebhookSink<'a> {
 
 impl Sink for WebhookSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        if batch.len() > 1 && self.format == WebhookFormat::Json {
+        if batch.len() > 1 && matches!(self.format, WebhookFormat::Json) {
             let rejection = self.deliver(batch).await?;
             if rejection.is_none() {
                 return Ok(Vec::new());
             }
         }
 
-        // Raw records are sent singly. A rejected batch is repeated in that way, to find the cause.
+        // Other formats are sent singly. A rejected batch is repeated in that way, to find the cause.
         let mut rejections = Vec::new();
         for (index, record) in batch.chunks(1).enumerate() {
             if let Some(rejection) = self.deliver(record).await? {

@@ -1,5 +1,7 @@
 //! The settings of a pipeline. `docs/reference/pipelines.md` describes them.
 
+use std::collections::BTreeSet;
+
 use model::subject::Subject;
 use service::task::{Input, SubjectTemplate};
 
@@ -36,6 +38,8 @@ pub struct Definition {
     pub repeat_after_ms: Option<u64>,
     /// The windows.
     pub window: Option<WindowDefinition>,
+    /// The detection of groups that get no records.
+    pub silence: Option<SilenceDefinition>,
     /// The batches.
     pub batch: Option<BatchDefinition>,
     /// Maximum number of groups.
@@ -65,6 +69,33 @@ pub struct WindowDefinition {
     pub drop_late: bool,
     /// The fields of the result and their aggregates, such as `mean(value.temp)`.
     pub aggregates: Vec<(String, String)>,
+}
+
+/// The settings of a pipeline that reports the groups which get no records.
+#[derive(Clone, Debug)]
+pub struct SilenceDefinition {
+    /// The time without a record after which a group is silent.
+    pub after_ms: u64,
+    /// The groups that are watched from the start. If empty, each is watched from its first record.
+    pub groups: BTreeSet<String>,
+    /// `true` to raise an alarm instead of publishing. The output subject then only selects the stream
+    /// that stores the state.
+    pub raises_alarm: bool,
+}
+
+impl Definition {
+    /// Returns `true` if the pipeline raises an alarm instead of publishing results.
+    pub(crate) fn raises_alarm(&self) -> bool {
+        self.silence.as_ref().is_some_and(|silence| silence.raises_alarm)
+    }
+
+    /// Returns `true` if the results of a pipeline can cause results of this one. They have no client
+    /// id, so a pipeline that watches clients skips them.
+    pub(crate) fn can_loop(&self) -> bool {
+        let watches_clients =
+            self.silence.is_some() && self.group_by.as_deref() == Some("client_id");
+        !watches_clients && !self.raises_alarm()
+    }
 }
 
 /// The settings of batches.

@@ -34,7 +34,9 @@ mod tests;
 mod window;
 
 pub use condition::Condition;
-pub use definition::{BatchDefinition, Definition, DefinitionError, WindowDefinition};
+pub use definition::{
+    BatchDefinition, Definition, DefinitionError, SilenceDefinition, WindowDefinition,
+};
 pub use plan::{Plan, find_cycle};
 pub use sample::run_samples;
 pub use task::Pipeline;

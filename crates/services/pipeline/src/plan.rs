@@ -11,6 +11,8 @@ use crate::{Definition, DefinitionError, WindowDefinition};
 
 /// Maximum number of selected fields or aggregates.
 const FIELDS_MAX: usize = 64;
+/// Maximum number of names in `groups`, whose entries must fit into one commit.
+const WATCHED_GROUPS_MAX: usize = 1_000;
 /// Maximum number of open panes of a group.
 const PANES_MAX: u64 = 600;
 /// Maximum of every duration, which keeps sums of times far from an overflow.
@@ -113,7 +115,8 @@ impl Plan {
         )?;
 
         let outputs = example_outputs(&definition).map_err(invalid("to"))?;
-        let is_loop = outputs.iter().any(|output| definition.input.filter.matches(output));
+        let is_loop = definition.can_loop()
+            && outputs.iter().any(|output| definition.input.filter.matches(output));
         require("to", !is_loop, "the output matches `from`, so the pipeline would read it again")?;
 
         let example_output = outputs[0].clone();
@@ -159,12 +162,19 @@ impl Plan {
         self.decodes_sparkplug()
             || self.on_change.is_some()
             || self.window.is_some()
+            || self.definition.silence.is_some()
             || self.definition.batch.is_some()
     }
 
     /// Returns the settings that give the stored groups their meaning. It is part of the bookmark.
     pub(crate) fn state_layout(&self) -> String {
         let Definition { for_each, group_by, on_change, window, to, .. } = &self.definition;
+        if let Some(silence) = &self.definition.silence {
+            // A group that is no longer selected would otherwise be reported as silent.
+            let selection = (self.definition.input.filter.to_string(), &self.definition.filter);
+            return serde_json::json!([for_each, group_by, selection, silence.groups]).to_string();
+        }
+
         let window = window.as_ref().map(|window| {
             (
                 window.size_ms,
@@ -200,7 +210,11 @@ fn check(definition: &Definition) -> Result<(), DefinitionError> {
     let message = "it cannot be combined with `select`, `window` or `batch_size`";
     require("text", definition.text.is_none() || !is_json, message)?;
 
-    if definition.window.is_some() {
+    if let Some(silence) = &definition.silence {
+        check_duration("silent_after", silence.after_ms, 1)?;
+        require("to", !to.uses_subject(), "a silent group has no subject; use {group}")?;
+        require("groups", silence.groups.len() <= WATCHED_GROUPS_MAX, "expected at most 1000")?;
+    } else if definition.window.is_some() {
         require("select", select.is_empty(), "the result of a window is defined by `aggregate`")?;
         let message = "it cannot be combined with `window`; use a second pipeline";
         require("on_change", on_change.is_none(), message)?;
@@ -291,6 +305,7 @@ pub fn find_cycle(plans: &[Arc<Plan>]) -> Option<usize> {
             for (plan, visited) in plans.iter().zip(&mut visited) {
                 let definition = &plan.definition;
                 if !*visited
+                    && definition.can_loop()
                     && definition.tenant == plans[origin].definition.tenant
                     && definition.input.filter.matches(&subject)
                 {

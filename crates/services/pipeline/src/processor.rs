@@ -17,6 +17,7 @@ use serde_json::{Map, Value as Json};
 use service::MemoryCharge;
 use service::task::{InputRecord, Rejected};
 
+use crate::SilenceDefinition;
 use crate::clock::{GroupClock, StepRemedy};
 use crate::expression::{Scope, parse_payload};
 use crate::failed_items::FailedItems;
@@ -46,6 +47,8 @@ const GUARANTEED_STATE_BYTES: usize = 1 << 20;
 /// The share of the memory budget for long-lived state at which the state of a pipeline is full, in
 /// percent. The broker refuses larger bookmarks from 50 on.
 const BUDGET_PERCENT_MAX: u64 = 48;
+/// The longest time that devices get to connect again after a start, before they count as silent.
+const RECONNECT_MS: u64 = 60_000;
 
 /// The reasons for which the state can grow, with the part of its limits that each can use, in eighths.
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +106,10 @@ pub(crate) struct Processor {
     plan: Arc<Plan>,
     state: State,
     timers: BTreeSet<(i64, Timer)>,
+    /// The silent groups, each with the input clock at its last record.
+    silent: BTreeSet<(i64, String)>,
+    /// The input clock before which no group becomes silent.
+    earliest_silence_ms: i64,
     state_bytes: usize,
     changes: Changes,
     memory: Option<MemoryCharge>,
@@ -112,7 +119,16 @@ impl Processor {
     pub(crate) fn new(plan: Arc<Plan>, clock: InputClock, memory: Option<MemoryCharge>) -> Self {
         let state = State { clock, ..State::default() };
         let changes = Changes::default();
-        Self { plan, state, timers: BTreeSet::new(), state_bytes: 0, changes, memory }
+        Self {
+            plan,
+            state,
+            timers: BTreeSet::new(),
+            silent: BTreeSet::new(),
+            earliest_silence_ms: 0,
+            state_bytes: 0,
+            changes,
+            memory,
+        }
     }
 
     /// Adds a stored entry, before the first record. Returns `None` if it is invalid.
@@ -121,7 +137,11 @@ impl Processor {
         let name = str::from_utf8(&name[1..]).ok()?;
         match kind {
             GROUP => {
-                self.state.groups.insert(name.to_owned(), serde_json::from_slice(value).ok()?);
+                let group: Box<Group> = serde_json::from_slice(value).ok()?;
+                if group.is_silent {
+                    self.silent.insert((group.seen_ms, name.to_owned()));
+                }
+                self.state.groups.insert(name.to_owned(), group);
                 self.on_group_changed(name);
             }
             BATCH => {
@@ -137,6 +157,29 @@ impl Processor {
         // The entry is already stored, so the next commit need not write it.
         self.changes = Changes::default();
         Some(())
+    }
+
+    /// Starts to watch for silence, after the state is restored. Fails if a named group is not allowed.
+    pub(crate) fn watch_silence(&mut self, now_ms: i64) -> Result<(), String> {
+        let plan = self.plan.clone();
+        let Some(silence) = &plan.definition.silence else { return Ok(()) };
+        let clock_ms = now_ms + self.state.clock.lead_ms;
+        // No device could publish while the server was down.
+        self.earliest_silence_ms = clock_ms + silence.after_ms.min(RECONNECT_MS) as i64;
+
+        for name in &silence.groups {
+            if !self.state.groups.contains_key(name) {
+                self.output_subject("", name)?;
+                self.find_or_create_group(name)?.seen_ms = clock_ms;
+                self.on_group_changed(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the silent groups, starting with the one that has become silent last.
+    pub(crate) fn silent_groups(&self) -> impl ExactSizeIterator<Item = &String> {
+        self.silent.iter().rev().map(|(_, name)| name)
     }
 
     pub(crate) fn has_changes(&self) -> bool {
@@ -334,6 +377,13 @@ impl Processor {
         let subject = String::from_utf8_lossy(input.subject.as_bytes());
         let computed = plan.group_by.as_ref().map(|group_by| group_by.text(scope)).transpose()?;
         let group = computed.as_deref().unwrap_or(&subject);
+        if let Some(silence) = &plan.definition.silence {
+            // A will shows that its device is gone, so it must not end or postpone a silence.
+            if input.record.sender().is_some_and(|sender| sender.is_will) {
+                return Ok(Outcome::Filtered);
+            }
+            return self.observe_activity(silence, group, output);
+        }
         if let Some(window) = &plan.window {
             let latest_ms = self.state.clock.steps.latest_event_ms(now_ms);
             let time = event_time(window, scope, input, latest_ms)?;
@@ -433,7 +483,7 @@ impl Processor {
     fn output_subject(&self, subject: &str, group: &str) -> Result<Subject, String> {
         let definition = &self.plan.definition;
         let to = definition.to.render(subject, group)?;
-        if definition.input.filter.matches(&to) {
+        if definition.input.filter.matches(&to) && definition.can_loop() {
             return Err(format!("the output subject {to} matches the pipeline's own input"));
         }
         Ok(to)
@@ -518,6 +568,63 @@ impl Processor {
         Ok(has_changed)
     }
 
+    /// Registers a record of a group that is watched for silence, and reports the end of a silence.
+    fn observe_activity(
+        &mut self,
+        silence: &SilenceDefinition,
+        name: &str,
+        output: &mut Output,
+    ) -> Result<Outcome, String> {
+        // For example, `client_id` is empty or null for a record without a known sender.
+        let has_group = !matches!(name, "" | "null");
+        let is_watched = silence.groups.is_empty() || silence.groups.contains(name);
+        if !has_group || !is_watched {
+            return Ok(Outcome::Filtered);
+        }
+        if !self.state.groups.contains_key(name) {
+            // When the group becomes silent, no record would be left to reject.
+            self.output_subject("", name)?;
+        }
+
+        let clock_ms = self.state.clock.ms;
+        let group = self.find_or_create_group(name)?;
+        let previous_ms = std::mem::replace(&mut group.seen_ms, clock_ms);
+        if std::mem::take(&mut group.is_silent) {
+            self.silent.remove(&(previous_ms, name.to_owned()));
+            self.emit_silence(name, "active", previous_ms, output);
+        }
+        self.on_group_changed(name);
+        Ok(Outcome::Used)
+    }
+
+    /// Publishes the start or the end of a silence that began at the input clock `since_ms`.
+    fn emit_silence(&mut self, group: &str, state: &str, since_ms: i64, output: &mut Output) {
+        if self.plan.definition.raises_alarm() {
+            return;
+        }
+
+        let InputClock { ms, lead_ms, .. } = self.state.clock;
+        let json = serde_json::json!({
+            "group": group, "state": state, "silent_since": since_ms - lead_ms,
+        });
+        let key = Some(Bytes::from(group.to_owned()));
+        let record = Record { key, ..json_record(json.to_string(), ms - lead_ms) };
+        match self.output_subject("", group) {
+            Ok(to) => self.emit(to, record, output),
+            // `to` has been changed since the group was created.
+            Err(reason) => {
+                let subject = group.to_owned();
+                output.rejected.push(Rejected {
+                    subject,
+                    is_remote: false,
+                    position: None,
+                    record,
+                    reason,
+                });
+            }
+        }
+    }
+
     /// Adds a record with this event time to the group `name`, and emits the windows that close.
     fn aggregate(
         &mut self,
@@ -584,7 +691,10 @@ impl Processor {
     /// be work for every record.
     fn on_group_changed(&mut self, name: &str) {
         let Some(group) = self.state.groups.get_mut(name) else { return };
+        let silent_bytes =
+            if group.is_silent { size_of::<(i64, String)>() + name.len() } else { 0 };
         let bytes = entry_bytes(name)
+            + silent_bytes
             + group.last.as_ref().map_or(0, |(value, _)| value.len())
             + group.windows.as_ref().map_or(0, Windows::memory)
             + group.clock.as_deref().map_or(0, GroupClock::memory);
@@ -601,13 +711,13 @@ impl Processor {
         }
     }
 
-    /// Closes the next window of an idle group, or forgets the group if it has none.
+    /// Closes the next window of an idle group, reports it as silent, or else forgets it.
     fn on_group_timer(&mut self, name: &str, timer_ms: i64, output: &mut Output) {
         let plan = self.plan.clone();
         let Some(group) = self.state.groups.get_mut(name) else { return };
 
         // Records can have postponed the deadline since the timer was set.
-        let deadline_ms = group.deadline_ms(&plan);
+        let deadline_ms = group.deadline_ms(&plan).max(self.earliest_silence_ms);
         if deadline_ms > timer_ms {
             group.timer_ms = Some(deadline_ms);
             self.timers.insert((deadline_ms, Timer::Group(name.to_owned())));
@@ -621,7 +731,14 @@ impl Processor {
         {
             self.emit_window(plan, name, window, output);
             self.on_group_changed(name);
+        } else if plan.definition.silence.is_some() && !group.is_silent {
+            group.is_silent = true;
+            let since_ms = group.seen_ms;
+            self.silent.insert((since_ms, name.to_owned()));
+            self.emit_silence(name, "silent", since_ms, output);
+            self.on_group_changed(name);
         } else {
+            self.silent.remove(&(group.seen_ms, name.to_owned()));
             self.state_bytes -= self.state.groups.remove(name).map_or(0, |group| group.bytes);
             self.changes.note(GROUP, name, entry_bytes(name));
         }

@@ -38,6 +38,9 @@ pub(crate) struct Group {
     pub(crate) windows: Option<Windows>,
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     pub(crate) clock: Option<Box<GroupClock>>,
+    /// `true` if the group has been reported as silent.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_silent: bool,
     /// The time of the group's timer. It can be earlier than the group's deadline.
     #[serde(skip)]
     pub(crate) timer_ms: Option<i64>,
@@ -47,8 +50,13 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Returns the input clock at which the next window closes or the group is forgotten.
+    /// Returns the input clock at which the next window closes, or at which the group becomes silent
+    /// or is forgotten.
     pub(crate) fn deadline_ms(&self, plan: &Plan) -> i64 {
+        if let Some(silence) = &plan.definition.silence {
+            let kept_ms = if self.is_silent { plan.definition.key_expiry_ms } else { 0 };
+            return self.seen_ms + (silence.after_ms + kept_ms) as i64;
+        }
         if let Some(window) = &plan.window
             && let Some(windows) = &self.windows
             && let Some(remaining_ms) = windows.remaining(window.geometry)

@@ -36,6 +36,8 @@ use crate::state::{BIRTH, Entries, GROUP, InputClock};
 /// commit that exceed this size are within this rate.
 const LARGE_ENTRY_BYTES: usize = 2 << 10;
 const BOOKMARK_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
+/// Maximum number of silent groups that the status names.
+const SILENT_NAMED_MAX: usize = 100;
 /// Maximum time until progress is committed.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for which a pipeline runs before it lets other tasks run.
@@ -69,13 +71,16 @@ impl Pipeline {
             kind: "pipeline".to_owned(),
             tenant: definition.tenant.clone(),
             from: definition.input.filter.to_string(),
-            to: definition.to.to_string(),
+            to: if definition.raises_alarm() { String::new() } else { definition.to.to_string() },
+            silent: definition.silence.is_some().then_some(0),
             dead_letter_subject: definition.dead_letter.to_string(),
             ..StreamTaskStatus::default()
         };
         let monitor = TaskMonitor::new(context, "pipeline", status, state_name, creator);
+        // Only its sender marks a record as a will, which does not end a silence.
+        let needs_sender = plan.needs_sender() || definition.silence.is_some();
         // Make the broker store every message of the input, even those with QoS 0.
-        monitor.capture(&definition.input, plan.needs_sender());
+        monitor.capture(&definition.input, needs_sender);
         let pipeline = Self { plan, monitor, key: format!("pipeline/{state_name}").into() };
 
         // The monitor runs this again after each failure, pause and resume. A paused attempt opens
@@ -210,12 +215,14 @@ impl Attempt {
             stored = Box::pin(take_former_bookmark(&system, &mut slot, &target)).await?;
         }
         let layout = plan.state_layout();
-        let (processor, position) =
+        let (mut processor, position) =
             Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
+        let watched = processor.watch_silence(now_ms());
+        watched.map_err(|reason| TaskError::failed("watch the names in `groups`", reason))?;
 
         let input = definition.input.clone();
-        // Windows need the records of all partitions in the order of their timestamps.
-        let by_time = plan.window.is_some();
+        // Windows and silence need the records of all partitions in the order of their timestamps.
+        let by_time = plan.window.is_some() || definition.silence.is_some();
         let reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
         let dead_letter_partition = find_partition(&system, &definition.dead_letter).await?;
@@ -286,6 +293,7 @@ impl Attempt {
                     return Ok(());
                 }
             }
+            self.report_silence();
             if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
                 return Ok(());
             }
@@ -297,6 +305,20 @@ impl Attempt {
                 return Ok(());
             }
         }
+    }
+
+    /// Shows the silent groups in the status, from which the alarm is derived.
+    fn report_silence(&self) {
+        if self.plan.definition.silence.is_none() {
+            return;
+        }
+        let named = || self.processor.silent_groups().take(SILENT_NAMED_MAX);
+        self.monitor.update(|status| {
+            status.silent = Some(self.processor.silent_groups().len() as u64);
+            if !named().eq(&status.silent_groups) {
+                status.silent_groups = named().cloned().collect();
+            }
+        });
     }
 
     /// Takes a requested replay, unless earlier output must be committed first.

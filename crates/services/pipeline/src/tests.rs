@@ -12,7 +12,9 @@ use service::task::{Input, InputRecord, Start, SubjectTemplate};
 use crate::failed_items::FailedItems;
 use crate::processor::{Output, Processor};
 use crate::state::InputClock;
-use crate::{BatchDefinition, Definition, Plan, WindowDefinition, find_cycle, run_samples};
+use crate::{
+    BatchDefinition, Definition, Plan, SilenceDefinition, WindowDefinition, find_cycle, run_samples,
+};
 
 const NOW_MS: i64 = 1_000_000;
 
@@ -41,6 +43,7 @@ fn definition(from: &'static str, to: &str) -> Definition {
         on_change: None,
         repeat_after_ms: None,
         window: None,
+        silence: None,
         batch: None,
         max_keys: 100,
         max_state_bytes: 64 << 10,
@@ -449,4 +452,42 @@ fn later_certificate_invalidates_aliases_unless_the_input_has_the_births() {
         processor.push(data, NOW_MS, &mut output);
         assert_eq!(output.rejected.len(), letters, "{from}");
     }
+}
+
+fn watching(groups: &[&str]) -> Definition {
+    let groups = groups.iter().copied().map(str::to_owned).collect();
+    let silence = SilenceDefinition { after_ms: 100, groups, raises_alarm: false };
+    Definition { silence: Some(silence), ..plain() }
+}
+
+#[test]
+fn silence_is_reported_once_and_ends_with_the_next_record() {
+    let records = [1, 100, 900].iter().map(|ms| record("a", *ms, &"not JSON")).collect();
+    let expected = [("silent", 100), ("active", 100), ("silent", 900)]
+        .map(|(state, since)| json!({"group": "in/a", "state": state, "silent_since": since}));
+    assert_eq!(run(watching(&[]), records).0, expected);
+}
+
+#[test]
+fn silence_survives_a_restart_but_the_downtime_makes_no_group_silent() {
+    let plan = Arc::new(Plan::compile(watching(&["in/never", "in/alive"])).unwrap());
+    let mut output = Output::default();
+    let mut first = Processor::new(plan.clone(), InputClock::default(), None);
+    first.watch_silence(0).unwrap();
+    first.push(record("other", 0, &1), 0, &mut output);
+    first.advance(90, &mut output);
+    first.push(record("alive", 90, &1), 90, &mut output);
+    first.advance(150, &mut output);
+
+    let (clock, entries) = first.take_changes().unwrap();
+    let mut second = Processor::new(plan, clock, None);
+    for (name, value) in entries {
+        second.restore(&name, &value.unwrap()).unwrap();
+    }
+    second.watch_silence(5_000).unwrap();
+    second.advance(5_099, &mut output);
+    assert_eq!(Vec::from_iter(second.silent_groups()), ["in/never"]);
+    second.advance(5_100, &mut output);
+    assert_eq!(Vec::from_iter(second.silent_groups()), ["in/alive", "in/never"]);
+    assert_eq!(output.records.len(), 2);
 }

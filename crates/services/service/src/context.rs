@@ -8,9 +8,10 @@ use broker_api::PeerInfo;
 use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
 use futures_util::future::BoxFuture;
+use model::system_subjects::AdminSubject;
 use security::{Identity, ResourceKind};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::task::GapAlarm;
@@ -60,6 +61,16 @@ fn delegate<T: Send + 'static>(
     })
 }
 
+/// The change of an alarm, as it is published.
+#[derive(Clone, Debug)]
+pub struct AlarmMessage {
+    /// The time of its publication in milliseconds since the Unix epoch. It increases strictly, so it
+    /// also identifies the message.
+    pub time_ms: i64,
+    /// The payload.
+    pub json: Bytes,
+}
+
 /// The facilities that the server gives to services. It is cheap to clone.
 ///
 /// All tasks share one thread with the HTTP API. A task must therefore yield often, and must run
@@ -71,6 +82,7 @@ pub struct ServiceContext {
     runtime: Handle,
     executor: Option<Arc<dyn Executor>>,
     gap_alarm: Arc<GapAlarm>,
+    alarm_messages: watch::Sender<Vec<AlarmMessage>>,
     turns: Arc<RunQueues>,
     /// The turn of the tenant for which the spawned tasks work.
     pub(crate) turn: Option<Arc<RunQueue>>,
@@ -85,6 +97,7 @@ impl ServiceContext {
             runtime,
             executor: None,
             gap_alarm: Arc::default(),
+            alarm_messages: watch::Sender::default(),
             turns: Arc::default(),
             turn: None,
         }
@@ -99,6 +112,12 @@ impl ServiceContext {
     /// Returns the alarm for the gaps of unknown size of this kernel's copiers.
     pub fn gap_alarm(&self) -> &Arc<GapAlarm> {
         &self.gap_alarm
+    }
+
+    /// Returns the recent changes of the alarms of all nodes, oldest first, including those that could
+    /// not be stored. Only the home of the default tenant has any.
+    pub fn alarm_messages(&self) -> &watch::Sender<Vec<AlarmMessage>> {
+        &self.alarm_messages
     }
 
     /// See [`storage::Engine::rows_lost_at_ms`].
@@ -185,11 +204,12 @@ impl ServiceContext {
     }
 
     /// Like [`Self::connect_privileged`], for pipelines and connectors, which can also read the audit
-    /// stream.
+    /// events and the alarms.
     pub fn connect_for_rules(&self, tenant: &str, name: &str) -> Option<LocalClient> {
         let identity = privileged_identity(name);
-        let audit = "allow describe admin audit".parse().ok();
-        let grants = identity.grants.iter().cloned().chain(audit).collect();
+        let areas = AdminSubject::ALL.into_iter().map(|admin| admin.area);
+        let admin = areas.filter_map(|area| format!("allow describe admin {area}").parse().ok());
+        let grants = identity.grants.iter().cloned().chain(admin).collect();
         self.connect(tenant, Identity { grants, ..identity })
     }
 

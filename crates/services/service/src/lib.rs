@@ -19,7 +19,7 @@ pub use allowed_hosts::AllowedHosts;
 pub use backoff::Backoff;
 pub use broker::matches_glob;
 pub use caller::Caller;
-pub use context::{Executor, ServiceContext, now_ms, privileged_identity};
+pub use context::{AlarmMessage, Executor, ServiceContext, now_ms, privileged_identity};
 pub use driver::expiry_margin_ms;
 pub use driver::{CallError, LocalClient, LocalEvent, PendingReply};
 pub use memory::{MemoryCharge, OutOfMemory};

@@ -15,8 +15,11 @@ pub struct Alarm {
     /// `discarded_writes`, `relay_backlog`, `move_stalled`, `standby_lag` or `clock_skew`.
     /// Edge sync adds `sync_drops`, `site_silent` and `duplicate_site`.
     /// Mirrors, sources, pipelines and connectors add `unknown_gaps`, and the last two also
-    /// `rule_failing`, `rule_dead_letters` and `rule_backlog`.
+    /// `rule_failing`, `rule_dead_letters` and `rule_backlog`. A pipeline with `silent_after` adds
+    /// `silence`.
     pub kind: String,
+    /// The name of the node that has raised the alarm.
+    pub node: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,
     /// The time when the alarm was raised, in milliseconds since the Unix epoch.

@@ -9,7 +9,7 @@
 //! node        server version and caller identity
 //! login       login sessions of browsers
 //! overview    load, health and traffic
-//! history     the rates and figures of the last hour
+//! history     the rates and figures of the last seven days
 //! config      runtime configuration
 //! alarm       alarms
 //! access      users, roles, tokens, tenants, bans and permission checks
@@ -17,6 +17,7 @@
 //! quota       quotas
 //! audit       the audit log
 //! connection  connections, sessions and subscriptions
+//! client      clients by name, their events and their problems
 //! cluster     the nodes of a cluster
 //! link        leaf node links
 //! import      exports and imports between tenants
@@ -68,6 +69,7 @@ mod agent_task;
 mod alarm;
 mod audit;
 mod backup;
+mod client;
 mod cluster;
 mod config;
 mod connection;
@@ -114,6 +116,7 @@ pub use agent_task::*;
 pub use alarm::*;
 pub use audit::*;
 pub use backup::*;
+pub use client::*;
 pub use cluster::*;
 pub use config::*;
 pub use connection::*;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::{Content, Message, Record, Subject};
+use crate::{ConsumerRef, Content, Message, Record, Subject};
 
 /// Selects the node of the subject tree whose children are listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -70,6 +70,9 @@ pub struct SubjectDetail {
     pub records: u64,
     /// Whether `records` is exact. Otherwise it is a lower bound.
     pub records_exact: bool,
+    /// `false` if messages that are not persistent, such as those with MQTT QoS 0 or from core NATS, are
+    /// not stored. A stream for the subject stores them.
+    pub stores_transient: bool,
     /// The retained message, if there is one.
     pub retained: Option<Message>,
 }
@@ -122,4 +125,115 @@ pub struct SubjectRecords {
     pub older: Option<u64>,
     /// The `offset` value for newer records; `null` if there are none.
     pub newer: Option<u64>,
+}
+
+/// The kind of a receiver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReceiverKind {
+    /// A subscription that ends with its connection.
+    Subscription,
+    /// A connection that waits for the next stored record, such as a Kafka consumer.
+    Reader,
+    /// A session, a queue, a consumer group or a JetStream consumer.
+    Consumer,
+    /// A stream that stores the messages, or copies them from another stream.
+    Stream,
+    /// A view with a filter.
+    View,
+    /// The republish rule of a stream. Its name is the subject to which it publishes.
+    Republish,
+    /// A pipeline.
+    Pipeline,
+    /// A connector.
+    Connector,
+}
+
+/// Something that gets the messages of a subject.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Receiver {
+    /// The kind.
+    pub kind: ReceiverKind,
+    /// The name. That of a subscription or a reader is its client id, which can be empty.
+    pub name: String,
+    /// The consumer, for the kind `consumer`.
+    pub consumer: Option<ConsumerRef>,
+    /// The id of the connection of a subscription or a reader; `null` for a client inside the server.
+    pub connection: Option<String>,
+    /// The protocol of that connection.
+    pub protocol: Option<String>,
+    /// The user of a subscription or a reader.
+    pub user: Option<String>,
+    /// The filter that matches the subject.
+    pub filter: Option<String>,
+    /// The group of a subscription, of which one member gets each message.
+    pub group: Option<String>,
+    /// The stream from which a stream or a rule gets the messages.
+    pub stream: Option<String>,
+    /// `true` for a session without a connection, a queue without a consumer, and a pipeline or
+    /// connector that is not running.
+    pub offline: bool,
+    /// `true` for a queue whose binding also depends on the headers or properties of each message.
+    pub conditional: bool,
+}
+
+impl Receiver {
+    /// Describes a receiver that has only a name.
+    pub fn new(kind: ReceiverKind, name: String) -> Self {
+        Self {
+            kind,
+            name,
+            consumer: None,
+            connection: None,
+            protocol: None,
+            user: None,
+            filter: None,
+            group: None,
+            stream: None,
+            offline: false,
+            conditional: false,
+        }
+    }
+}
+
+/// The receivers of a subject.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Receivers {
+    /// The receivers that the caller can describe.
+    pub items: Vec<Receiver>,
+    /// `false` if only persistent messages are stored, so that the stream and its readers get no others.
+    pub stores_transient: bool,
+    /// The admin areas whose receivers are missing, because the caller cannot describe them.
+    pub hidden: Vec<String>,
+    /// `true` if receivers are missing, because one kind has over 500 or a shard is unavailable.
+    pub truncated: bool,
+}
+
+/// Selects retained messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct RetainedSelection {
+    /// The filter, such as `factory/line1/#`.
+    pub filter: String,
+    /// Leaves out the messages with a later publish time, in milliseconds since the Unix epoch.
+    pub until_ms: Option<i64>,
+}
+
+/// The number of selected retained messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RetainedCount {
+    /// The number of messages.
+    pub count: u64,
+    /// The publish time of the newest one. As `until_ms`, it makes a deletion keep later messages.
+    pub newest_ms: Option<i64>,
+}
+
+/// The result of a deletion of retained messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RetainedDeleted {
+    /// The number of messages that this request has deleted.
+    pub deleted: u64,
+    /// `true` if the request has used up its time, and must be repeated.
+    pub more: bool,
 }

@@ -88,6 +88,12 @@ pub struct StreamTaskStatus {
     pub expired: u64,
     /// The number of failures after which the pipeline or connector started again.
     pub failures: u64,
+    /// The number of groups that are silent now. Only a pipeline with `silent_after` has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent: Option<u64>,
+    /// Up to 100 of these groups, starting with the one that has become silent last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silent_groups: Vec<String>,
     /// The user who has created or last changed it, and whose permissions it has. It is `null` if the
     /// configuration file defines it.
     pub creator: Option<String>,

@@ -6,13 +6,45 @@ use std::sync::Arc;
 use bytes::Bytes;
 use strum::IntoStaticStr;
 
-/// A report about the client of a connection. Only the driver sends it, and it has no reply.
+/// A report about the client of a connection. It has no reply.
 #[derive(Debug, wire::Wire)]
 pub enum ClientReport {
     /// The handshake is complete. The report is repeated after [`crate::Notice::ReportClient`].
     Connected(Box<ConnectionReport>),
     /// The connection is about to be closed.
-    Closing(DisconnectReason),
+    Closing(Box<CloseReport>),
+    /// The session has rejected a message that exceeds the limit with this description.
+    TooLarge(String),
+    /// The session has rejected a message for another reason, which this text describes.
+    Rejected(String),
+    /// The session has refused the handshake before a login.
+    Refused(Box<RefusalReport>),
+    /// The client has named itself after its handshake, so the broker must ask for a new report.
+    Named,
+}
+
+/// The content of [`ClientReport::Refused`].
+#[derive(Debug, wire::Wire)]
+pub struct RefusalReport {
+    /// The client id in the handshake.
+    pub name: Bytes,
+    /// The reason for the refusal.
+    pub detail: String,
+}
+
+/// The content of [`ClientReport::Closing`].
+#[derive(Debug, wire::Wire)]
+pub struct CloseReport {
+    /// See [`ConnectionReport::short_id`].
+    pub short_id: u32,
+    /// The time in milliseconds since the Unix epoch.
+    pub at_ms: i64,
+    /// The reason.
+    pub reason: DisconnectReason,
+    /// The text of the violation or the error, or empty.
+    pub detail: String,
+    /// The messages of the connection.
+    pub traffic: crate::ClientTraffic,
 }
 
 /// The content of [`ClientReport::Connected`].
@@ -20,6 +52,9 @@ pub enum ClientReport {
 pub struct ConnectionReport {
     /// A random number that identifies the connection, also after a failover.
     pub id: u64,
+    /// Tells the connection from the other recent ones of its client. Every connection stores it, so
+    /// it is short, and it is the same in each run of a simulation.
+    pub short_id: u32,
     /// The node that has the socket.
     pub node: i32,
     /// The port of the listener.

@@ -194,6 +194,8 @@ impl SessionRequest {
             Self::Subscribe(_) | Self::Unsubscribe(_) | Self::LimitSubscription { .. } => {
                 Destination::Several(Spread::EachShard)
             }
+            // A refused client has no login for which its report could wait.
+            Self::Report(crate::ClientReport::Refused(_)) => Destination::Login,
             Self::Report(_) => Destination::Monitoring { needs_home: true },
             Self::Attach(_) | Self::Detach(_) | Self::PutState(_) | Self::Settle(_) => {
                 Destination::Home

@@ -55,7 +55,7 @@ pub struct LeafLinkSubscribe {
 }
 
 /// The reply to [`LeafLinkRequest::Open`].
-#[derive(Debug, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct LeafLinkOpened {
     /// The tenant's name, which is empty for the default tenant.
     pub tenant: String,

@@ -22,6 +22,8 @@ mod browse;
 mod call;
 mod channel_stats;
 mod client_event;
+mod client_label;
+mod client_traffic;
 mod consumer;
 mod coordinator;
 mod delivery;
@@ -72,9 +74,12 @@ pub use browse::{Browse, BrowsedPage};
 pub use call::{Call, ConsumerCounts, ReplyReader};
 pub use channel_stats::{ChannelDetails, ChannelStats, ChannelTotals, ConsumerStats};
 pub use client_event::{
-    ClientChange, ClientDescription, ClientEvent, ClientEventKind, ClientReport, ConnectionReport,
-    DisconnectReason, KnownClient, SessionOptions, SubscriptionDetails,
+    ClientChange, ClientDescription, ClientEvent, ClientEventKind, ClientReport, CloseReport,
+    ConnectionReport, DisconnectReason, KnownClient, RefusalReport, SessionOptions,
+    SubscriptionDetails,
 };
+pub use client_label::{ClientLabel, LoggedClient};
+pub use client_traffic::{ClientTraffic, MessageDirection, MessageSummary};
 pub use consumer::{
     AckOutcome, AckPolicy, Acknowledgement, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumedRecord,
     ConsumerAdvisory, ConsumerConfig, ConsumerEnvelope, ConsumerError, ConsumerName,
@@ -144,7 +149,8 @@ pub use session::{
 };
 pub use shard::{
     Login, MovePartition, MoveStatus, PlacementChange, PublishStage, ShardId, ShardNodes,
-    ShardNotice, ShardReplica, ShardRequest, StreamPlacement, partition_hash, subject_hash,
+    ShardNotice, ShardReplica, ShardRequest, StreamPlacement, UnsentRetained, partition_hash,
+    subject_hash,
 };
 pub use source::{
     FIND_MIRROR, OriginKind, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE,

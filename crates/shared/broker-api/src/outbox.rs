@@ -39,6 +39,9 @@ pub struct Outbox {
     pub oversized: Option<SizeLimit>,
     /// The numbers and causes from [`Outbox::drop_publishes`]. The driver counts and logs them.
     pub dropped_publishes: Vec<(u64, String)>,
+    /// The client id of a handshake that has begun, for the log. The session must not set it after
+    /// it has described its client.
+    pub client_id: Option<Bytes>,
     /// The requests in order. Only requests with an id receive a reply.
     pub requests: Vec<(Option<RequestId>, Request)>,
 }

@@ -308,6 +308,12 @@ pub enum Position {
     UncommittedMaxTimestamp,
     /// Like `HighWatermark`, but always after the offsets that a forced promotion has skipped.
     LogEnd,
+    /// This committed offset, on the same side of the offsets that a forced promotion has skipped as
+    /// `Latest`. It never passes a committed record, so a consumer can continue at the result.
+    Resume(u64),
+    /// This offset plus the number of offsets that forced promotions have skipped between it and
+    /// `Latest`. The result serves only to compute a lag, because it can be after unread records.
+    LagOrigin(u64),
 }
 
 impl Position {

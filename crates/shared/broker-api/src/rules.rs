@@ -95,7 +95,7 @@ pub struct TopicDefaults {
     #[default(Some(7 * 86_400_000))]
     pub retention_ms: Option<u64>,
     /// Maximum number of stored subjects that a listing presents as views.
-    #[default(1_000)]
+    #[default(5_000)]
     pub max_listed_subjects: usize,
     /// The time for which a new group waits for more members, in milliseconds.
     pub initial_rebalance_delay_ms: u64,

@@ -68,6 +68,9 @@ pub trait Session: Send {
         None
     }
 
+    /// Receives the names of the client whenever they change, for the session's own log lines.
+    fn set_label(&mut self, _: &crate::ClientLabel) {}
+
     /// Returns the client's activity for monitoring, if the session records it.
     fn stats(&self) -> Option<SessionStats> {
         None
@@ -176,6 +179,9 @@ pub enum Notice {
     /// The broker does not know the client, so the driver repeats its [`crate::ClientReport`]. A
     /// session ignores this notice.
     ReportClient,
+    /// After [`Self::Interrupted`], the node has opened this leaf link on the next leader. The
+    /// sequence of [`Self::Interest`] starts again.
+    LinkReopened(Box<crate::LeafLinkOpened>),
 }
 
 /// The handling of at-most-once deliveries to a peer that does not read fast enough.

@@ -166,6 +166,8 @@ pub struct Login {
     pub client: Bytes,
     /// The name that the client has presented to a server without users. It grants nothing.
     pub unverified_user: Bytes,
+    /// The names of the client in the log.
+    pub label: crate::ClientLabel,
     /// The client's address, or `None` for a client inside the server.
     pub address: Option<IpAddr>,
     /// `true` if the client has no permissions, because it has yet to authenticate.
@@ -222,6 +224,22 @@ pub enum ShardRequest {
     /// Takes over the queue state with the key of a [`ShardNotice::Carried`]. Its consumers get no
     /// messages until their requests are repeated. Reply: `Done`, or `Error(NotFound)`.
     Reclaim(u64),
+    /// Delivers the messages of a [`ShardNotice::UnsentRetained`], if their subscription still
+    /// exists. Reply: `Done`.
+    ResumeRetained(UnsentRetained),
+}
+
+/// The retained messages that a subscription has yet to get.
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+pub struct UnsentRetained {
+    /// The number of the subscription.
+    pub number: u32,
+    /// Its exchange.
+    pub exchange: Exchange,
+    /// Its filter.
+    pub filter: Filter,
+    /// The subject after which the delivery continues, or `None` if it has not begun.
+    pub after: Option<Subject>,
 }
 
 /// A point on the way of a session's messages between its home and their partitions (ADR 94).
@@ -252,6 +270,8 @@ pub enum ShardNotice {
     /// The connection's login. In a cluster, it precedes each successful reply to
     /// `Authenticate` and `SelectTenant` that changes the login.
     Login(Login),
+    /// The first login of the connection has failed for this existing user, whom the log names.
+    LoginRefused(crate::ClientLabel),
     /// A notice about a direct route (ADR 95).
     Direct(crate::DirectNotice),
     /// A partition may have moved since the home last returned a write of this connection (ADR 148).
@@ -259,6 +279,8 @@ pub enum ShardNotice {
     /// A planned handover has stored the connection's exclusive queues, consumers and
     /// unacknowledged queue deliveries under this key (ADR 118).
     Carried(u64),
+    /// A planned handover has interrupted the retained messages of a new subscription.
+    UnsentRetained(UnsentRetained),
 }
 
 impl From<ShardRequest> for crate::Request {

@@ -120,6 +120,10 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// The number of leader epochs that the promotion of a standby cluster skips, because the old
+    /// cluster can have used them. A cluster with a lower epoch has never been promoted.
+    pub const EPOCHS_SKIPPED_IN_PROMOTION: i32 = 1 << 16;
+
     /// Returns the node with this number.
     pub fn node(&self, id: i32) -> Option<&ClusterNode> {
         self.nodes.iter().find(|node| node.id == id)

@@ -42,6 +42,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("memory for the history", "history.max_bytes or memory.budget"),
     ("memory for the start offsets of views", "memory.budget"),
     ("memory for the subjects of stored messages", "memory.budget"),
+    ("memory for the subjects that are listed as topics", "memory.budget"),
     ("memory for transactions", "memory.budget"),
     ("memory for transient messages", "memory.budget"),
     ("messages in all queues", "memory.budget"),

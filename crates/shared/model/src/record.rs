@@ -266,6 +266,8 @@ pub struct Sender {
     pub client: Bytes,
     /// The user name, which is empty for an anonymous client.
     pub user: Bytes,
+    /// `true` if the server has published the message as the will of the client.
+    pub is_will: bool,
 }
 
 impl Sender {

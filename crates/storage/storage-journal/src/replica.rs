@@ -21,6 +21,7 @@ mod digest;
 mod export;
 mod import;
 mod install;
+mod kept_files;
 mod records;
 mod shared;
 mod store;

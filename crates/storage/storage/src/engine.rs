@@ -775,18 +775,32 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     fn note_purged(&self, _log: LogId, _subject: &Subject, _range: Range<Offset>) {}
 
     /// Starts or renews a watch that remembers the subjects of the records from `from` on when they
-    /// are removed, for [`Engine::removed_range`]. The watch ends with the process, at a memory
+    /// are removed, for [`Engine::last_removed`]. The watch ends with the process, at a memory
     /// limit, and after a million removals without a renewal.
     fn watch_removals(&self, log: LogId, from: Offset);
 
     /// Makes the watch of `log` forget and ignore the records below an offset.
     fn forget_removals(&self, log: LogId, below: Offset);
 
-    /// Returns a range around the removed records from `from` on that match `filter`, if there are
-    /// any. A trimmed record whose subject is unknown counts as a match, and a deleted one does not.
-    fn removed_range(&self, log: LogId, filter: &Filter, from: Offset) -> Option<Range<Offset>>;
+    /// Returns the last removed record in `range` that matches `filter`, as far as the watch knows.
+    /// It knows one record of each subject, and in data files only the subject's newest.
+    fn last_removed(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset>;
 
-    /// Returns `true` if the log start has passed some records of a subject, but not the last one.
+    /// Returns the last committed record in `range` that matches `filter`. It also finds a removed
+    /// record, while a batch or a data file of the log still has its subject.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError`] if a data file is unreadable.
+    fn last_stored(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        range: Range<Offset>,
+    ) -> Result<Option<Offset>, ReadError>;
+
+    /// Returns `true` if it is certain that the log start has passed some records of a subject, but
+    /// not the last one.
     fn is_partly_trimmed(&self, log: LogId, subject: &Subject) -> bool;
 
     /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on

@@ -140,12 +140,20 @@ pub trait SnapshotSource: Send {
     /// Returns the last membership entry that the copy contains.
     fn membership(&self) -> Option<(EntryId, Bytes)>;
 
+    /// Leaves out the content that the receiver has, according to [`SnapshotSink::resume`]. It must
+    /// complete before the first chunk is read.
+    fn omit(&mut self, kept: Vec<String>, done: ReplicaCallback);
+
     /// Reads the next chunk of at most 1 MiB, or `None` at the end. One call can be in progress.
     fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>);
 }
 
 /// Receives the chunks of a [`SnapshotSource`]. Dropping it discards them.
 pub trait SnapshotSink: Send {
+    /// Makes the sink keep its complete data files if it is dropped or the node crashes, and lists
+    /// those that earlier sinks have kept. It must complete before the first chunk is written.
+    fn resume(&mut self, done: ReplicaCallback<Vec<String>>);
+
     /// Verifies and stores the next chunk. One call can be in progress.
     fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback);
 

@@ -60,7 +60,7 @@ use self::offset_set::block_of;
 use self::producers::ProducerState;
 use self::references::refs_block;
 pub use self::references::{References, StoredRef};
-use self::removal_watch::{Removal, RemovalWatches};
+use self::removal_watch::RemovalWatches;
 pub use self::subjects::removed_subject;
 use self::table::{RowState, TableRows};
 pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
@@ -471,7 +471,7 @@ impl<P: Location> State<P> {
     /// records keeps the deleted set from growing forever.
     fn trim(&mut self, id: LogId, first: Offset) {
         let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
-        self.before_removal(id, &(0..first), Removal::Trim);
+        self.before_removal(id, &(0..first));
         self.clear_deleted_rows(id, first);
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.mark_log_dirty(id);
@@ -560,7 +560,7 @@ impl<P: Location> State<P> {
     fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         let mut touched_spans = Vec::new();
         for range in ranges {
-            self.before_removal(id, range, Removal::Delete);
+            self.before_removal(id, range);
             let Some(log) = self.logs.get_mut(id) else { return };
             touched_spans.extend(log.delete(range));
             let last = range.end.saturating_sub(1).max(range.start).min(log.row.next);

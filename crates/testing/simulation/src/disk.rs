@@ -287,6 +287,11 @@ struct SlowSink {
 }
 
 impl SnapshotSink for SlowSink {
+    fn resume(&mut self, done: ReplicaCallback<Vec<String>>) {
+        self.process.enter();
+        self.inner.resume(done);
+    }
+
     fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback) {
         let process = self.process.clone();
         process.enter();

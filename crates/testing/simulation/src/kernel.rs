@@ -66,6 +66,7 @@ fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOpti
         audit: <_>::default(),
         retained: <_>::default(),
         max_delayed_bytes: None,
+        persists_client_history: true,
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),
         now: clock::now(),
@@ -106,6 +107,17 @@ pub(crate) async fn supervise(
             return;
         };
         let epoch = Some(leadership.epoch());
+
+        // As in the server, a transfer waits for a kernel that is being opened, and none is opened
+        // once it has begun. A planted fault needs leaders that are replaced during their work.
+        let mut notice = world.planted.is_none().then(|| leadership.watch_handover());
+        let has_transfer_begun = notice.as_ref().is_some_and(|notice| *notice.borrow());
+        if has_transfer_begun {
+            drop((notice, leadership));
+            let _ = epochs.wait_for(|it| it.as_ref().map(Leadership::epoch) != epoch).await;
+            continue;
+        }
+
         let registry = Arc::<ServiceRegistry>::default();
         let tenants = match open(&process, &slot, leadership.engine(), registry.clone()).await {
             Ok(tenants) => {
@@ -125,9 +137,7 @@ pub(crate) async fn supervise(
         };
         let services = Services::start(&process, &workers, &tenants, registry);
 
-        // A run with a planted fault needs leaders that are replaced in the middle of their work.
-        if world.planted.is_none() {
-            let mut notice = leadership.watch_handover();
+        if let Some(notice) = &mut notice {
             let is_handover = tokio::select! {
                 biased;
                 _ = epochs.wait_for(|it| it.as_ref().map(Leadership::epoch) != epoch) => false,
@@ -137,7 +147,7 @@ pub(crate) async fn supervise(
                 finish_work(&process, &workers, &leadership, tenants.clone()).await;
             }
         }
-        drop((tenants, leadership));
+        drop((notice, tenants, leadership));
         let _ = epochs.wait_for(|it| it.as_ref().map(Leadership::epoch) != epoch).await;
         if world.planted == Some(PlantedFault::IgnoredEpochEnd) {
             return;

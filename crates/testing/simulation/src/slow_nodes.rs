@@ -1,13 +1,15 @@
-//! Disks and links that stay slow: first on all nodes, and then only on a leader.
+//! Disks and links that stay slow: first on all nodes, and then only on a leader. At the end,
+//! the leader fails while all disks are slow.
 
 use std::time::Duration;
 
 use broker_api::ShardId;
 use consensus::simulation::sleep;
+use storage_journal::sim::CrashModel;
 
 use crate::clock::wait_until;
-use crate::operator;
 use crate::world::{NODES, World};
+use crate::{node, operator};
 
 /// The time within which a slow leader must hand over, and a healed node must have recovered.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -51,7 +53,27 @@ pub(crate) async fn inject(world: &World, seed: u64) -> Result<(), String> {
     if !wait_until(LIMIT, || !is_slow(slow)).await {
         return Err(format!("node {slow} still counts as slow"));
     }
-    Ok(())
+    fail_over_on_slow_disks(world).await
+}
+
+/// Stops the leader while the syncs of an election together take longer than its timeout.
+async fn fail_over_on_slow_disks(world: &World) -> Result<(), String> {
+    let set_delays = |delay| {
+        for machine in &mut world.state().machines {
+            machine.sync_delay = delay;
+        }
+    };
+    let old = world.leader(SHARD).ok_or("the home has no kernel")?;
+    let delay = world.millis(500..800);
+    world.note(format!("node {old} fails while all syncs take {delay:?}"));
+    set_delays(delay);
+    node::stop(world, old, CrashModel::Kill);
+
+    let has_leader = || operator::leading_replica(world, SHARD).is_some();
+    let is_elected = wait_until(OBSERVATION, has_leader).await;
+    set_delays(Duration::ZERO);
+    node::start(world, old);
+    if is_elected { Ok(()) } else { Err(format!("syncs of {delay:?} prevent an election")) }
 }
 
 async fn leader_stays(world: &World) -> bool {

@@ -9,6 +9,7 @@ use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep, spawn};
 use consensus::{BoxFuture, Connection, FrameReceiver, Shard};
+use model::budget::MemoryBudget;
 use standby::{
     ClusterInfo, MovedLogs, Network, Primary, PrimaryNode, Promotion, Standby, StandbyNode,
     StandbyOptions,
@@ -101,7 +102,8 @@ impl StandbyCluster {
         }
 
         let network = Endpoint { standby: self.clone(), process: Some(process.clone()) };
-        let primary = Arc::new(Primary::new(Arc::new(process.clone()), Arc::new(network)));
+        let primary =
+            Arc::new(Primary::new(Arc::new(process.clone()), Arc::new(network), budget()));
         self.state().primaries.insert(process.node, (process.clone(), primary.clone()));
         primary
     }
@@ -366,7 +368,7 @@ impl Endpoint {
             let process = machine.process.clone()?;
             machine.tasks.push(if machine.promotion.is_some() {
                 let node = Node { cluster: standby.clone(), node };
-                let promoted = Primary::new(Arc::new(node), standby.network());
+                let promoted = Primary::new(Arc::new(node), standby.network(), budget());
                 spawn(async move { promoted.serve(accepted).await })
             } else {
                 spawn(async move { process.serve(accepted).await })
@@ -423,4 +425,8 @@ impl FrameReceiver for Delayed {
             Ok(frame)
         })
     }
+}
+
+fn budget() -> Arc<MemoryBudget> {
+    Arc::new(MemoryBudget::new(1 << 30))
 }

@@ -140,7 +140,9 @@ impl Engine for FaultyEngine {
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
         fn watch_removals(log: LogId, from: Offset);
         fn forget_removals(log: LogId, below: Offset);
-        fn removed_range(log: LogId, filter: &Filter, from: Offset) -> Option<Range<Offset>>;
+        fn last_removed(log: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset>;
+        fn last_stored(log: LogId, filter: &Filter, range: Range<Offset>)
+            -> Result<Option<Offset>, ReadError>;
         fn is_partly_trimmed(log: LogId, subject: &Subject) -> bool;
         fn bounds(log: LogId) -> Option<Bounds>;
         fn seek_isolated(log: LogId, timestamp_ms: i64, isolation: storage::Isolation)

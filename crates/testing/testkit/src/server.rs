@@ -286,6 +286,7 @@ fn tenant_options(
             audit: <_>::default(),
             retained: <_>::default(),
             max_delayed_bytes: None,
+            persists_client_history: true,
             shared_subscriptions: <_>::default(),
             budget: settings.budget.clone(),
             now: read_clocks(),

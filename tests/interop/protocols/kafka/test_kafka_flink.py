@@ -9,11 +9,13 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from harness import librdkafka
+from harness.api import Api
 from harness.cluster import BalancedCluster
-from harness.kafka import JVM_OPTIONS, RawClient, bootstrap, cache, create_topic
+from harness.kafka import JVM_OPTIONS, RawClient, bootstrap, cache, create_topic, running_java
 from harness.kafka_broker import KafkaBroker
+from harness.mqtt import Client
 from harness.paths import CLIENTS, ROOT
-from harness.server import Server
+from harness.server import HOST, Server, reserve_port
 from harness.tasks import administrator, table
 from harness.waiting import let_time_pass, wait_until
 
@@ -132,3 +134,65 @@ def test_flink_resumes_from_a_checkpoint_that_it_took_on_kafka(class_path, tmp_p
         send(server)
         newest = max(checkpoints.glob("*/chk-*/_metadata"), key=lambda path: int(path.parent.name.removeprefix("chk-")))
         count_everything(server, newest.parent.as_uri())
+
+
+def test_flink_and_connect_read_mqtt_topics_through_silence_and_a_crash(class_path, tmp_path):
+    """Flink reads the view `events`, and a sink of Kafka Connect reads a pattern that also finds new devices."""
+    sent = []
+    counts = []
+    sink = tmp_path / "sink"
+    flink_log = tmp_path / "flink.log"
+
+    def publish(*topics):
+        with Client(server.address("mqtt")) as client:
+            for topic in topics:
+                sent.append(str(len(sent)))
+                client.publish(topic, sent[-1].encode(), qos=1)
+                client.publish("unrelated", b"", qos=1)
+                if topic == "events":
+                    counts.append(f"{sent[-1]} 1".encode())
+
+    def check_output():
+        wait_until(lambda: sink.exists() and sorted(sink.read_text().split()) == sorted(sent), "Connect copies", 300)
+        wait_until(lambda: librdkafka.read_all(server, "counts") == counts, "Flink counts", 300, interval=0.5)
+
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(contextlib.closing(Server(tmp_path, workers=2)))
+        librdkafka.new_topic(server, "counts")
+        publish("site/door", "events")
+
+        worker = tmp_path / "worker.properties"
+        worker.write_text(f"""
+            bootstrap.servers={bootstrap(server)}
+            listeners=http://{HOST}:{reserve_port()}
+            key.converter=org.apache.kafka.connect.storage.StringConverter
+            value.converter=org.apache.kafka.connect.storage.StringConverter
+            plugin.discovery=service_load
+            offset.storage.file.filename={tmp_path}/offsets
+            offset.flush.interval.ms=500
+            consumer.metadata.max.age.ms=2000
+        """)
+        connector = tmp_path / "connector.properties"
+        connector.write_text(f"""
+            name=sink
+            connector.class=org.apache.kafka.connect.file.FileStreamSinkConnector
+            file={sink}
+            topics.regex=site.*|events
+        """)
+        connect = "org.apache.kafka.connect.cli.ConnectStandalone"
+        stack.enter_context(running_java(tmp_path / "connect.log", connect, worker, connector))
+        command = ["java", *JVM_OPTIONS, "-cp", class_path, "CountByKey", bootstrap(server)]
+        job = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=stack.enter_context(flink_log.open("w")))
+        stack.callback(job.wait, 10)
+        stack.callback(job.kill)
+        check_output()
+
+        for device in ("site/meter", "site/pump"):
+            assert Api(server).request("POST", "streams/_default/purge", {})[0] < 300
+            server.kill_and_restart()
+            publish(device, "site/door", "events")
+            check_output()
+
+    # Flink resets its position by itself, so only its log would show a false loss.
+    assert "Resetting offset" in flink_log.read_text(), "the first position in a topic is logged at the same level"
+    assert "out of range" not in flink_log.read_text()

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use broker_api::{ConnId, RequestError, ServiceCall};
+use broker_api::{ClientLabel, ConnId, LoggedClient, RequestError, ServiceCall};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use model::record::Record;
@@ -40,6 +40,11 @@ impl CallerInfo {
     /// whenever it runs.
     pub fn encode_with_scope(&self) -> Bytes {
         self.principal().encode_with_client()
+    }
+
+    /// Describes the caller for a log line.
+    pub fn logged_client(&self) -> LoggedClient {
+        ClientLabel::new(&self.client, self.identity.user.as_bytes(), &self.tenant).at(self.address)
     }
 
     pub(crate) fn principal(&self) -> Principal {

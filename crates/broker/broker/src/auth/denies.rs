@@ -95,10 +95,10 @@ pub(crate) fn check_subscription(
     filter: &Filter,
     group: Option<&Bytes>,
 ) -> Result<(), String> {
-    if model::system_subjects::is_audit_filter(filter)
-        && !permissions.allows(Action::Describe, ResourceKind::Admin, b"audit")
+    if let Some(admin) = model::system_subjects::AdminSubject::of_filter(filter)
+        && !permissions.allows(Action::Describe, ResourceKind::Admin, admin.area.as_bytes())
     {
-        return Err("describe admin audit".to_owned());
+        return Err(format!("describe admin {}", admin.area));
     }
 
     if let Some(group) = group {

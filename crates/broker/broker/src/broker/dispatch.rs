@@ -22,6 +22,7 @@ use super::state::TenantState;
 use crate::auth::AuthEvent;
 use crate::broker::borrow::{QueueHandler, SessionHandler, TopologyHandler};
 use crate::broker::handlers::client_events::{describe_consumer, report_subscription};
+use crate::broker::handlers::client_history::on_client_history_event;
 use crate::broker::handlers::session::leaf_link::announce_interest;
 use crate::broker::handlers::session::subscribe::limit_subscription;
 use crate::context::Context;
@@ -41,6 +42,7 @@ use crate::retained::RetainedEvent;
 use crate::sessions::{SessionEvent, has_will};
 use crate::sharding::shards::HAS_SHARDS;
 use crate::streams::registry::is_stream_queue;
+use crate::streams::retention::submit_trims;
 use crate::streams::view_sweep::write_histories;
 use crate::streams::{StreamEvent, StreamTimer};
 
@@ -493,6 +495,7 @@ impl TenantHandle {
             EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
             EventKind::Deadline(event) => self.on_deadline_event(cx, event),
             EventKind::Limit(LimitEvent::CheckStorageHealth) => broker.lock().check_resources(cx),
+            EventKind::ClientHistory(event) => on_client_history_event(cx, event),
             EventKind::Presence(PresenceEvent::Write) => {
                 let is_last = false;
                 self.write_client_events(cx, is_last);
@@ -707,6 +710,7 @@ impl TenantHandle {
             AuthEvent::Banned(target) => self.kick_banned(cx, &target),
             AuthEvent::AuditStored(batch, last) => self.on_audit_stored(cx, &batch, last),
             AuthEvent::AuditNotStored(batch) => cx.shared.on_audit_not_stored(*batch),
+            AuthEvent::AlarmChanged(json) => self.on_alarm_changed(cx, &json),
             AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
             AuthEvent::Reconnect(conn) => cx.sink.notice(conn, Notice::Draining),
         }
@@ -766,10 +770,11 @@ impl TenantHandle {
                 self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted)
             }
             StreamEvent::Measure(measurement) => self.continue_measurement(cx, measurement),
-            StreamEvent::ViewExamined(ops) => write_histories(cx, ops),
-            StreamEvent::ViewsSwept(sweep, ops) => {
+            StreamEvent::ViewsSwept(swept, ops) => {
+                let (sweep, trims) = *swept;
                 write_histories(cx, ops);
-                self.broker.lock().view_sweep = Some(*sweep);
+                submit_trims(cx, trims);
+                self.broker.lock().view_sweep = Some(sweep);
             }
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
             StreamEvent::Release(log) => self.release(cx, log),

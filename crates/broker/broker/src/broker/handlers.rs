@@ -11,6 +11,7 @@ pub(crate) mod access;
 pub(crate) mod capture;
 pub(crate) mod cleanup;
 pub(crate) mod client_events;
+pub(crate) mod client_history;
 pub(crate) mod consumer;
 pub(crate) mod deadline;
 pub(crate) mod handover;

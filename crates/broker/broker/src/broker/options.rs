@@ -84,6 +84,8 @@ pub struct TenantOptions {
     pub retained: RetainedLimits,
     /// Maximum size of the delayed messages on disk in bytes.
     pub max_delayed_bytes: Option<u64>,
+    /// Whether the client history is stored. Otherwise its latest records stay in memory.
+    pub persists_client_history: bool,
     /// The settings of shared subscriptions.
     pub shared_subscriptions: SharedSubscriptionConfig,
     /// The memory budget.

@@ -47,9 +47,7 @@ impl SharedConsumers {
             };
             // A consumer in memory gets rows too, because only rows reach the new shard.
             if !consumer.config.is_stored {
-                ops.extend([rows::config_op(id, &consumer), rows::position_op(id, &consumer)]);
-                let pages = consumer.acks.stored_pages().into_iter();
-                ops.extend(pages.map(|page| rows::page_op(id, &consumer, page)));
+                ops.extend(rows::put_ops(id, &consumer));
             }
             self.dismiss(cx, timers, id, consumer, PullEnd::Moved);
         }

@@ -34,6 +34,19 @@ impl SharedConsumers {
         }
     }
 
+    /// Returns the rows of each consumer that is only in memory, for a planned handover. The next
+    /// leader removes them when it restores the consumers.
+    pub(crate) fn unstored_rows(&self) -> Vec<Vec<Op>> {
+        let mut all = Vec::new();
+        for id in self.by_name.values() {
+            let consumer = self.map.get(id).expect("every name belongs to a consumer");
+            if !consumer.config.is_stored {
+                all.push(rows::put_ops(*id, consumer));
+            }
+        }
+        all
+    }
+
     /// Replies to a request when the current state of a log's consumers is durable.
     pub(super) fn confirm_when_written(
         &mut self,
@@ -252,7 +265,7 @@ impl SharedConsumers {
         for id in valid_ids {
             // The consumers of partitions that this shard does not serve were not inserted.
             let Some(consumer) = self.map.get(&id) else { continue };
-            // Remove the rows of an in-memory consumer, which only served to move it here.
+            // Remove the rows of an in-memory consumer, which only served a move or a handover.
             if !consumer.config.is_stored {
                 rows::remove_ops(id, consumer, &mut orphans);
             }

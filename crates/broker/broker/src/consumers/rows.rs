@@ -74,6 +74,14 @@ pub(super) fn page_op(id: ConsumerId, consumer: &Consumer, page: u64) -> Op {
     }
 }
 
+/// Returns the operations that store all rows of a consumer.
+pub(super) fn put_ops(id: ConsumerId, consumer: &Consumer) -> Vec<Op> {
+    let mut ops = vec![config_op(id, consumer), position_op(id, consumer)];
+    let pages = consumer.acks.stored_pages().into_iter();
+    ops.extend(pages.map(|page| page_op(id, consumer, page)));
+    ops
+}
+
 /// Adds the operations that remove all rows of a consumer.
 pub(super) fn remove_ops(id: ConsumerId, consumer: &Consumer, ops: &mut Vec<Op>) {
     ops.push(Op::Remove { table: table::CONSUMERS, key: config_key(consumer) });

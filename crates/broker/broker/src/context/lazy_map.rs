@@ -2,67 +2,66 @@
 
 use std::collections::BTreeMap;
 
-/// An ordered map that becomes a [`BTreeMap`] with its second entry.
+/// An ordered map of the size of a pointer, which allocates a [`BTreeMap`] for its second entry.
 ///
 /// Values are boxed, because a `BTreeMap` node reserves space for eleven entries.
 #[derive(Debug, smart_default::SmartDefault)]
-pub(crate) struct LazyMap<K, V>(#[default(Entries::None)] Entries<K, V>);
+pub(crate) struct LazyMap<K, V>(Option<Box<Entries<K, V>>>);
 
 #[derive(Debug)]
-enum Entries<K, V> {
-    None,
-    One(Box<(K, V)>),
-    Many(Box<Tree<K, V>>),
+struct Entries<K, V> {
+    /// The entry with the smallest key.
+    first: (K, V),
+    rest: Option<Box<Tree<K, V>>>,
 }
 
 type Tree<K, V> = BTreeMap<K, Box<V>>;
 type Parts<'a, K, V> = (Option<(&'a K, &'a V)>, Option<&'a Tree<K, V>>);
 
 impl<K, V> LazyMap<K, V> {
-    /// Returns the single entry, or the tree.
+    /// Returns the first entry and the tree of the others.
     fn parts(&self) -> Parts<'_, K, V> {
-        match &self.0 {
-            Entries::None => (None, None),
-            Entries::One(one) => (Some((&one.0, &one.1)), None),
-            Entries::Many(many) => (None, Some(many)),
+        match self.0.as_deref() {
+            None => (None, None),
+            Some(Entries { first, rest }) => (Some((&first.0, &first.1)), rest.as_deref()),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        match &self.0 {
-            Entries::None => 0,
-            Entries::One(_) => 1,
-            Entries::Many(many) => many.len(),
-        }
+        let (first, rest) = self.parts();
+        usize::from(first.is_some()) + rest.map_or(0, BTreeMap::len)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.is_none()
     }
 
     /// Iterates over the entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let (one, many) = self.parts();
-        one.into_iter().chain(many.into_iter().flatten().map(|(key, value)| (key, value.as_ref())))
+        let (first, rest) = self.parts();
+        let rest = rest.into_iter().flatten().map(|(key, value)| (key, value.as_ref()));
+        first.into_iter().chain(rest)
     }
 
     /// Iterates mutably over the entries in key order.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
-        let (one, many) = match &mut self.0 {
-            Entries::None => (None, None),
-            Entries::One(one) => (Some((&one.0, &mut one.1)), None),
-            Entries::Many(many) => (None, Some(many.iter_mut())),
+        let (first, rest) = match self.0.as_deref_mut() {
+            None => (None, None),
+            Some(Entries { first, rest }) => (Some((&first.0, &mut first.1)), rest.as_deref_mut()),
         };
-        one.into_iter().chain(many.into_iter().flatten().map(|(key, value)| (key, value.as_mut())))
+        let rest = rest.into_iter().flatten().map(|(key, value)| (key, value.as_mut()));
+        first.into_iter().chain(rest)
     }
 
     /// Removes all entries and returns them in key order.
     pub(crate) fn take_all(&mut self) -> Vec<(K, Box<V>)> {
-        match std::mem::replace(&mut self.0, Entries::None) {
-            Entries::None => Vec::new(),
-            Entries::One(one) => vec![(one.0, Box::new(one.1))],
-            Entries::Many(many) => many.into_iter().collect(),
+        let Some(entries) = self.0.take() else { return Vec::new() };
+        let Entries { first: (key, value), rest } = *entries;
+        let mut all = vec![(key, Box::new(value))];
+        if let Some(rest) = rest {
+            all.extend(*rest);
         }
+        all
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
@@ -75,14 +74,16 @@ impl<K: Copy + Ord, V> LazyMap<K, V> {
         if let Some(existing) = self.get_mut(&key) {
             return Some(std::mem::replace(existing, value));
         }
-        match &mut self.0 {
-            Entries::None => self.0 = Entries::One(Box::new((key, value))),
-            Entries::One(_) => {
-                let both = self.take_all().into_iter().chain([(key, Box::new(value))]);
-                self.0 = Entries::Many(Box::new(both.collect()));
-            }
-            Entries::Many(many) => drop(many.insert(key, Box::new(value))),
+        let Some(Entries { first, rest }) = self.0.as_deref_mut() else {
+            self.0 = Some(Box::new(Entries { first: (key, value), rest: None }));
+            return None;
+        };
+
+        let mut entry = (key, value);
+        if key < first.0 {
+            std::mem::swap(first, &mut entry);
         }
+        rest.get_or_insert_default().insert(entry.0, Box::new(entry.1));
         None
     }
 
@@ -95,34 +96,40 @@ impl<K: Copy + Ord, V> LazyMap<K, V> {
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        match &mut self.0 {
-            Entries::None => None,
-            Entries::One(one) => (one.0 == *key).then_some(&mut one.1),
-            Entries::Many(many) => many.get_mut(key).map(Box::as_mut),
+        let Entries { first, rest } = self.0.as_deref_mut()?;
+        if first.0 == *key {
+            return Some(&mut first.1);
         }
+        rest.as_deref_mut()?.get_mut(key).map(Box::as_mut)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        match &mut self.0 {
-            Entries::Many(many) => many.remove(key).map(|value| *value),
-            Entries::One(one) if one.0 == *key => self.take_all().pop().map(|(_, value)| *value),
-            Entries::None | Entries::One(_) => None,
+        let Entries { first, rest } = self.0.as_deref_mut()?;
+        if first.0 != *key {
+            return rest.as_deref_mut()?.remove(key).map(|value| *value);
         }
+
+        let (_, removed) = match rest.as_deref_mut().and_then(BTreeMap::pop_first) {
+            Some((next_key, next_value)) => std::mem::replace(first, (next_key, *next_value)),
+            None => self.0.take()?.first,
+        };
+        Some(removed)
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        match self.parts() {
-            (Some((own, value)), _) => (own == key).then_some(value),
-            (None, many) => many?.get(key).map(Box::as_ref),
+        let Entries { first, rest } = self.0.as_deref()?;
+        if first.0 == *key {
+            return Some(&first.1);
         }
+        rest.as_deref()?.get(key).map(Box::as_ref)
     }
 
     /// Iterates over the entries from a key on, in key order.
     pub(crate) fn iter_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
-        let (one, many) = self.parts();
-        let many = many.map(|map| map.range(key..)).into_iter().flatten();
-        let one = one.filter(|(own, _)| **own >= key).into_iter();
-        one.chain(many.map(|(key, value)| (key, value.as_ref())))
+        let (first, rest) = self.parts();
+        let rest = rest.map(|map| map.range(key..)).into_iter().flatten();
+        let first = first.filter(|(own, _)| **own >= key).into_iter();
+        first.chain(rest.map(|(key, value)| (key, value.as_ref())))
     }
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
@@ -140,9 +147,22 @@ mod tests {
         assert_eq!((map.remove(&2), map.iter_mut().count()), (None, 0));
         map.get_or_insert_with(2, || 'a');
         assert_eq!((map.insert(2, 'b'), map.remove(&1)), (Some('a'), None));
-        assert!(matches!(map.0, Entries::One(_)) && map.iter_from(3).next().is_none());
+        assert!(map.parts().1.is_none() && map.iter_from(3).next().is_none());
         map.insert(1, 'c');
         assert_eq!(map.values().collect::<String>(), "cb");
         assert_eq!((map.remove(&2), map.get(&1), map.len()), (Some('b'), Some(&'c'), 1));
+    }
+
+    #[test]
+    fn lazy_map_stays_ordered_when_its_first_entry_changes() {
+        let mut map = LazyMap::default();
+        for (key, value) in [(2, 'b'), (3, 'c'), (1, 'a')] {
+            map.insert(key, value);
+        }
+        for (key, value, left) in [(1, 'a', "bc"), (2, 'b', "c"), (3, 'c', "")] {
+            assert_eq!(map.remove(&key), Some(value));
+            assert_eq!(map.values().collect::<String>(), left);
+        }
+        assert!(map.is_empty());
     }
 }

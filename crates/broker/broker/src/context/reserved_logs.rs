@@ -22,6 +22,16 @@ pub(crate) const BOOKMARK_VALUES: LogId = LogId((1 << 40) - 2);
 pub(crate) const ID_PAGES: LogId = LogId((1 << 40) - 3);
 /// The references of the transient messages that a handover carries (ADR 118). It has no records.
 pub(crate) const HANDOVER: LogId = LogId((1 << 40) - 4);
+/// The history of clients. It has its own limit, and does not count as data of the tenant.
+pub(crate) const CLIENT_HISTORY: [LogId; 16] = {
+    let mut logs = [LogId((1 << 40) - 64); 16];
+    let mut index = 0;
+    while index < logs.len() {
+        logs[index].0 += index as u64;
+        index += 1;
+    }
+    logs
+};
 /// The logs with records of a tenant that belong to no stream or queue.
 pub const RESERVED_LOGS: [LogId; 3] = [DELAYED, BOOKMARK_VALUES, ID_PAGES];
 
@@ -45,6 +55,13 @@ pub(crate) fn append_batch_op(log: LogId, records: impl Iterator<Item = (Bytes, 
         tail: encode(key, value),
     });
     let bytes = batch::build(records, BuiltBy::Broker);
+    append(log, Body::Batch { bytes, subject: Subject::NONE, producer: None })
+}
+
+/// Returns the append of one value as a compressed batch of its own.
+pub(crate) fn append_compressed_op(log: LogId, value: Bytes) -> Op {
+    let record = EncodedRecord { offset: 0, timestamp_ms: 0, tail: encode(Bytes::new(), value) };
+    let bytes = batch::compressed(batch::build(std::iter::once(record), BuiltBy::Broker));
     append(log, Body::Batch { bytes, subject: Subject::NONE, producer: None })
 }
 

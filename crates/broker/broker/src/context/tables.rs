@@ -124,6 +124,8 @@ tables! {
     REMOVED_STREAMS = "removed_streams", None;
     /// The usage of the tenants on this shard: key = day, tenant name.
     USAGE = "usage", None;
+    /// The samples of the charts, and the past alarms: key = kind, a key chosen by the admin API.
+    HISTORY = "history", None;
     /// Single values of the node, such as the cluster id.
     NODE = "node", ByKey;
 }
@@ -246,7 +248,7 @@ pub(crate) fn start_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     start_tenant_write(engine, ops)
 }
 
-/// Like [`start_write`], for a write that changes no partition of a declared stream.
+/// Like [`start_write`], for a write that covers only the tenant's own state or one partition.
 pub(crate) fn start_tenant_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     let (sender, receiver) = std::sync::mpsc::channel();
     engine.submit(

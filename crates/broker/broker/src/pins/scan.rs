@@ -671,10 +671,10 @@ impl PinLimiter {
                 break;
             }
             total_excess = total_excess.saturating_sub(needed.share);
-            if let Some((name, lost)) =
+            if let Some((holder, lost)) =
                 self.unpin_for_session(cx, commits, sessions, session, log, upper)
             {
-                self.count_dropped(cx, name, lost.min(needed.records), STREAM_LIMIT_EXCEEDED);
+                self.count_dropped(cx, holder, lost.min(needed.records), STREAM_LIMIT_EXCEEDED);
                 has_dropped = true;
             }
         }

@@ -274,12 +274,12 @@ impl PinLimiter {
                 let dropped_bytes = bytes - measured.bytes_from(new_floor);
                 excess = excess.saturating_sub(dropped_bytes);
 
-                if let Some((name, lost)) =
+                if let Some((holder, lost)) =
                     self.unpin_for_session(cx, commits, sessions, id, log, new_floor)
                 {
                     // `lost` counts all skipped offsets, including other subscribers' records.
                     let records = measured.records_below(new_floor) - measured.records_below(floor);
-                    self.count_dropped(cx, name, lost.min(records), reason);
+                    self.count_dropped(cx, holder, lost.min(records), reason);
                 }
 
                 // Forget the last scan, so that a new one unpins what only this session needed.

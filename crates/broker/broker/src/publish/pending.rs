@@ -274,7 +274,7 @@ pub(crate) struct PublishOptions {
     pub(crate) sequence: u64,
     /// The stored form of this will or delayed message. It is removed in the same write.
     pub(crate) due: Option<DueSource>,
-    pub(crate) will_client: Option<WillClient>,
+    pub(crate) will_client: Option<Box<WillClient>>,
     /// The principal of a will.
     pub(crate) principal: Option<Arc<Principal>>,
 }

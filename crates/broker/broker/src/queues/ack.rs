@@ -22,6 +22,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         unacked: UnackedDelivery,
         outcome: Settlement,
+        consumer: Option<ConnId>,
     ) {
         let UnackedDelivery { queue: id, mut entry, .. } = unacked;
         // Every outcome ends the delivery, but only an acknowledgement counts in the statistics.
@@ -70,7 +71,8 @@ impl Queues {
                 };
                 let limit = queue.declaration.options().delivery_limit;
                 if limit.is_some_and(|limit| entry.deliveries > limit) {
-                    self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
+                    let reason = DeadLetterReason::DeliveryLimit;
+                    self.dead_letter_from(cx, timers, id, entry, reason, consumer);
                 } else {
                     queue.backlog.put_back(entry);
                 }

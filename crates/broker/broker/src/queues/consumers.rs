@@ -384,7 +384,7 @@ impl Queues {
             let LoadResult::Found(message) = load_entry(cx, &unacked.entry) else {
                 // The message is not available now, so requeue it. The queue's dispatch then loads
                 // the record, or drops the entry if the record is lost.
-                self.settle_one(cx, timers, unacked, Settlement::Requeue);
+                self.settle_one(cx, timers, unacked, Settlement::Requeue, Some(conn));
                 continue;
             };
             // The delivery has the message now, so the entry need not keep a stored one in memory.
@@ -431,7 +431,7 @@ impl Queues {
         // Messages that exceed their delivery limit are dead-lettered in queue order.
         unacked.sort_unstable_by_key(|delivery| (delivery.queue, delivery.entry.order));
         for delivery in unacked {
-            self.settle_one(cx, timers, delivery, Settlement::Requeue);
+            self.settle_one(cx, timers, delivery, Settlement::Requeue, Some(conn));
         }
         queues
     }
@@ -448,7 +448,7 @@ impl Queues {
         ops: &mut Vec<Op>,
     ) {
         for (tag, delivery) in self.held.remove(&session).unwrap_or_default() {
-            self.settle_one(cx, timers, delivery, Settlement::Ack);
+            self.settle_one(cx, timers, delivery, Settlement::Ack, None);
             ops.extend(settle_op(tag));
         }
     }

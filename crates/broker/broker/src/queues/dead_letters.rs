@@ -16,7 +16,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker_api::DeadLetter;
+use broker_api::{ClientLabel, ConnId, DeadLetter, log_client};
 use bytes::Bytes;
 use catalog::Catalog;
 use model::log_throttle::KeyedLogThrottle;
@@ -25,6 +25,7 @@ use storage::SubmitError;
 
 use super::backlog::LOAD_ENTRIES_MAX;
 use super::entry::{OVERFLOW_MARK, QueueEntry};
+use super::room::Reservation;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::QueueId;
@@ -70,6 +71,8 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) is_for_stream: bool,
     /// `to` is the fallback queue, which is created if it is missing.
     pub(crate) is_for_fallback: bool,
+    /// Its room in its own queue, once the fallback queue has refused it.
+    pub(super) room: Option<Reservation>,
     /// The sequence number that orders dead letters.
     pub(super) number: u64,
 }
@@ -152,9 +155,9 @@ impl DeadLetterBuffer {
     }
 
     /// Returns the memory of the dead letters in bytes, without their messages. The nodes of a tree
-    /// that grows at one end are half full.
+    /// that grows at one end are half full, and an unrouted dead letter can have a reservation.
     pub(super) fn memory(&self) -> usize {
-        (2 * self.count + self.unrouted_count) * size_of::<PendingDeadLetter>()
+        2 * (self.count + self.unrouted_count) * size_of::<PendingDeadLetter>()
     }
 
     /// Takes the next unrouted dead letter of the `due` queues, which take turns.
@@ -276,14 +279,23 @@ impl Queue {
 
 /// Counts and logs a dead letter that one of its destinations does not get.
 pub(crate) fn count_lost_dead_letter(cx: &impl Context, dead: &PendingDeadLetter, cause: &str) {
-    let reason = format!(
-        "{cause}; a quorum queue waits for the destination with x-dead-letter-strategy=at-least-once"
-    );
+    let remedy = if dead.is_for_fallback {
+        "make the dead-letter queue accept it, or name another one in a policy"
+    } else {
+        "a quorum queue waits for the destination with x-dead-letter-strategy=at-least-once"
+    };
+    let reason = format!("{cause}; {remedy}");
     count_drops(cx, DropKind::DeadLetterLost, 1, DropLocation::Queue(&dead.name), &reason);
 }
 
 /// Counts and logs a message that is dead-lettered at the delivery limit.
-fn count_delivery_limited(cx: &impl Context, queue: &Queue, entry: &QueueEntry, to: &DeadLetter) {
+fn count_delivery_limited(
+    cx: &impl Context,
+    queue: &Queue,
+    entry: &QueueEntry,
+    to: &DeadLetter,
+    consumer: Option<ConnId>,
+) {
     static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
     add(&cx.counters().queue_delivery_limited, 1);
     let name = &queue.declaration.name;
@@ -297,8 +309,13 @@ fn count_delivery_limited(cx: &impl Context, queue: &Queue, entry: &QueueEntry, 
             "its dead-letter exchange".to_owned()
         }
     };
-    tracing::warn!(
-        tenant = cx.tenant(),
+    let client = match consumer {
+        Some(conn) => cx.client(conn),
+        None => ClientLabel::new(b"", b"", cx.tenant()).into(),
+    };
+    log_client!(
+        WARN,
+        client,
         "dead-lettering a message of queue {} to {destination}: it has reached the delivery limit \
          after {} failed attempts; find the cause in the log of the consumer",
         name.escape_ascii(),
@@ -350,6 +367,19 @@ impl Queues {
         entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
+        self.dead_letter_from(cx, timers, id, entry, reason, None);
+    }
+
+    /// Like [`Self::dead_letter`]. The log names the `consumer` that has returned the message.
+    pub(super) fn dead_letter_from(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+        entry: QueueEntry,
+        reason: DeadLetterReason,
+        consumer: Option<ConnId>,
+    ) {
         let Some(queue) = self.get(id) else {
             // The queue has been deleted.
             self.discard_unconsumed(cx, timers, id, &entry, reason);
@@ -378,7 +408,9 @@ impl Queues {
             match reason {
                 DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
                 DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
-                DeadLetterReason::DeliveryLimit => count_delivery_limited(cx, queue, &entry, &to),
+                DeadLetterReason::DeliveryLimit => {
+                    count_delivery_limited(cx, queue, &entry, &to, consumer)
+                }
             }
         }
 
@@ -392,6 +424,7 @@ impl Queues {
             is_kept,
             is_for_stream,
             is_for_fallback: !is_for_stream && options.dead_letter.is_none(),
+            room: None,
             // The buffer assigns the number.
             number: 0,
         };
@@ -515,6 +548,15 @@ impl Queues {
             return;
         };
 
+        if dead.is_for_fallback && dead.room.is_none() {
+            dead.room = queue.reserve_for_dead_letter(dead.entry.bytes());
+            if dead.room.is_none() {
+                let cause = format!("{cause}, and those that wait fill this queue's length limit");
+                self.discard_dead_letter(cx, timers, &dead, &cause);
+                return;
+            }
+        }
+
         if queue.should_warn(cx.engine().clock_ms()) {
             let name = dead.name.escape_ascii();
             if dead.is_for_stream {
@@ -568,6 +610,15 @@ impl Queues {
         if let Some(queue) = self.get_mut(id) {
             queue.backoff = RetryBackoff::default();
         }
+    }
+
+    /// Counts and logs the unrouted dead letters of a queue that is about to be deleted.
+    pub(super) fn count_unrouted_as_lost(&self, cx: &impl Context, id: QueueId) {
+        let Some(unrouted) = self.dead_letters.unrouted.get(&id) else { return };
+        let count = unrouted.iter().filter(|dead| !dead.is_for_stream).count();
+        let location = DropLocation::Queue(self.name_of(id));
+        let reason = "the queue was deleted while its dead letters waited for their destination";
+        count_drops(cx, DropKind::DeadLetterLost, count, location, reason);
     }
 
     /// Settles the unrouted dead letters of a queue that is purged or deleted.

@@ -287,6 +287,7 @@ impl Queues {
         id: QueueId,
     ) {
         self.deliver_before_deletion(cx, timers, id);
+        self.count_unrouted_as_lost(cx, id);
         let Some(queue) = self.remove(id) else { return };
         add(&cx.counters().queues_deleted, 1);
 

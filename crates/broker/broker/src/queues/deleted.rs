@@ -165,6 +165,7 @@ impl Queues {
                         is_kept: false,
                         is_for_stream: false,
                         is_for_fallback,
+                        room: None,
                         // `push` assigns the number.
                         number: 0,
                     };

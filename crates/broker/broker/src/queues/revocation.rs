@@ -147,7 +147,7 @@ impl Queues {
         // undelivered all the same, so that the attempt does not count towards the delivery limit.
         for mut delivery in revoked {
             delivery.entry.redelivered = true;
-            self.settle_one(cx, timers, delivery, Settlement::RequeueUndelivered);
+            self.settle_one(cx, timers, delivery, Settlement::RequeueUndelivered, None);
         }
         timers.flush_soon(cx);
 

@@ -3,6 +3,9 @@
 //! These are the messages of a transaction, delayed messages and at-least-once dead letters (ADR 104).
 //! A reservation counts towards the memory of a queue, and towards its length for other reservations.
 //! Deleting a queue counts the reserved messages among the deleted ones.
+//!
+//! The *fallback queue* gets the dead letters of many users, so it is always limited. A dead letter
+//! that it does not accept has a reservation in its own queue while it waits.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -13,6 +16,10 @@ use broker_api::{Limit, Message, Overflow, RequestError};
 use super::entry::QueueEntry;
 use super::{Queue, Queues};
 use crate::context::ids::QueueId;
+
+/// The length limits of a fallback queue that has none of its own.
+const FALLBACK_MESSAGES_MAX: u64 = 100_000;
+const FALLBACK_BYTES_MAX: u64 = 256 << 20;
 
 /// The messages that are about to enter a queue.
 #[derive(Clone, Copy, Debug, Default, derive_more::AddAssign)]
@@ -90,7 +97,40 @@ impl Queue {
             added += self.reserved();
         }
         let messages = self.len() as u64 + added.messages;
-        self.is_over(messages, self.ready_bytes() + added.payload_bytes)
+        self.is_over_with_dead_letters(messages, self.ready_bytes() + added.payload_bytes)
+    }
+
+    /// Like [`Self::is_over`], and adds the dead letters that wait for the fallback queue.
+    pub(super) fn is_over_with_dead_letters(&self, messages: u64, bytes: u64) -> bool {
+        let waiting = self.dead_letter_room.as_deref().map(ReservedRoom::get).unwrap_or_default();
+        self.is_over(messages + waiting.messages, bytes + waiting.payload_bytes)
+    }
+
+    /// Reserves room for a dead letter of this queue that must wait for the fallback queue. Returns
+    /// `None` if such dead letters have reached a length limit at which the queue drops messages.
+    pub(super) fn reserve_for_dead_letter(&mut self, payload_bytes: u64) -> Option<Reservation> {
+        // Any other queue stays within its limits by rejecting publishes.
+        let drops_when_full = self.declaration.options().overflow == Overflow::DropHead;
+        if drops_when_full && self.is_over_with_dead_letters(1, payload_bytes) {
+            return None;
+        }
+
+        let growth = QueueGrowth { messages: 1, payload_bytes, transient_bytes: 0 };
+        let mut reservation = Reservation(Vec::with_capacity(1));
+        reservation.add(self.dead_letter_room.get_or_insert_default(), growth);
+        Some(reservation)
+    }
+
+    /// Returns `true` if this fallback queue stays within its length limits with `added`. Its overflow
+    /// behavior is ignored, because the dead letters of one user must not displace those of others.
+    pub(crate) fn has_room_as_fallback(&self, mut added: QueueGrowth) -> bool {
+        added += self.reserved();
+        let messages = self.len() as u64 + self.unacked() + added.messages;
+        let bytes = self.estimated_bytes() + self.unacked_bytes + added.payload_bytes;
+
+        let options = self.declaration.options();
+        messages <= options.max_messages.unwrap_or(FALLBACK_MESSAGES_MAX)
+            && bytes <= options.max_bytes.unwrap_or(FALLBACK_BYTES_MAX)
     }
 }
 
@@ -149,5 +189,21 @@ impl Queues {
                 reservation.add(&self.reserved, added);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fallback_queue_has_default_limits() {
+        let has_room = |messages, payload_bytes| {
+            let added = QueueGrowth { messages, payload_bytes, transient_bytes: 0 };
+            Queue::default().has_room_as_fallback(added)
+        };
+        assert!(has_room(100_000, 256 << 20));
+        assert!(!has_room(100_001, 0));
+        assert!(!has_room(1, (256 << 20) + 1));
     }
 }

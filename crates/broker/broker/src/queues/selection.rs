@@ -44,6 +44,9 @@ pub(super) struct Selection {
     cursors: BTreeMap<Rank, Cursor>,
     index: Option<CorrelationIndex>,
     groups: MessageGroups,
+    /// For each consumer, the position of the last message that it would accept, but whose group
+    /// belongs to a consumer with a selector that excludes the message.
+    withheld: BTreeMap<Rank, u64>,
     records: RecordBuffer,
     /// The memory of the consumers' selectors in bytes.
     selector_bytes: usize,
@@ -72,6 +75,7 @@ impl Selection {
     pub(super) fn remove_selector(&mut self, consumer: &QueueConsumer) {
         self.selector_bytes -= consumer.selector_memory();
         self.cursors.remove(&consumer.rank());
+        self.withheld.remove(&consumer.rank());
         if let Some(index) = &mut self.index {
             index.remove_consumer(consumer.rank());
         }
@@ -97,8 +101,15 @@ impl Selection {
         }
     }
 
-    /// Returns `true` if the look-ahead keeps a consumer from examining further messages.
+    /// Returns `true` if the look-ahead keeps a consumer from examining further messages, or if the
+    /// owner of a group withholds a message from it.
     pub(super) fn is_blocked(&self, rank: Rank, backlog: &Backlog) -> bool {
+        if let Some(&position) = self.withheld.get(&rank)
+            && backlog.first_from(position).is_some_and(|entry| entry.position() == position)
+        {
+            return true;
+        }
+
         let cursor = self.cursors.get(&rank);
         cursor.is_some_and(|cursor| cursor.is_at_limit() && cursor.has_unexamined(backlog))
     }
@@ -118,8 +129,11 @@ impl Selection {
 
         // Consumers have skipped the messages of a group that they can now get.
         let has_freed_groups = self.groups.take_freed();
-        if has_freed_groups && let Some(index) = &mut self.index {
-            index.restart_consumers();
+        if has_freed_groups {
+            self.withheld.clear();
+            if let Some(index) = &mut self.index {
+                index.restart_consumers();
+            }
         }
         if has_freed_groups || changes.len() * self.cursors.len() > CURSOR_UPDATES_MAX {
             self.cursors.values_mut().for_each(Cursor::restart);
@@ -145,6 +159,7 @@ impl Selection {
             + self.selector_bytes
             + cursors.sum::<usize>()
             + self.index.as_ref().map_or(0, CorrelationIndex::memory)
+            + self.withheld.len() * slot_bytes::<(Rank, u64)>()
             + self.groups.memory();
         *total = *total + bytes - self.charged_bytes;
         self.charged_bytes = bytes;
@@ -186,6 +201,7 @@ impl Queue {
             cursors: BTreeMap::new(),
             index: None,
             groups: MessageGroups::default(),
+            withheld: BTreeMap::new(),
             records: RecordBuffer::new(&self.backlog.cached.cache),
             selector_bytes: 0,
             charged_bytes: 0,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{ConnId, Delivery, Matched};
+use broker_api::{ConnId, Delivery, Matched, UnsentRetained};
 use hashbrown::HashMap;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -121,6 +121,22 @@ impl RetainedDeliveries {
     /// Returns whether no delivery is waiting for the connection.
     pub(crate) fn is_idle(&self, conn: ConnId) -> bool {
         self.by_connection.get(&conn).is_none_or(|deliveries| deliveries.waiting.is_empty())
+    }
+
+    /// Returns the unfinished deliveries in the form in which the next leader can continue them.
+    pub(crate) fn unsent(&self) -> Vec<(ConnId, UnsentRetained)> {
+        let mut all = Vec::new();
+        for delivery in self.by_connection.values().flat_map(|it| it.waiting.values()) {
+            let unsent = UnsentRetained {
+                number: delivery.number,
+                exchange: delivery.exchange.clone(),
+                filter: delivery.filter.clone(),
+                after: delivery.after.clone(),
+            };
+            all.push((delivery.conn, unsent));
+        }
+        all.sort_unstable_by_key(|(conn, unsent)| (*conn, unsent.number));
+        all
     }
 
     pub(crate) fn push(&mut self, delivery: RetainedDelivery) {

@@ -1,4 +1,4 @@
-//! The address of the audit events.
+//! The addresses of the audit events and of the changes of alarms.
 //!
 //! Their exchange has only the subscriptions that name the subject, and no client can address it. No
 //! wildcard, stream, binding or leaf link can therefore receive an event. On all other exchanges the
@@ -6,7 +6,7 @@
 
 use model::record::Exchange;
 use model::subject::Subject;
-use model::system_subjects::AUDIT;
+use model::system_subjects::{ALARMS, AUDIT};
 
 pub(crate) fn audit_exchange() -> Exchange {
     Exchange::named("audit")
@@ -14,4 +14,8 @@ pub(crate) fn audit_exchange() -> Exchange {
 
 pub(crate) fn audit_subject() -> Subject {
     Subject::from_tokens(AUDIT.split('/')).expect("the subject is valid")
+}
+
+pub(crate) fn alarm_subject() -> Subject {
+    Subject::from_tokens(ALARMS.split('/')).expect("the subject is valid")
 }

@@ -50,7 +50,7 @@ impl ConditionalBinding {
     }
 
     /// Returns the destinations that any message can have.
-    pub(super) fn possible(&self) -> &[BindingDestination] {
+    pub(crate) fn possible(&self) -> &[BindingDestination] {
         match self {
             Self::Headers(_, to) | Self::Unmatched(_, to) => from_ref(to),
             Self::OneOf(candidates) => &candidates.destinations,

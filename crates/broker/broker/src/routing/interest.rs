@@ -6,7 +6,6 @@
 //! A link is a connection to another server, and its origin identifies that server's cluster. An
 //! isolated link is told only the local interest, and its own is not announced to other links.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use broker_api::{ConnId, Interest, InterestChanges, LeafLinkOpened, OpenLeafLink};
@@ -16,6 +15,7 @@ use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::Exchange;
 use security::Permissions;
+use sha2::{Digest, Sha256};
 
 use super::target::is_private;
 
@@ -281,7 +281,7 @@ impl InterestTable {
         permissions: Arc<Permissions>,
         open: &OpenLeafLink,
     ) -> LeafLinkOpened {
-        let origin = self.by_name.hasher().hash_one((&user, &open.cluster));
+        let origin = origin_of(&user, &open.cluster);
         let name = (user.clone(), Bytes::copy_from_slice(&open.name));
         let marker = open.own_marker.detached();
         self.sent_markers.insert(marker.clone(), origin);
@@ -413,6 +413,13 @@ impl InterestTable {
     fn is_visible(&self, watcher: &Watcher, filter: &Filter) -> bool {
         (self.may_publish)(&watcher.permissions, filter) || self.is_marker(filter)
     }
+}
+
+/// Returns the origin of a user's links to a cluster. It is the same on every leader, because a link
+/// and its messages can continue with the next one.
+fn origin_of(user: &str, cluster: &[u8]) -> u64 {
+    let digest = Sha256::digest([user.as_bytes(), b"\0", cluster].concat());
+    u64::from_be_bytes(*digest[..].first_chunk().expect("a digest has 32 bytes"))
 }
 
 /// Returns the weight that is announced for a count.

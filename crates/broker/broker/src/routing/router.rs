@@ -659,8 +659,8 @@ impl SubjectRouter {
         subject: &Subject,
         extra: &[&Subject],
     ) -> Route {
-        if subject.as_bytes() == model::system_subjects::AUDIT.as_bytes() {
-            return self.route_audit_subject(exchange, subject);
+        if model::system_subjects::is_admin_subject(subject.as_bytes()) {
+            return self.route_admin_subject(exchange, subject);
         }
 
         // The receivers of all exchanges that unconditional bindings reach form one route.
@@ -692,9 +692,9 @@ impl SubjectRouter {
         route
     }
 
-    /// Routes the audit subject only on the audit exchange. On any other it gets an empty route, so
-    /// that no client can forge an audit event.
-    fn route_audit_subject(&self, exchange: &Exchange, subject: &Subject) -> Route {
+    /// Routes an admin subject only on the audit exchange. On any other it gets an empty route, so
+    /// that no client can forge an audit event or an alarm.
+    fn route_admin_subject(&self, exchange: &Exchange, subject: &Subject) -> Route {
         let mut builder = RouteBuilder::default();
         if *exchange == super::audit::audit_exchange() {
             let no_extra_subjects = &[];

@@ -81,6 +81,11 @@ impl TargetStream {
         self.single_subject && key.is_none() && self.logs.len() > 1
     }
 
+    /// Returns the logs in which a message with this stored subject can be.
+    pub(crate) fn possible_logs(&self, subject: &Subject) -> Vec<LogId> {
+        if self.single_subject { self.logs.clone() } else { vec![self.log(subject, None, None)] }
+    }
+
     /// Returns the log for a message. Messages of one publisher with the same subject and key go to
     /// the same log. `publisher` is a hash of the publisher's identity.
     pub(crate) fn log(

@@ -41,7 +41,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::turn_steps::TurnSteps;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
@@ -565,7 +565,9 @@ fn select_subscriptions(
     let may_have_started = is_redelivery || guarantee == DeliveryGuarantee::ExactlyOnce;
     if !may_have_started && message.record.is_expired(cx.now().unix_ms) {
         let location = DropLocation::Session(&session.name);
-        count_drops(cx, DropKind::SessionExpired, 1, location, "it has expired");
+        count_client_drops(cx, DropKind::SessionExpired, 1, location, "it has expired", &|| {
+            session.logged_client(cx.tenant())
+        });
         return None;
     }
     Some(numbers)

@@ -103,6 +103,12 @@ impl Sessions {
         Some(self.map.slots().get(&id)?.inspect(|session| session.status(id, logs)))
     }
 
+    /// Returns the filter of a session's durable subscription.
+    pub(crate) fn filter_of(&self, id: SessionId, number: u32) -> Option<Filter> {
+        let slot = self.map.slots().get(&id)?;
+        slot.inspect(|session| Some(session.subscriptions.get(&number)?.filter.clone()))
+    }
+
     /// Returns the durable subscriptions of a session.
     pub(crate) fn subscriptions_of(&self, id: SessionId) -> Vec<SubscriptionStatus> {
         let Some(slot) = self.map.slots().get(&id) else { return Vec::new() };

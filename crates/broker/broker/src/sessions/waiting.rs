@@ -17,7 +17,7 @@ use super::cursor::{SessionCursor, WaitingMessages};
 use super::{Session, SessionEvent, Sessions};
 use crate::context::ids::SessionId;
 use crate::context::{Context, EventContext};
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 
 /// Maximum size of the messages that wait behind one cursor, as a percentage of the memory budget
 /// and in bytes.
@@ -102,7 +102,14 @@ impl Session {
         if is_full {
             let reason = "too many transient messages wait behind its backlog; consume faster, or \
                           publish them as persistent messages";
-            count_drops(cx, DropKind::NoMemory, 1, DropLocation::Session(&self.name), reason);
+            count_client_drops(
+                cx,
+                DropKind::NoMemory,
+                1,
+                DropLocation::Session(&self.name),
+                reason,
+                &|| self.logged_client(cx.tenant()),
+            );
             return;
         }
 

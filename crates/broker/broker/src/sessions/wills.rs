@@ -38,7 +38,7 @@ impl Session {
 
     /// Takes the session's will for immediate publication.
     pub(super) fn take_will(&mut self, id: SessionId) -> Option<DueWill> {
-        let client = WillClient { session: id, hash: hash(&self.name) };
+        let client = WillClient { name: self.name.to_vec(), session: id, hash: hash(&self.name) };
         Some(due_will(*self.will.take()?, Some(client)))
     }
 
@@ -264,5 +264,5 @@ fn will_deadline(id: SessionId, at_ms: i64) -> Deadline {
 
 fn due_will(will: SessionWill, client: Option<WillClient>) -> DueWill {
     let DelayedMessage { publish, principal, .. } = will.will;
-    DueWill { publish, principal, row: will.row, client }
+    DueWill { publish, principal, row: will.row, client: client.map(Box::new) }
 }

@@ -26,6 +26,7 @@ pub(crate) mod shard_channels;
 mod waiters;
 mod watchers;
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, mpsc};
 
@@ -41,6 +42,7 @@ use self::reports::Reports;
 use self::seals::{Seal, Seals};
 use self::shard_channel::{ShardChannelId, ShardChannelKey};
 use self::shard_channels::ShardChannels;
+use crate::context::promotion_gaps::promotion_gaps;
 
 /// `false` in a build without clusters. The compiler then removes the code behind a test of it.
 pub(crate) const HAS_SHARDS: bool = cfg!(feature = "cluster");
@@ -274,6 +276,32 @@ impl Shards {
             stored_bytes: remote.stored_bytes + own.pinned_bytes,
             ..remote
         })
+    }
+
+    /// Like [`Self::bounds`], but a partition without a write since a forced promotion ends before
+    /// the offsets that it has skipped, which would look like lag.
+    pub(crate) fn reported_bounds(&self, engine: &dyn Engine, log: LogId) -> Option<Bounds> {
+        let mut bounds = self.bounds(engine, log)?;
+        if let Some(gap) = self.promotion_gaps(engine, log, bounds.end).pop()
+            && gap.end == bounds.end + bounds.unstable
+        {
+            bounds.first = bounds.first.min(gap.start);
+            bounds.end = gap.start;
+        }
+        Some(bounds)
+    }
+
+    /// Like [`promotion_gaps`], for any partition. Of a remote one, only the last gap is known.
+    pub(crate) fn promotion_gaps(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        end: u64,
+    ) -> Vec<Range<u64>> {
+        if !self.is_relay_log(log) {
+            return promotion_gaps(engine, log, end);
+        }
+        Vec::from_iter(self.reports().log(log).promotion_gap.map(|(start, end)| start..end))
     }
 
     /// Returns `false` while [`Self::bounds`] is zero only because the log's shard has not reported it.

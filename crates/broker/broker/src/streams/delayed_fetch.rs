@@ -214,6 +214,10 @@ impl DelayedFetches {
         self.map.get(&id)
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &DelayedFetch> {
+        self.map.values()
+    }
+
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut DelayedFetch> {
         self.map.get_mut(&id)
     }

@@ -11,7 +11,7 @@ use model::filter::{Filter, WildcardScope};
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
-use model::system_subjects::{AUDIT, AUDIT_STREAM};
+use model::system_subjects::AdminSubject;
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::LogId;
 
@@ -191,8 +191,8 @@ pub(crate) fn can_access_stream(
     action: Action,
     name: &[u8],
 ) -> bool {
-    if name == AUDIT_STREAM.as_bytes() {
-        return can_access_audit_stream(permissions, action);
+    if let Some(admin) = AdminSubject::of_stream(name) {
+        return can_access_admin_stream(permissions, action, admin);
     }
     // Reading a changelog needs the permission to describe all groups, because it shows their
     // committed offsets.
@@ -277,16 +277,16 @@ fn is_implied_by_other_grants(
     }
 }
 
-/// Decides an action on the audit stream, which only the grants for the audit log allow.
-fn can_access_audit_stream(permissions: &Permissions, action: Action) -> bool {
+/// Decides an action on the stream of an admin subject, which only the grants for its area allow.
+fn can_access_admin_stream(permissions: &Permissions, action: Action, admin: AdminSubject) -> bool {
     let required = match action {
         Action::Consume | Action::Describe => Action::Describe,
         Action::Purge => Action::Alter,
         Action::Publish | Action::Create | Action::Alter | Action::Delete => return false,
     };
-    permissions.allows(required, ResourceKind::Admin, b"audit")
-        && !permissions.denies(action, ResourceKind::Stream, AUDIT_STREAM.as_bytes())
-        && !permissions.denies(action, ResourceKind::Subject, AUDIT.as_bytes())
+    permissions.allows(required, ResourceKind::Admin, admin.area.as_bytes())
+        && !permissions.denies(action, ResourceKind::Stream, admin.stream.as_bytes())
+        && !permissions.denies(action, ResourceKind::Subject, admin.subject.as_bytes())
 }
 
 /// Returns `true` if some records of a stream can be read. `is_covered` tells whether the client's
@@ -301,8 +301,8 @@ fn can_read_part(
         catalog.stream(name).is_none()
             && contents_deny(permissions, Action::Consume, name, None).is_some()
     };
-    // The audit stream, filter views and changelogs are authorized only as a whole.
-    if name == AUDIT_STREAM.as_bytes()
+    // The streams of admin subjects, filter views and changelogs are authorized only as a whole.
+    if AdminSubject::of_stream(name).is_some()
         || catalog.filter_view(name).is_some()
         || is_hidden(permissions, name)
         || is_changelog(catalog, name)

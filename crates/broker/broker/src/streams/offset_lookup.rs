@@ -7,14 +7,16 @@
 //! A view presents one subject of another stream's log as a stream. A predecessor log has the
 //! records of a subject from before its current log took over.
 
-use std::ops::ControlFlow;
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::{ControlFlow, Range};
 
 use broker_api::{Located, Position};
 use bytes::Bytes;
+use model::filter::{Filter, WildcardScope};
 use storage::{Engine, Isolation, LogId, ReadError, batch};
 
 use super::source::{PartitionSource, PredecessorPart};
+use crate::context::promotion_gaps::promotion_gaps;
 use crate::context::sink::ReplyTo;
 use crate::streams::{filter_views, views};
 
@@ -70,6 +72,8 @@ impl OffsetSearch {
                 let (_, end) = self.source.bounds(engine)?;
                 self.source.high_watermark(engine, end)
             }
+            Position::Resume(offset) => resume_offset(engine, &self.source, offset)?,
+            Position::LagOrigin(offset) => lag_origin(engine, &self.source, offset)?,
             Position::Time(_) | Position::MaxTimestamp => {
                 return self.search_timestamps(engine, Isolation::Committed);
             }
@@ -196,6 +200,67 @@ pub(crate) fn find_position(
             return Ok(located);
         }
     }
+}
+
+/// Returns the ascending offsets that forced promotions have skipped in the logs of a partition.
+fn gaps_of(engine: &dyn Engine, source: &PartitionSource) -> Vec<Range<u64>> {
+    let older = source.older().map(|older| promotion_gaps(engine, older.log, older.until));
+    let mut gaps = older.unwrap_or_default();
+    gaps.extend(promotion_gaps(engine, source.log(), source.max_read_offset(engine)));
+    gaps
+}
+
+/// Resolves [`Position::Resume`].
+fn resume_offset(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    mut offset: u64,
+) -> Result<u64, ReadError> {
+    let bounds = source.topic_bounds(engine)?;
+    for gap in gaps_of(engine, source) {
+        if gap.end < offset {
+            continue;
+        }
+        if bounds.end < gap.end {
+            // The partition still ends before the gap. A consumer of lost records is within the gap.
+            return Ok(offset.min(gap.start));
+        }
+
+        // An offset whose records have expired must stay out of range, so that its consumer notices.
+        let has_expired = offset < bounds.start;
+        if offset < gap.start && (has_expired || has_records(engine, source, offset..gap.start)?) {
+            break;
+        }
+        offset = gap.end;
+    }
+    Ok(offset)
+}
+
+/// Returns `true` if a partition has a committed record in a range.
+fn has_records(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    offsets: Range<u64>,
+) -> Result<bool, ReadError> {
+    for part in source.view_parts() {
+        let next = engine.next(part.log, &part.filter, offsets.start)?;
+        if next.is_some_and(|next| next < offsets.end) {
+            return Ok(true);
+        }
+    }
+    let Some(log) = source.whole_log(offsets.end) else { return Ok(false) };
+    Ok(engine.count(log, &Filter::everything(WildcardScope::All), offsets)? > 0)
+}
+
+/// Resolves [`Position::LagOrigin`].
+fn lag_origin(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    offset: u64,
+) -> Result<u64, ReadError> {
+    let end = source.topic_bounds(engine)?.end;
+    let overlap = |gap: &Range<u64>| gap.end.min(end).saturating_sub(gap.start.max(offset));
+    Ok(offset + gaps_of(engine, source).iter().map(overlap).sum::<u64>())
 }
 
 /// Returns the first record of a log whose timestamp is at least `time_ms`.

@@ -18,7 +18,8 @@ use storage::{Engine, LogId, Op, RemovalReason, WriteMode, ranges};
 use super::StreamEvent;
 use super::registry::StreamOrView;
 use super::source::{OPTIONAL_READ_WAIT, PartitionSource, PredecessorPart, read_error};
-use super::view_sweep::write_histories;
+use super::view_history::parts_with_history;
+use super::view_sweep::{note_last_records, write_histories};
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -33,7 +34,7 @@ const PAGE: usize = 4_096;
 pub(crate) struct PendingPurge {
     reply_to: ReplyTo,
     then: AfterPurge,
-    /// The writes that precede the purge of a view, so that its start offset passes the records.
+    /// The writes that precede the next page, so that the start offsets of views pass its records.
     histories: Vec<Op>,
     steps: VecDeque<PurgeStep>,
     removed: u64,
@@ -197,12 +198,10 @@ impl PendingPurge {
         selector: PurgeSelector,
     ) -> Result<Self, RequestError> {
         let steps = plan_purge(engine, &source, selector)?;
-        // A purge must also work on a log with unreadable records, so an error is ignored.
-        let histories = source.view_parts().filter_map(|part| part.update(engine).ok()).collect();
         Ok(Self {
             reply_to,
             then: AfterPurge::Reply(source),
-            histories,
+            histories: Vec::new(),
             steps,
             removed: 0,
             last_page: None,
@@ -295,9 +294,27 @@ impl PendingPurge {
             && !self.steps.is_empty()
     }
 
+    /// Returns the writes that note the last record which `op` removes from each view: from all
+    /// views of a trimmed log, or from the view that is being purged.
+    fn plan_histories(&self, engine: &dyn Engine, op: &Op) -> Vec<Op> {
+        let (parts, limit) = if let Op::Trim { log, first } = op {
+            (parts_with_history(engine, *log), *first)
+        } else if let Op::Delete { log, ranges } = op
+            && let Some(last) = ranges.last()
+            && let AfterPurge::Reply(source) = &self.then
+        {
+            (source.view_parts().filter(|part| part.log == *log).collect(), last.end)
+        } else {
+            return Vec::new();
+        };
+
+        note_last_records(engine, &parts, limit)
+    }
+
     /// Finds the records of the next page. It can wait for the disk.
     fn plan_page(&mut self, engine: &dyn Engine) -> Result<PurgePage, RequestError> {
         if let Some((op, records)) = self.plan_next_op(engine)? {
+            self.histories = self.plan_histories(engine, &op);
             return Ok(PurgePage::Write(op, records));
         }
 

@@ -12,6 +12,7 @@ use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, Subjects};
 use super::offset_lookup::find_position;
 use super::source::{PartitionSource, read_available, read_error};
 use crate::context::batch_cache::{BatchCache, StepLimits};
+use crate::context::promotion_gaps::promotion_gaps;
 use crate::sharding::shards::message::{Answer, Query};
 use crate::sharding::shards::{HAS_SHARDS, Shards};
 
@@ -102,6 +103,20 @@ impl PartitionReader {
         match self.read_remote(Some(0), 0) {
             Some(read) => read.map(|read| read.bounds).unwrap_or_default(),
             None => self.try_bounds().unwrap_or_default(),
+        }
+    }
+
+    /// Like [`Self::bounds`], but ends before the offsets that a forced promotion has skipped, until
+    /// the next write.
+    pub fn reported_bounds(&self) -> (u64, u64) {
+        let (start, end) = self.bounds();
+        let gaps = match self.remote() {
+            Some(remote) => remote.shards.promotion_gaps(&*self.engine, self.log(), end),
+            None => promotion_gaps(&*self.engine, self.log(), end),
+        };
+        match gaps.last() {
+            Some(gap) if gap.end == end => (start.min(gap.start), gap.start),
+            Some(_) | None => (start, end),
         }
     }
 

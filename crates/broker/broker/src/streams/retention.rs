@@ -15,9 +15,9 @@ use storage::{DiscardPolicy, LogId, Op, RemovalReason, RetentionPolicy, WriteMod
 
 use super::StreamEvent;
 use super::measurement::{Measurement, MeasurementWaiter};
-use crate::context::EventContext;
 use crate::context::reserved_logs::{RESERVED_LOGS, count_sizes_op};
 use crate::context::tables::SPOOL;
+use crate::context::{Context, EventContext};
 
 /// Maximum number of logs checked for age per tick.
 const LOGS_PER_TICK: usize = 2_000;
@@ -28,6 +28,22 @@ const PRODUCERS_PER_LOG: usize = 32;
 /// The highest age limit that a timer applies, in milliseconds. For higher limits, the delay of a
 /// sweep matters little.
 const TIMED_AGE_MAX_MS: u64 = 60_000;
+
+/// The removal of the records of a log that have reached its age limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AgeTrim {
+    pub(crate) log: LogId,
+    /// The new start of the log.
+    pub(crate) first: u64,
+}
+
+/// Removes expired records. After a failure, the next sweep finds them again.
+pub(crate) fn submit_trims(cx: &impl Context, trims: Vec<AgeTrim>) {
+    for AgeTrim { log, first } in trims {
+        let reason = Op::CountRemovals(RemovalReason::MaxAge);
+        cx.submit_detached(vec![reason, Op::Trim { log, first }], WriteMode::Async);
+    }
+}
 
 /// Applies the age limits of streams, a bounded number of logs per sweep.
 #[derive(Debug, Default)]
@@ -42,8 +58,8 @@ pub(crate) struct AgeRetention {
 
 impl AgeRetention {
     /// Sweeps about `LOGS_PER_TICK` logs, continuing after the stream at which the last call
-    /// stopped. It applies the age limit, expires idle producers, and starts a [`Measurement`] of
-    /// the logs that need one.
+    /// stopped. It adds the expired records to `trims`, which the caller must submit, expires idle
+    /// producers, and starts a [`Measurement`] of the logs that need one.
     ///
     /// Returns the names of the visited streams that have record deadlines, such as TTLs or
     /// schedules, which this sweep does not handle.
@@ -51,6 +67,7 @@ impl AgeRetention {
         &mut self,
         cx: &impl EventContext<StreamEvent>,
         catalog: &Catalog,
+        trims: &mut Vec<AgeTrim>,
     ) -> Vec<Bytes> {
         let mut with_deadlines = Vec::new();
         let mut unmeasured = Vec::new();
@@ -65,7 +82,7 @@ impl AgeRetention {
                 with_deadlines.push(stream.name.clone());
             }
             self.last_stream = Some(stream.name.clone());
-            cost += 1 + sweep_stream(cx, stream, &mut unmeasured);
+            cost += 1 + sweep_stream(cx, stream, trims, &mut unmeasured);
         }
 
         let is_round_complete = cost < LOGS_PER_TICK;
@@ -112,11 +129,12 @@ fn sweep_reserved_logs(cx: &impl EventContext<StreamEvent>, unmeasured: &mut Vec
     }
 }
 
-/// Expires the old records and idle producers of a stream, and collects its logs that need a
+/// Expires the idle producers of a stream, and collects its old records and its logs that need a
 /// measurement. Returns the cost of the work as a number of logs.
 fn sweep_stream(
     cx: &impl EventContext<StreamEvent>,
     stream: &Stream,
+    trims: &mut Vec<AgeTrim>,
     unmeasured: &mut Vec<LogId>,
 ) -> usize {
     let retention = &stream.retention;
@@ -147,8 +165,7 @@ fn sweep_stream(
         if let Some(max_age_ms) = max_age_ms {
             let first = cx.loader().older_than(log, max_age_ms);
             if first > bounds.first {
-                let reason = Op::CountRemovals(RemovalReason::MaxAge);
-                cx.submit_detached(vec![reason, Op::Trim { log, first }], WriteMode::Async);
+                trims.push(AgeTrim { log, first });
             }
         }
     }

@@ -17,6 +17,7 @@ use storage::{Engine, LogId, NonBlocking, ReadError, ReadLimits, StoredBatch};
 use super::retention::max_age;
 use super::view_history::ViewPart;
 use crate::context::loader::{Loader, Lookup};
+use crate::context::promotion_gaps::promotion_gaps;
 use crate::routing::shared_router::SharedRouter;
 use crate::streams::{filter_views, views};
 
@@ -26,16 +27,15 @@ pub(crate) const OPTIONAL_READ_WAIT: std::time::Duration = std::time::Duration::
 /// Returns the end of a log before a forced promotion, if that has moved it to `end` and nothing
 /// has been written since.
 #[cold]
-pub(crate) fn end_before_promotion(engine: &dyn Engine, log: LogId, end: u64) -> Option<u64> {
+fn end_before_promotion(engine: &dyn Engine, log: LogId, end: u64) -> Option<u64> {
     let bounds = engine.bounds(log)?;
     let ends_with_record = bounds.contiguous_from.max(bounds.first) < bounds.end;
     if ends_with_record || bounds.unstable > 0 {
         return None;
     }
 
-    let skipped = engine.skipped_offsets(log).pop()?;
-    let is_of_promotion = skipped.end - skipped.start >= Position::SKIPPED_IN_PROMOTION;
-    (is_of_promotion && skipped.end == end).then_some(skipped.start)
+    let gap = promotion_gaps(engine, log, end).pop()?;
+    (gap.end == end).then_some(gap.start)
 }
 
 /// The location of a partition's records.
@@ -56,6 +56,8 @@ pub(crate) enum PartitionSource {
         old: LogId,
         until: u64,
         subject: Subject,
+        /// The offset after the records in the old log, if the stream's age limit hides them all.
+        expired_end: Option<u64>,
     },
 }
 
@@ -91,16 +93,40 @@ impl PartitionSource {
         Self::View { log, subject, older }
     }
 
-    /// Returns the part that is in a predecessor log, if there is one.
+    /// Resolves the first partition of a stream. If the stream has taken over the subject of a view,
+    /// this partition also reads the records in the view's log until they expire.
+    #[inline]
+    pub(crate) fn of_first_partition(loader: &Arc<Loader>, stream: &Stream, log: LogId) -> Self {
+        let Some(predecessor) = stream.predecessor else { return Self::Log(log) };
+        let Some(subject) = stream.single_subject() else { return Self::Log(log) };
+        let old = LogId(predecessor.log);
+        let until = predecessor.end_offset;
+
+        // Retention removes the old records before any of the stream's own log. Compaction and the
+        // restart of an in-memory stream can remove newer records first, so there the age decides.
+        let removes_in_order =
+            !stream.retention.cleanup.compacts() && stream.durability != Durability::Memory;
+        let expired_end =
+            if removes_in_order { None } else { end_if_expired(loader, stream, old, &subject) };
+
+        // Until the own log is trimmed, a consumer at the end of the old records has missed nothing.
+        let is_trimmed = loader.engine().bounds(log).is_some_and(|own| own.first > until);
+        if is_trimmed && (removes_in_order || expired_end.is_some()) {
+            return Self::Log(log);
+        }
+        Self::Promoted { log, old, until, subject, expired_end }
+    }
+
+    /// Returns the part that is in a predecessor log, if there is one that has not expired.
     pub(crate) fn older(&self) -> Option<PredecessorPart<'_>> {
         match self {
-            Self::Log(_) | Self::Filtered(..) => None,
+            Self::Log(_) | Self::Filtered(..) | Self::Promoted { expired_end: Some(_), .. } => None,
             Self::View { subject, older, .. } => older.map(|older| PredecessorPart {
                 log: LogId(older.log),
                 until: older.end_offset,
                 subject,
             }),
-            Self::Promoted { old, until, subject, .. } => {
+            Self::Promoted { old, until, subject, expired_end: None, .. } => {
                 Some(PredecessorPart { log: *old, until: *until, subject })
             }
         }
@@ -140,7 +166,12 @@ impl PartitionSource {
     pub(crate) fn view_parts(&self) -> impl Iterator<Item = ViewPart> + use<> {
         let of_subject =
             |log, subject: &Subject| ViewPart { log, filter: Filter::literal(subject) };
-        let older = self.older().map(|older| of_subject(older.log, older.subject));
+        let older = if let Self::Promoted { old, subject, .. } = self {
+            // Expired records need a history too, which keeps their end when the log removes them.
+            Some(of_subject(*old, subject))
+        } else {
+            self.older().map(|older| of_subject(older.log, older.subject))
+        };
         let newer = match self {
             Self::Log(_) | Self::Promoted { .. } => None,
             Self::View { log, subject, .. } => Some(of_subject(*log, subject)),
@@ -156,51 +187,51 @@ impl PartitionSource {
             let (first, end) = self.reported_bounds(engine)?;
             return Ok(TopicBounds { start: first, first, end });
         }
-        self.view_bounds(engine, || self.reported_bounds(engine))
+        self.view_bounds(engine)
     }
 
-    /// Returns the start offset for consumers. It can search the log for the first record of a view.
+    /// Returns the start offset for consumers. It can search the log for the last removed record of
+    /// a view.
     pub(crate) fn start_offset(&self, engine: &dyn Engine) -> Result<u64, ReadError> {
         let TopicBounds { start, first, end } = self.topic_bounds(engine)?;
+        if first == end {
+            return Ok(start);
+        }
         let log = self.log_at(first);
         let Some(part) = self.view_parts().find(|part| part.log == log) else { return Ok(start) };
 
-        // `first` is only a lower bound. It ignores deletes, and it moves with the log start. A start
-        // offset that moved with it would be out of range before the consumer could use it.
-        let has_deletes = engine.bounds(log).is_some_and(|all| all.contiguous_from > first);
-        let follows_log_start = start == first && start > 0;
-        if first == end || !(has_deletes || follows_log_start) {
-            return Ok(start);
+        match part.start_offset(engine, self.limit_in(log).min(end)) {
+            Ok(found) => Ok(found.max(start)),
+            // A lower start is safe, and an error would keep consumers from the readable records.
+            Err(ReadError::Unreadable(_)) => Ok(start),
+            Err(error) => Err(error),
         }
+    }
 
-        let exact_bounds = || match engine.next(log, &part.filter, first)? {
-            Some(first) => Ok((first, end.max(first + 1))),
-            None => self.reported_bounds(engine),
-        };
-        Ok(self.view_bounds(engine, exact_bounds)?.start)
+    /// Returns the offset below which the partition reads one of its logs.
+    fn limit_in(&self, log: LogId) -> u64 {
+        self.older().filter(|older| older.log == log).map_or(u64::MAX, |older| older.until)
     }
 
     /// Combines the bounds of the remaining records of a view with its history.
-    fn view_bounds(
-        &self,
-        engine: &dyn Engine,
-        record_bounds: impl FnOnce() -> Result<(u64, u64), ReadError>,
-    ) -> Result<TopicBounds, ReadError> {
-        // The histories are read first. A newer one could have a record that the bounds lack, which
-        // would look like a removed record.
-        let histories: Vec<_> = self.view_parts().map(|part| (part.stored(engine), part)).collect();
-        let (first, records_end) = record_bounds()?;
+    fn view_bounds(&self, engine: &dyn Engine) -> Result<TopicBounds, ReadError> {
+        // The histories and the end of the log are read first. A record that is newer than the
+        // bounds would look like a removed one.
+        let histories: Vec<_> =
+            self.view_parts().map(|part| (part.history(engine), part)).collect();
+        let log_end = self.max_read_offset(engine);
+        let (first, records_end) = self.reported_bounds(engine)?;
         if matches!(self, Self::Promoted { until, .. } if first > *until) {
             // The stream has removed records of its own log.
             return Ok(TopicBounds { start: first, first, end: records_end });
         }
 
-        let mut start = 0;
-        let mut end = 0;
-        for (stored, part) in histories {
-            let history = part.with_removed(engine, stored);
-            let older = self.older().filter(|older| older.log == part.log);
-            let until = older.map_or(u64::MAX, |older| older.until);
+        let mut start =
+            if let Self::Promoted { expired_end: Some(end), .. } = self { *end } else { 0 };
+        let mut end = start;
+        for (mut history, part) in histories {
+            part.add_last_removed(engine, &mut history, log_end);
+            let until = self.limit_in(part.log);
             start = history.end_below(first.min(until)).max(start);
             end = history.end_below(until).max(end);
         }
@@ -215,7 +246,9 @@ impl PartitionSource {
     /// Returns the offsets between which the remaining records are.
     pub(crate) fn bounds(&self, engine: &dyn Engine) -> Result<(u64, u64), ReadError> {
         match self {
-            Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog),
+            Self::Log(log) | Self::Promoted { log, expired_end: Some(_), .. } => {
+                engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog)
+            }
             Self::Filtered(log, filter) => filter_views::bounds(engine, *log, filter),
             Self::View { log, subject, older: None } => views::bounds(engine, *log, subject),
             // A view with a predecessor spans two logs. Take its end from the predecessor until the
@@ -231,7 +264,7 @@ impl PartitionSource {
             }
             // A stream that was promoted from a view has its records below `until` in the `old`
             // log.
-            Self::Promoted { log, old, until, subject } => {
+            Self::Promoted { log, old, until, subject, expired_end: None } => {
                 let new_log = engine.bounds(*log).ok_or(ReadError::NoLog)?;
                 let Some((old_first, old_end)) = views::record_bounds(engine, *old, subject)?
                 else {
@@ -255,11 +288,11 @@ impl PartitionSource {
         Ok((start.min(end), end))
     }
 
-    /// Like [`Self::bounds`], for monitoring. If only the disk has the bounds of a view, it returns
+    /// Like [`Self::reported_bounds`]. If only the disk has the bounds of a view, it returns
     /// `None` and loads them for the next call.
     pub(crate) fn known_bounds(&self, loader: &Arc<Loader>) -> Option<(u64, u64)> {
         let _scope = NonBlocking::enter();
-        let bounds = self.bounds(loader.engine());
+        let bounds = self.reported_bounds(loader.engine());
         if let (Err(_), Self::View { subject, .. } | Self::Promoted { subject, .. }) =
             (&bounds, self)
         {
@@ -334,29 +367,19 @@ impl PartitionSource {
     }
 }
 
-/// Returns `true` if retention has expired the records that a promoted stream has in its
-/// predecessor log.
-///
-/// Retention removes those before any record of the stream's own log. Compaction and the restart of
-/// an in-memory stream can remove newer records first, so in those cases only the age decides.
-pub(crate) fn predecessor_expired(
+/// Returns the offset after the records that a promoted stream has in its predecessor log `old`, if
+/// all of them have reached the stream's age limit.
+fn end_if_expired(
     loader: &Arc<Loader>,
     stream: &Stream,
-    log: LogId,
-    (older, subject): &(PredecessorLog, Subject),
-) -> bool {
-    if !stream.retention.cleanup.compacts() && stream.durability != Durability::Memory {
-        return loader.engine().bounds(log).is_some_and(|own| own.first > older.end_offset);
-    }
-
-    let Some(age) = max_age(&stream.retention) else { return false };
+    old: LogId,
+    subject: &Subject,
+) -> Option<u64> {
+    let age = max_age(&stream.retention)?;
     // The admin API calls this under the broker lock, also from threads that can block.
     let _scope = NonBlocking::enter();
-    let old = LogId(older.log);
-    let Ok(Some((_, end))) = views::record_bounds(loader.engine(), old, subject) else {
-        return false;
-    };
-    end <= loader.older_than(old, age)
+    let (_, end) = views::record_bounds(loader.engine(), old, subject).ok().flatten()?;
+    (end <= loader.older_than(old, age)).then_some(end)
 }
 
 /// Like [`Engine::read`], but continues at the start offset if `from` has expired in the meantime.

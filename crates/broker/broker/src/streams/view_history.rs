@@ -2,34 +2,34 @@
 //! own removed records, and not those of the other subjects in its log (ADR 156).
 //!
 //! ```text
-//! log       x x A x x x x x B B x x x C x x      A, B and C are records of the view
+//! log       x A x A x x x A x A x A A x A x x A x A x      A is a record of the view
 //!           removed <--|--> visible
-//! history       -           ---       -
-//! view            ^ start               ^ end
+//! history         A       A   A   A     A         A
+//!                        all records <-|-> samples
+//! view              ^ start                         ^ end
 //! ```
+//!
+//! Every offset in a history is that of a real record of the view, and never an estimate. A start
+//! offset can therefore be too low, but it cannot reset a consumer that has missed nothing.
 //!
 //! A view gets a history when a client first reads it or asks for its offsets, and
 //! [`view_sweep`](super::view_sweep) keeps it up to date.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 use model::filter::Filter;
-use storage::{Bounds, Engine, LogId, Op, ReadError, ranges};
+use storage::{Bounds, Engine, LogId, Op, ReadError};
 
 use crate::context::tables::{rows_of_log, table};
 
-/// Maximum number of ranges in a history. Beyond it, the closest ones are merged.
-const RANGES_MAX: usize = 64;
-/// A history is updated when it lacks the newest of this many equal parts of its log.
-const LOG_PARTS: u64 = 32;
-/// The number of offsets up to which an update searches for each record, and not only for the first
-/// and the last one.
-const SEARCHED_OFFSETS_MAX: u64 = 1 << 16;
-/// Maximum number of records that such a search returns.
-const FOUND_RECORDS_MAX: usize = 4_096;
+/// The number of a view's oldest remaining records that a history lists without omissions.
+const LISTED_RECORDS: usize = 128;
+/// The number of equal sections into which a log is divided at most. After the listed records, a
+/// history has the last record of each section as a sample.
+const LOG_SECTIONS: u64 = 32;
+/// An upper bound on the records in a history after an update.
+const RECORDS_MAX: usize = LISTED_RECORDS + 48;
 /// An upper bound on the memory of a history without its filter, in bytes.
-pub(crate) const HISTORY_BYTES: usize = 128 + RANGES_MAX * size_of::<Range<u64>>();
+pub(crate) const HISTORY_BYTES: usize = 128 + RECORDS_MAX * size_of::<u64>();
 
 /// The records that a view has in one log.
 #[derive(Clone, Debug)]
@@ -41,36 +41,51 @@ pub(crate) struct ViewPart {
 /// The offsets at which a [`ViewPart`] has or had records.
 #[derive(Debug, Default, wire::Wire)]
 pub(crate) struct ViewHistory {
-    /// The history accounts for all records below this offset.
+    /// The history lists all remaining records below this offset.
     pub(crate) examined_end: u64,
-    /// Ascending ranges that contain these records. Of those below the log start, one is kept.
-    ranges: Vec<Range<u64>>,
+    /// The end of the log at the last update. The samples are below it.
+    sampled_end: u64,
+    /// Ascending offsets of records. Of those before the first remaining one, the last is kept.
+    records: Vec<u64>,
 }
 
 impl ViewHistory {
-    /// Returns the offset after the last record below `limit`, or 0 if there was none. Inside a
-    /// merged range it returns `limit`, so that no loss goes unreported.
+    /// Returns the offset after the last known record below `limit`, or 0 if there is none.
     pub(crate) fn end_below(&self, limit: u64) -> u64 {
-        let last = self.ranges.iter().rfind(|range| range.start < limit);
-        last.map_or(0, |range| range.end.min(limit))
+        self.records[..self.count_below(limit)].last().map_or(0, |last| last + 1)
     }
 
-    /// Reduces the history to [`RANGES_MAX`] ranges.
-    fn shrink(&mut self, log_start: u64) {
-        let trimmed = self.ranges.partition_point(|range| range.end <= log_start);
-        self.ranges.drain(..trimmed.saturating_sub(1));
-        if self.ranges.len() <= RANGES_MAX {
-            return;
+    fn count_below(&self, limit: u64) -> usize {
+        self.records.partition_point(|offset| *offset < limit)
+    }
+
+    /// Returns the number of records from an offset on, without the samples.
+    fn count_listed(&self, from: u64) -> usize {
+        self.count_below(self.examined_end).saturating_sub(self.count_below(from))
+    }
+
+    fn add(&mut self, records: impl IntoIterator<Item = u64>) {
+        for offset in records {
+            if let Err(index) = self.records.binary_search(&offset) {
+                self.records.insert(index, offset);
+            }
+        }
+    }
+
+    /// Keeps only the last of the records below `removed_below`, and of the samples of each section.
+    fn shrink(&mut self, removed_below: u64, section_length: u64) {
+        let removed = self.count_below(removed_below);
+        self.records.drain(..removed.saturating_sub(1));
+
+        // Deleted records can have made the list too long. It begins with the removed record.
+        if let Some(first_excess) = self.records.get(1 + LISTED_RECORDS) {
+            self.examined_end = self.examined_end.min(*first_excess);
         }
 
-        // Close the smallest gaps. The first one stays, because the view can start there.
-        let pairs = self.ranges.windows(2).skip(1);
-        let mut gaps: Vec<_> = pairs.map(|pair| pair[0].end..pair[1].start).collect();
-        gaps.sort_by_key(|gap| gap.end - gap.start);
-        gaps.truncate(self.ranges.len() - RANGES_MAX);
-        for gap in gaps {
-            ranges::add(&mut self.ranges, gap);
-        }
+        let listed = self.count_below(self.examined_end);
+        let samples = self.records.split_off(listed);
+        let sections = samples.chunk_by(|one, next| one / section_length == next / section_length);
+        self.records.extend(sections.filter_map(<[u64]>::last));
     }
 }
 
@@ -92,95 +107,171 @@ impl ViewPart {
         wire::decode(&engine.get(table::VIEW_HISTORIES, &self.key())?).ok()
     }
 
-    /// Completes the result of [`Self::stored`] with the removed records that it lacks.
-    pub(crate) fn with_removed(
-        &self,
-        engine: &dyn Engine,
-        stored: Option<ViewHistory>,
-    ) -> ViewHistory {
-        let removed = match &stored {
-            Some(history) => engine.removed_range(self.log, &self.filter, history.examined_end),
-            None => self.removed_before_first_use(engine),
-        };
-        let mut history = stored.unwrap_or_default();
-        if let Some(removed) = removed {
-            ranges::add(&mut history.ranges, removed);
+    /// Returns the write that stores a history.
+    pub(crate) fn store_op(&self, history: &ViewHistory) -> Op {
+        Op::Put { table: table::VIEW_HISTORIES, key: self.key(), value: wire::encode(history) }
+    }
+
+    /// Returns the stored history, or else the one with which the view begins.
+    pub(crate) fn history(&self, engine: &dyn Engine) -> ViewHistory {
+        self.stored(engine).unwrap_or_else(|| self.new_history(engine))
+    }
+
+    /// Returns a history that starts at 0 like a new topic, unless the part is one subject that has
+    /// lost some of its records but not all.
+    fn new_history(&self, engine: &dyn Engine) -> ViewHistory {
+        let mut history = ViewHistory::default();
+        // A filter view keeps the partitions of a deleted stream.
+        let Some(bounds) = engine.bounds(self.log) else { return history };
+        history.examined_end = bounds.first;
+        let Some(subject) = self.filter.as_literal() else { return history };
+
+        // If only the disk has the span, the first update finds the records.
+        if let Ok(span) = engine.subject(self.log, &subject) {
+            history.examined_end = span.map_or(bounds.end, |span| span.first);
+            history.add(span.map(|span| span.last));
+        }
+        if engine.is_partly_trimmed(self.log, &subject) {
+            // Offset 0 stands for the trimmed record until a search finds it. This exception is
+            // safe, because a consumer at 0 has missed that record wherever it was.
+            history.examined_end = 0;
+            history.add([0]);
         }
         history
     }
 
-    /// The engine knows of earlier removals only for a subject that still has records. Any other
-    /// view starts at 0, like a new topic.
-    fn removed_before_first_use(&self, engine: &dyn Engine) -> Option<Range<u64>> {
-        if !engine.is_partly_trimmed(self.log, &self.filter.as_literal()?) {
-            return None;
+    /// Returns the offset after the last record below `until` that was removed with all earlier ones.
+    /// It can need the disk.
+    pub(crate) fn start_offset(&self, engine: &dyn Engine, until: u64) -> Result<u64, ReadError> {
+        let mut history = self.history(engine);
+        let removed_below = self.removed_below(engine)?.min(until);
+        self.add_last_record(engine, &mut history, removed_below)?;
+        Ok(history.end_below(removed_below))
+    }
+
+    /// Returns an offset that separates the first remaining record from the removed ones before it.
+    fn removed_below(&self, engine: &dyn Engine) -> Result<u64, ReadError> {
+        let Bounds { first, end, .. } = engine.bounds(self.log).ok_or(ReadError::NoLog)?;
+        if engine.deleted(self.log, first..end, 1).is_empty() {
+            return Ok(first);
+        }
+        Ok(engine.next(self.log, &self.filter, first)?.unwrap_or(end))
+    }
+
+    /// Adds the last record below `limit` whose removal the engine has watched. It needs no disk.
+    pub(crate) fn add_last_removed(
+        &self,
+        engine: &dyn Engine,
+        history: &mut ViewHistory,
+        limit: u64,
+    ) {
+        history.add(engine.last_removed(self.log, &self.filter, history.examined_end..limit));
+    }
+
+    /// Adds the last record below `limit` that the engine still knows, whether it is removed or not.
+    fn add_last_record(
+        &self,
+        engine: &dyn Engine,
+        history: &mut ViewHistory,
+        limit: u64,
+    ) -> Result<(), ReadError> {
+        self.add_last_removed(engine, history, limit);
+        let unknown_from = history.end_below(limit).max(history.examined_end);
+        history.add(engine.last_stored(self.log, &self.filter, unknown_from..limit)?);
+        Ok(())
+    }
+
+    /// Returns the write that makes the start offset exact after the removal of the records below
+    /// `limit`, if it needs one. It can wait for the disk.
+    pub(crate) fn before_removal(
+        &self,
+        engine: &dyn Engine,
+        limit: u64,
+    ) -> Result<Option<Op>, ReadError> {
+        let stored = self.stored(engine);
+        if stored.as_ref().is_some_and(|history| history.examined_end >= limit) {
+            return Ok(None);
         }
 
-        // Only offset 0 is certain to precede a loss. A higher guess would reset a consumer that
-        // has lost nothing, by default past its unread records.
-        Some(0..1)
+        let stored_end = stored.as_ref().map(|history| history.end_below(limit));
+        let mut history = stored.unwrap_or_else(|| self.new_history(engine));
+        self.add_last_record(engine, &mut history, limit)?;
+
+        let is_changed = stored_end != Some(history.end_below(limit));
+        Ok(is_changed.then(|| self.store_op(&history)))
     }
 
     /// Returns `true` if a stored history needs [`Self::update`].
     pub(crate) fn is_outdated(&self, engine: &dyn Engine, history: &ViewHistory) -> bool {
+        // The log can have been deleted or moved meanwhile.
         let Some(Bounds { first, end, records, .. }) = engine.bounds(self.log) else {
             return false;
         };
-        let unexamined = end.saturating_sub(history.examined_end);
-        unexamined > records / LOG_PARTS
-            || history.examined_end < first
-            || engine.removed_range(self.log, &self.filter, history.examined_end).is_some()
+
+        let has_log_grown = end.saturating_sub(history.sampled_end) > records / LOG_SECTIONS;
+        let has_samples = history.examined_end < history.sampled_end;
+        let needs_more_listed = has_samples && history.count_listed(first) < LISTED_RECORDS / 2;
+        let last_removed = engine.last_removed(self.log, &self.filter, history.examined_end..end);
+        let lacks_removed = history.examined_end < first
+            || last_removed.is_some_and(|offset| !history.records.contains(&offset));
+        // Each purge or trim can add a record.
+        let is_too_long = history.records.len() > RECORDS_MAX;
+        has_log_grown || needs_more_listed || lacks_removed || is_too_long
     }
 
-    /// Examines the records that the history lacks, and returns the write of the new history. It
-    /// can wait for the disk.
-    pub(crate) fn update(&self, engine: &dyn Engine) -> Result<Op, ReadError> {
-        let stored = self.stored(engine);
-        let Bounds { first, end, .. } = engine.bounds(self.log).ok_or(ReadError::NoLog)?;
-        let from = match &stored {
-            Some(history) => history.examined_end.max(first),
-            None => {
-                engine.watch_removals(self.log, end);
-                first
-            }
-        };
-
-        // The search comes first, so that a record that is removed meanwhile is in either result.
-        let found = self.find_records(engine, from..end)?;
-        let mut history = self.with_removed(engine, stored);
-        for range in found {
-            ranges::add(&mut history.ranges, range);
-        }
-
-        history.examined_end = end;
-        history.shrink(first);
-        Ok(Op::Put { table: table::VIEW_HISTORIES, key: self.key(), value: wire::encode(&history) })
-    }
-
-    /// Returns ranges that contain all visible records in `range`. Each starts and ends with one.
-    fn find_records(
+    /// Examines the records that a history lacks, and returns the write of the new history. It can
+    /// wait for the disk. `next_log_start` is that of a trim which will follow the write.
+    pub(crate) fn update(
         &self,
         engine: &dyn Engine,
-        range: Range<u64>,
-    ) -> Result<Vec<Range<u64>>, ReadError> {
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
+        mut history: ViewHistory,
+        next_log_start: Option<u64>,
+    ) -> Result<Op, ReadError> {
+        let Bounds { first, end, .. } = engine.bounds(self.log).ok_or(ReadError::NoLog)?;
+        let unexamined = history.examined_end..end;
 
-        let is_short = range.end - range.start <= SEARCHED_OFFSETS_MAX;
-        let limit = if is_short { FOUND_RECORDS_MAX } else { 1 };
-        let offsets = engine.offsets(self.log, &self.filter, range, limit)?;
-        let can_have_more = offsets.len() == limit;
+        // List the oldest records. One more shows where the list ends.
+        let listed = history.count_listed(self.removed_below(engine)?);
+        let wanted = LISTED_RECORDS.saturating_sub(listed);
+        let found = engine.offsets(self.log, &self.filter, unexamined.clone(), wanted + 1)?;
+        let listed_end = found.get(wanted).copied().unwrap_or(end);
+        history.add(found);
 
-        let mut found = ranges::of(offsets);
-        if can_have_more
-            && let Some(last_range) = found.last_mut()
-            && let Some(last) = engine.last(self.log, &self.filter)?
-        {
-            last_range.end = last_range.end.max(last + 1);
+        // This follows the search, so that a record that is removed meanwhile is in either result.
+        let removed_below = self.removed_below(engine)?;
+        self.add_last_record(engine, &mut history, removed_below)?;
+        history.examined_end = listed_end.max(removed_below);
+
+        // With a power of two, the sections keep their boundaries while the log grows.
+        let section_length = (end.saturating_sub(first) / LOG_SECTIONS + 1).next_power_of_two();
+        let mut from = history.sampled_end.max(history.examined_end);
+        while from < end {
+            let section_end = (from + 1).next_multiple_of(section_length).min(end);
+            history.add(engine.last_stored(self.log, &self.filter, from..section_end)?);
+            from = section_end;
         }
-        Ok(found)
+        history.sampled_end = end;
+        history.shrink(removed_below, section_length);
+
+        if let Some(limit) = next_log_start {
+            self.add_last_record(engine, &mut history, limit)?;
+        }
+        // The view also ends after a record that was deleted before the earlier ones.
+        history.add(engine.last_removed(self.log, &self.filter, unexamined));
+        Ok(self.store_op(&history))
     }
+}
+
+/// Returns `true` if any view has a history in a log.
+pub(crate) fn has_histories(engine: &dyn Engine, log: LogId) -> bool {
+    let prefix = log.0.to_be_bytes();
+    engine.scan(table::VIEW_HISTORIES, &prefix, 1).iter().any(|(key, _)| key.starts_with(&prefix))
+}
+
+/// Returns the parts of views that have a history in a log.
+pub(crate) fn parts_with_history(engine: &dyn Engine, log: LogId) -> Vec<ViewPart> {
+    let rows = rows_of_log(engine, table::VIEW_HISTORIES, log);
+    rows.filter_map(|(key, _)| ViewPart::from_key(&key)).collect()
 }
 
 /// Returns the removal of the histories of all views of a log.
@@ -194,16 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shrunk_history_keeps_its_start_and_its_long_gaps() {
-        let records: Vec<u64> = (0..500).chain(5_000..5_500).map(|number| 3 * number).collect();
-        let mut history = ViewHistory { examined_end: 0, ranges: ranges::of(records.clone()) };
-        history.shrink(32);
-
-        assert_eq!(history.ranges.len(), RANGES_MAX);
-        assert_eq!(history.end_below(33), 31);
-        assert_eq!(history.end_below(15_000), 1_498);
-        for pair in records[10..].windows(2) {
-            assert!((pair[0] + 1..=pair[1]).contains(&history.end_below(pair[1])), "{pair:?}");
-        }
+    fn shrunk_history_keeps_its_start_its_listed_records_and_one_sample_of_each_section() {
+        let records = vec![1, 3, 5, 6, 9, 12, 15, 16, 17, 40];
+        let mut history = ViewHistory { examined_end: 10, sampled_end: 50, records };
+        history.shrink(4, 8);
+        assert_eq!(history.records, [3, 5, 6, 9, 15, 17, 40]);
     }
 }

@@ -1,10 +1,10 @@
 //! Creates, updates and removes the [histories](super::view_history) of views.
 //!
 //! ```text
-//! tick -> take a page of rows -> update the outdated ones (reader thread) -> write them
+//! tick -> take a page of rows -> update the outdated ones (reader thread) -> write them -> trim by age
 //! ```
 //!
-//! Publishes do no work for a history. The engine watches the records that the sweep has not reached.
+//! Publishes do no work for a history. The engine watches the records that a history does not list.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,12 @@ use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::filter::Filter;
 use model::render;
-use storage::{Engine, LogId, Op, ReadError, WriteMode};
+use storage::{Engine, LogId, Op, WriteMode};
 
 use super::StreamEvent;
-use super::source::PartitionSource;
-use super::view_history::{HISTORY_BYTES, ViewPart};
+use super::retention::{AgeTrim, submit_trims};
+use super::source::{OPTIONAL_READ_WAIT, PartitionSource};
+use super::view_history::{HISTORY_BYTES, ViewPart, has_histories, parts_with_history};
 use crate::context::tables::{TableScanner, table};
 use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
@@ -48,22 +49,31 @@ impl ViewSweep {
     }
 
     /// Checks the next page. Returns the sweep, unless [`StreamEvent::ViewsSwept`] will return it.
+    ///
+    /// It also submits the trims, each after the views of its log have noted their last expired record.
     pub(crate) fn step(
         mut self,
         cx: &impl EventContext<StreamEvent>,
         catalog: &Catalog,
+        trims: Vec<AgeTrim>,
     ) -> Option<Self> {
         let mut rows = cx.engine().scan(table::VIEW_HISTORIES, &self.next_key, PAGE_ROWS + 1);
         if rows.is_empty() {
+            submit_trims(cx, trims);
             return Some(Self::default());
         }
         self.next_key = rows.get(PAGE_ROWS).map(|(key, _)| key.clone()).unwrap_or_default();
         rows.truncate(PAGE_ROWS);
 
+        let (trims, immediate): (Vec<_>, Vec<_>) = trims
+            .into_iter()
+            .partition(|trim| cx.serves(trim.log) && has_histories(cx.engine(), trim.log));
+        submit_trims(cx, immediate);
+
         let view_filters: HashSet<&Filter> =
             catalog.filter_views().flat_map(|view| &view.filters).collect();
         let mut parts = Vec::new();
-        let mut without_topic = Vec::new();
+        let mut removals = Vec::new();
         for part in rows.iter().filter_map(|(key, _)| ViewPart::from_key(key)) {
             // A move copies and removes the rows of its partition itself.
             if !cx.serves(part.log) {
@@ -74,28 +84,31 @@ impl ViewSweep {
             if has_topic && cx.engine().bounds(part.log).is_some() {
                 parts.push(part);
             } else {
-                without_topic.push(part);
+                removals.push(Op::Remove { table: table::VIEW_HISTORIES, key: part.key() });
             }
         }
 
         cx.load(rows.len() * HISTORY_BYTES, move |engine, _| {
+            // Of several writes to one row, the last applies.
             let mut ops = Vec::new();
-            for part in without_topic {
-                if can_be_listed(engine, &part) {
-                    parts.push(part);
-                } else {
-                    ops.push(Op::Remove { table: table::VIEW_HISTORIES, key: part.key() });
-                }
+            for trim in &trims {
+                let trimmed = parts_with_history(engine, trim.log);
+                ops.extend(note_last_records(engine, &trimmed, trim.first));
             }
-
-            ops.extend(self.update_outdated(engine, &parts));
-            StreamEvent::ViewsSwept(Box::new(self), ops)
+            ops.extend(self.update_outdated(engine, &parts, &trims));
+            ops.extend(removals);
+            StreamEvent::ViewsSwept(Box::new((self, trims)), ops)
         });
         None
     }
 
     /// Returns the writes for the outdated histories of a page. It can wait for the disk.
-    fn update_outdated(&mut self, engine: &dyn Engine, parts: &[ViewPart]) -> Vec<Op> {
+    fn update_outdated(
+        &mut self,
+        engine: &dyn Engine,
+        parts: &[ViewPart],
+        trims: &[AgeTrim],
+    ) -> Vec<Op> {
         let mut ops = Vec::new();
         for part in parts {
             // The log can have been deleted or moved meanwhile.
@@ -106,7 +119,9 @@ impl ViewSweep {
 
             // If the log cannot be read, the next round tries again.
             if part.is_outdated(engine, &history) {
-                ops.extend(part.update(engine).ok());
+                let trim = trims.iter().find(|trim| trim.log == part.log);
+                let next_log_start = trim.map(|trim| trim.first);
+                ops.extend(part.update(engine, history, next_log_start).ok());
             }
         }
 
@@ -133,24 +148,26 @@ fn has_subject_topic(catalog: &Catalog, part: &ViewPart) -> bool {
     has_view || catalog.streams_overlapping(&part.filter).into_iter().any(is_promoted)
 }
 
-/// Returns `true` if the part is one subject that can still have records. A consumer with a pattern
-/// reads it as a listed view, which the catalog lacks from a restart until the next listing.
-/// It can wait for the disk.
-fn can_be_listed(engine: &dyn Engine, part: &ViewPart) -> bool {
-    engine.bounds(part.log).is_some()
-        && part.filter.as_literal().is_some()
-        && !matches!(engine.last(part.log, &part.filter), Ok(None))
+/// Returns the writes that keep the start offsets of views exact when their records below `limit`
+/// are removed. It can wait for the disk.
+pub(crate) fn note_last_records(engine: &dyn Engine, parts: &[ViewPart], limit: u64) -> Vec<Op> {
+    // Unreadable records must be removable too, so an error only ends the search.
+    storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
+        parts.iter().map_while(|part| part.before_removal(engine, limit).ok()).flatten().collect()
+    })
 }
 
 /// Creates the histories that a partition lacks, as far as they fit into `free_bytes` of memory.
 /// After a failure, the next request for the partition tries again.
 pub(crate) fn create_histories(
-    cx: &impl EventContext<StreamEvent>,
+    cx: &impl Context,
     source: &PartitionSource,
     free_bytes: &mut usize,
 ) {
     for part in source.view_parts() {
-        if cx.engine().get(table::VIEW_HISTORIES, &part.key()).is_some() {
+        let has_history = cx.engine().get(table::VIEW_HISTORIES, &part.key()).is_some();
+        // A filter view keeps the partitions of a deleted stream, which have no log.
+        if has_history || cx.engine().bounds(part.log).is_none() {
             continue;
         }
         let Some(rest) = free_bytes.checked_sub(HISTORY_BYTES + part.filter.memory()) else {
@@ -159,21 +176,17 @@ pub(crate) fn create_histories(
         };
         *free_bytes = rest;
 
-        match part.update(cx.engine()) {
-            Ok(op) => write_histories(cx, vec![op]),
-            Err(ReadError::NotResident) if !cx.loader().is_full() => {
-                cx.load(HISTORY_BYTES, move |engine, _| {
-                    StreamEvent::ViewExamined(Vec::from_iter(part.update(engine).ok()))
-                });
-            }
-            Err(error) => tracing::debug!(?part, %error, "failed to examine the records of a view"),
-        }
+        let history = part.history(cx.engine());
+        cx.engine().watch_removals(part.log, history.examined_end);
+        write_histories(cx, vec![part.store_op(&history)]);
     }
 }
 
 /// Submits changes of histories. A write that fails leaves an older history, which is still valid.
 pub(crate) fn write_histories(cx: &impl Context, ops: Vec<Op>) {
     for ops in split_by_scope(ops) {
-        cx.submit_detached(ops, WriteMode::Async);
+        for page in ops.chunks(PAGE_ROWS) {
+            cx.submit_detached(page.to_vec(), WriteMode::Async);
+        }
     }
 }

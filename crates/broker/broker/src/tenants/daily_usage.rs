@@ -23,6 +23,9 @@ use crate::context::tables::{SCAN_PAGE_ROWS, TableScanner, table};
 
 const DAY_MS: i64 = 86_400_000;
 
+/// The number of calls of [`Tenants::store_current_usage`] per write while there is no traffic.
+const IDLE_CALLS: u32 = 60;
+
 /// The number of days for which a row is kept.
 const RETENTION_DAYS: u32 = 400;
 
@@ -72,11 +75,36 @@ pub(super) struct UsageLedger {
     rows: BTreeMap<Bytes, DailyUsage>,
     /// The day on which the old rows were last removed.
     pruned_on: u32,
+    /// The number of messages that were published or delivered since [`Self::take_due_write`].
+    new_messages: u64,
+    /// The number of them that are statistics of the server. They are counted here first.
+    own_messages: u64,
+    /// The number of regular writes that were left out in a row.
+    skipped_writes: u32,
+}
+
+impl UsageLedger {
+    /// Returns `true` if a regular write must happen now. The hours of connections and of stored bytes
+    /// grow on an idle server too, which must write little.
+    fn take_due_write(&mut self) -> bool {
+        let new_messages = std::mem::take(&mut self.new_messages);
+        let has_traffic = new_messages > self.own_messages;
+        self.own_messages = self.own_messages.saturating_sub(new_messages);
+
+        let is_due = has_traffic || self.skipped_writes + 1 >= IDLE_CALLS;
+        self.skipped_writes = if is_due { 0 } else { self.skipped_writes + 1 };
+        is_due
+    }
 }
 
 impl Tenants {
     fn ledger(&self) -> MutexGuard<'_, UsageLedger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Announces a message with statistics of the server, which alone causes no write of the usage.
+    pub fn count_own_message(&self) {
+        self.ledger().own_messages += 1;
     }
 
     /// Adds the usage since the last sample to the current day.
@@ -100,6 +128,8 @@ impl Tenants {
             let traffic = if broker.is_home() { traffic } else { [0; 4] };
             ledger.traffic.insert(id, traffic);
             let previous_traffic = previous_by_tenant.get(&id).copied().unwrap_or_default();
+            let messages = |[published, _, delivered, _]: [u64; 4]| published + delivered;
+            ledger.new_messages += messages(traffic).saturating_sub(messages(previous_traffic));
 
             let connections =
                 if self.shard() == ShardId::META { broker.shared.peers.count(id) } else { 0 };
@@ -134,7 +164,10 @@ impl Tenants {
         let stored = self.engine.stored_bytes();
         let today = day_of(now);
         self.ledger().stored = stored;
-        self.store_usage();
+        let is_due = self.ledger().take_due_write();
+        if is_due {
+            self.store_usage();
+        }
 
         let last_pruned_on = std::mem::replace(&mut self.ledger().pruned_on, today);
         if last_pruned_on == today {

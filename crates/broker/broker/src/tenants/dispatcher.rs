@@ -11,21 +11,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, ConnId, Notice, Now, Reply, Request, RequestError, RequestId, RequestQueue,
-    StreamRef,
+    AccessRequest, ClientLabel, ConnId, Notice, Now, Reply, Request, RequestError, RequestId,
+    RequestQueue, StreamRef,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::MemoryAccount;
-use security::{Action, DEFAULT_TENANT, Identity, RateLimit, ResourceKind};
+use security::{Action, DEFAULT_TENANT, Identity, Permissions, RateLimit, ResourceKind};
 
 use self::routers::RouterConnections;
 use super::{DEFAULT_TENANT_ID, TenantId, Tenants};
+use crate::auth::AuthEvent;
+use crate::auth::authenticator::{AuthCompletion, AuthResult};
 use crate::auth::authorizer::login::{can_select_tenant, takes_tenant_of_port};
 use crate::auth::principal::Principal;
 use crate::broker::TenantBroker;
 use crate::broker::dispatch::HELD_BYTES_MAX;
 use crate::broker::handle::TenantHandle;
+use crate::client_history::record::{HistoryEvent, HistoryEventKind, RefusalCause};
 use crate::context::sink::ConnectionSink;
 use crate::event::{BrokerEvent, EventKind, LifecycleEvent};
 use crate::limits::LimitEvent;
@@ -181,7 +184,10 @@ impl TenantDispatcher {
                     self.handle(conn).broker.shared.announce_login(conn, sink);
                     Reply::Done
                 }
-                Err(error) => Reply::Error(error),
+                Err(error) => {
+                    self.record_failed_selection(now, conn, name, &error);
+                    Reply::Error(error)
+                }
             };
             reply_if_requested(sink, conn, request_id, reply);
             return;
@@ -234,13 +240,28 @@ impl TenantDispatcher {
     ) -> Result<(), RequestError> {
         let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
         if name == DEFAULT_TENANT {
-            return self
-                .check_own_tenant(conn)
-                .map_err(|_| self.deny(now, conn, "use tenant /".to_owned()));
+            let permissions = self.handle(conn).broker.shared.authorizer.permissions(conn);
+            return self.check_use_of_tenant(now, conn, name, &permissions);
         }
 
         let registered = self.tenants.read_others().names.get(name).copied();
         let tenant = registered.ok_or(RequestError::NotFound)?;
+        let is_in_process = conn.worker >= self.tenants.workers;
+        let authorizer = &self.handle(conn).broker.shared.authorizer;
+        let policy = authorizer.policy();
+        let principal = authorizer.principal(conn);
+
+        // A protocol's tenant stands for `/`, so it refuses the same clients. The HTTP APIs also
+        // select it for administrators, who need no grant for data.
+        if security::is_protocol_tenant(name)
+            && !is_in_process
+            && let Some(user) = &principal
+        {
+            let permissions =
+                policy.permissions_in(name, &user.identity, &user.client, user.address);
+            self.check_use_of_tenant(now, conn, name, &permissions)?;
+        }
+
         if self.tenant_of(conn) == tenant {
             return Ok(());
         }
@@ -248,9 +269,6 @@ impl TenantDispatcher {
             return Err(self.deny(now, conn, "use another tenant".to_owned()));
         }
 
-        let authorizer = &self.handle(conn).broker.shared.authorizer;
-        let policy = authorizer.policy();
-        let principal = authorizer.principal(conn);
         let Some(principal) = principal.filter(|user| can_select_tenant(&policy, user, name))
         else {
             let area = format!("tenants.{name}");
@@ -259,7 +277,6 @@ impl TenantDispatcher {
             }));
         };
         // Only network clients are subject to the tenant's connection limit.
-        let is_in_process = conn.worker >= self.tenants.workers;
         if !is_in_process {
             self.tenants.admit_connection(conn, tenant)?;
         }
@@ -295,11 +312,17 @@ impl TenantDispatcher {
         RequestError::PermissionDenied
     }
 
-    /// Fails if the user of a connection has permissions only in other tenants.
-    fn check_own_tenant(&self, conn: ConnId) -> Result<(), RequestError> {
+    /// Fails if the user of a connection has permissions only in other tenants. `permissions` are
+    /// those in the tenant `name`.
+    fn check_use_of_tenant(
+        &self,
+        now: Now,
+        conn: ConnId,
+        name: &str,
+        permissions: &Permissions,
+    ) -> Result<(), RequestError> {
         use ResourceKind::{Exchange, Queue, Stream, Subject};
         let authorizer = &self.handle(conn).broker.shared.authorizer;
-        let permissions = authorizer.permissions(conn);
         if [Queue, Exchange, Subject, Stream]
             .into_iter()
             .any(|kind| permissions.has_any_allow(kind))
@@ -310,7 +333,11 @@ impl TenantDispatcher {
         let has_grants_elsewhere = authorizer
             .principal(conn)
             .is_some_and(|principal| authorizer.policy().has_tenant_grants(&principal.identity));
-        if has_grants_elsewhere { Err(RequestError::PermissionDenied) } else { Ok(()) }
+        if has_grants_elsewhere {
+            Err(self.deny(now, conn, format!("use tenant {name}")))
+        } else {
+            Ok(())
+        }
     }
 
     /// Passes an event to the handle of its tenant. A successful authentication can move the
@@ -343,7 +370,55 @@ impl TenantDispatcher {
             }
         }
 
+        if let EventKind::Auth(AuthEvent::Authenticated(completion)) = &event.0 {
+            self.record_failed_login(now, completion);
+        }
         self.deliver_event(now, tenant, event, sink);
+    }
+
+    /// Adds a login to the client history if it has failed. It belongs to the tenant of its user, or
+    /// to that of the connection if the user has none or is unknown.
+    fn record_failed_login(&self, now: Now, completion: &AuthCompletion) {
+        let (refusal, user) = match &completion.result {
+            AuthResult::Failure(Some(user)) => (RefusalCause::WrongPassword, user.as_str()),
+            AuthResult::Failure(None) => (RefusalCause::UnknownUser, ""),
+            AuthResult::Unavailable => (RefusalCause::LoginUnavailable, ""),
+            AuthResult::Success(..) | AuthResult::Challenge(_) => return,
+        };
+
+        let conn = completion.reply_to.conn;
+        let member = completion.policy.user(user).filter(|user| !user.tenant.is_empty());
+        let of_user = member.and_then(|user| self.tenants.broker(&user.tenant));
+        let broker = of_user.as_ref().unwrap_or(&self.handle(conn).broker);
+        let event = HistoryEvent::new(HistoryEventKind::Refused(refusal), now.unix_ms, user, "");
+        if completion.client.is_empty() && !user.is_empty() {
+            // In some protocols, a client names itself only after a successful login.
+            broker.shared.add_refusal(conn, format!("user:{user}").as_bytes(), event);
+        } else {
+            broker.shared.add_refusal(conn, &completion.client, event);
+        }
+    }
+
+    /// Adds to the client history that a connection could not select the tenant `name`.
+    #[cold]
+    fn record_failed_selection(&self, now: Now, conn: ConnId, name: &[u8], error: &RequestError) {
+        let name = String::from_utf8_lossy(name);
+        let (cause, detail) = if *error == RequestError::NotFound {
+            (RefusalCause::UnknownTenant, name.into_owned())
+        } else if *error == RequestError::PermissionDenied {
+            (RefusalCause::NotAllowed, format!("use tenant {name}"))
+        } else {
+            (RefusalCause::Limit, format!("tenant {name}: {error}"))
+        };
+
+        let shared = &self.handle(conn).broker.shared;
+        let label = shared.label(conn);
+        if let Some(client) = label.client() {
+            let user = label.user().unwrap_or_default();
+            let event =
+                HistoryEvent::new(HistoryEventKind::Refused(cause), now.unix_ms, user, &detail);
+            shared.add_refusal(conn, client.as_bytes(), event);
+        }
     }
 
     /// Returns the tenant into which a login leads, or `None` if that tenant does not exist.
@@ -466,6 +541,15 @@ impl TenantDispatcher {
             self.remove_connection(conn);
         }
         entered == Some(true)
+    }
+
+    /// Records the client id in `label` for the log, and returns it with the connection's user and
+    /// tenant.
+    pub fn complete_label(&self, conn: ConnId, label: &ClientLabel) -> ClientLabel {
+        let shared = &self.handle(conn).broker.shared;
+        let complete = shared.label(conn).with_client_of(label);
+        shared.peers.set_label(conn, complete.clone());
+        complete
     }
 
     /// Checks a permission on the admin API and records a denial in the audit log.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use broker_api::{ConnId, Notice, Now, ShardNotice};
+use broker_api::{ConnId, Notice, Now, ShardNotice, UnsentRetained};
 use model::log_throttle::LogThrottle;
 use storage::{Engine, Op};
 
@@ -19,8 +19,8 @@ use crate::handover::{self, WRITE_BYTES};
 use crate::queues::placeholders::is_placeholder;
 use crate::request_context::RequestContext;
 
-/// Maximum size of the transient messages and clean sessions that a planned handover carries for
-/// all tenants of a shard. Beyond it, the owners of the largest backlogs are disconnected.
+/// Maximum size of the transient messages, sessions and consumers that a planned handover carries
+/// for all tenants of a shard. Beyond it, the owners of the largest backlogs are disconnected.
 const CARRIED_BYTES_MAX: usize = 96 << 20;
 /// The pending bytes of the engine above which a handover waits for its earlier writes.
 const PENDING_BYTES_MAX: u64 = 8 << 20;
@@ -47,6 +47,7 @@ impl HandoverProgress {
 struct StoredHandover {
     /// The key of each connection that can reclaim queue state, and `None` for each that must close.
     keys: BTreeMap<ConnId, Option<u64>>,
+    unsent_retained: Vec<(ConnId, UnsentRetained)>,
     /// The number of transient messages at the snapshot.
     queued_messages: usize,
     /// The number of those that were stored.
@@ -58,6 +59,8 @@ struct StoredHandover {
 enum Part {
     Session(ConnId),
     Backlog(QueueId),
+    /// All shared consumers that a tenant has only in memory.
+    Consumers,
 }
 
 /// The writes of a handover that have been submitted and not awaited.
@@ -123,16 +126,21 @@ impl Tenants {
         }
     }
 
-    /// Returns the last notice for those connections of a worker that have carried queue state or
-    /// must close. Returns `None` unless [`Self::record_handover`] has succeeded.
+    /// Returns the last notices for those connections of a worker that have carried state or must
+    /// close. Returns `None` unless [`Self::record_handover`] has succeeded.
     pub fn handover_notices(&self, worker: u16) -> Option<Vec<(ConnId, Notice)>> {
-        let keys = self.handover.stored.get()?.keys.iter();
-        let own = keys.filter(|(conn, _)| conn.worker == worker && !is_placeholder(**conn));
-        let notices = own.map(|(conn, key)| match key {
-            Some(key) => (*conn, ShardNotice::Carried(*key).into()),
-            None => (*conn, Notice::BrokerClosed),
-        });
-        Some(notices.collect())
+        let stored = self.handover.stored.get()?;
+        let is_own = |conn: &ConnId| conn.worker == worker && !is_placeholder(*conn);
+
+        let mut notices = Vec::new();
+        for (conn, unsent) in stored.unsent_retained.iter().filter(|(conn, _)| is_own(conn)) {
+            notices.push((*conn, ShardNotice::UnsentRetained(unsent.clone()).into()));
+        }
+        for (conn, key) in stored.keys.iter().filter(|(conn, _)| is_own(conn)) {
+            let notice = key.map_or(Notice::BrokerClosed, |key| ShardNotice::Carried(key).into());
+            notices.push((*conn, notice));
+        }
+        Some(notices)
     }
 
     fn store_transient_state(&self, now: Now) -> Result<StoredHandover, OpenError> {
@@ -152,10 +160,18 @@ impl Tenants {
         let mut writes =
             HandoverWrites { started: VecDeque::new(), uses_reserve: bytes <= WRITE_BYTES };
         let mut sessions = 0;
+        let mut consumers = 0;
         for (broker, mut snapshot) in tenants {
-            if snapshot.is_empty() {
+            let engine = &*broker.shared.engine;
+            stored.unsent_retained.append(&mut snapshot.unsent_retained);
+            consumers += snapshot.consumers.len();
+            for rows in std::mem::take(&mut snapshot.consumers) {
+                writes.submit(engine, rows)?;
+            }
+            if !snapshot.needs_mark() {
                 continue;
             }
+
             snapshot.clean_sessions.retain(|(conn, _)| !closed.contains(conn));
             sessions += snapshot.clean_sessions.len();
             store_sessions(now, &broker, &snapshot.clean_sessions, &mut writes)?;
@@ -163,7 +179,6 @@ impl Tenants {
             let backlogs = snapshot.queues.backlogs.values();
             stored.messages += backlogs.map(|backlog| backlog.messages.len()).sum::<usize>();
             stored.keys.extend(snapshot.queues.keys());
-            let engine = &*broker.shared.engine;
             let spool = broker.shared.spools[0];
             for ops in handover::writes(engine, spool, snapshot.rows, snapshot.queues) {
                 writes.submit(engine, ops)?;
@@ -175,6 +190,7 @@ impl Tenants {
         tracing::info!(
             shard = %self.shard(),
             sessions,
+            consumers,
             messages = stored.messages,
             bytes,
             "stored the transient state for the next leader"
@@ -217,6 +233,7 @@ fn leave_out_largest(
 ) -> usize {
     let mut parts = Vec::new();
     for (index, (_, snapshot)) in tenants.iter().enumerate() {
+        parts.push((snapshot.consumer_bytes(), index, Part::Consumers));
         for (conn, bytes) in &snapshot.clean_sessions {
             parts.push((*bytes, index, Part::Session(*conn)));
         }
@@ -237,6 +254,17 @@ fn leave_out_largest(
             Part::Session(conn) => {
                 closed.insert(conn);
                 snapshot.queues.give_up(conn);
+            }
+            Part::Consumers => {
+                tracing::warn!(
+                    tenant = &**broker.tenant(),
+                    bytes,
+                    "dropping {} JetStream consumers with `mem_storage`: a handover carries at most \
+                     {} MiB; their clients must create them again",
+                    snapshot.consumers.len(),
+                    CARRIED_BYTES_MAX >> 20
+                );
+                snapshot.consumers.clear();
             }
             Part::Backlog(id) => {
                 let backlog = snapshot.queues.drop_backlog(id).expect("each part is listed once");

@@ -43,7 +43,8 @@ pub type ShardEngines = BTreeMap<ShardId, Arc<dyn Engine>>;
 ///
 /// Returns [`OpenError`] if the catalog cannot be decoded.
 pub fn is_unused(engine: &dyn Engine) -> Result<bool, OpenError> {
-    let written_by_idle_server = [table::CATALOG, table::NODE, table::USAGE, table::AUDIT];
+    let written_by_idle_server =
+        [table::CATALOG, table::NODE, table::USAGE, table::HISTORY, table::AUDIT];
     let mut other_tables = ALL_TABLES.iter().filter(|name| !written_by_idle_server.contains(name));
     if other_tables.any(|name| !engine.scan(name, b"", 1).is_empty()) {
         return Ok(false);
@@ -68,7 +69,9 @@ pub fn is_unused(engine: &dyn Engine) -> Result<bool, OpenError> {
 ///
 /// Returns [`OpenError`] if a write fails.
 pub fn copy_metadata(from: &dyn Engine, to: &dyn Engine, shard_list: Op) -> Result<(), OpenError> {
-    for table in [table::TENANTS, table::SECURITY, table::BANS, table::AUDIT, table::NODE] {
+    for table in
+        [table::TENANTS, table::SECURITY, table::BANS, table::AUDIT, table::HISTORY, table::NODE]
+    {
         for mut rows in TableScanner::new(from, table) {
             rows.retain(|(key, _)| table != table::NODE || crate::node::is_of_server(key));
             for page in rows.chunks(COPIED_PAGE_ROWS) {

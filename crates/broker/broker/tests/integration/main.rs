@@ -67,6 +67,7 @@ mod temporary_destinations;
 mod tenants;
 mod unknown_outcome;
 mod view_offsets;
+mod view_offsets_model;
 mod views;
 mod wills;
 mod write_records;

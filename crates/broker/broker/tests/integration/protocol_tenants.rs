@@ -1,5 +1,6 @@
 //! The tenant that replaces the default tenant for the clients of one protocol.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker::TenantError;
@@ -103,4 +104,27 @@ fn protocol_tenant_is_neither_created_nor_removed_by_hand() {
     let broker = setup();
     assert!(matches!(broker.tenants.create("protocol:new"), Err(TenantError::OfProtocol(_))));
     assert!(matches!(broker.tenants.remove(TENANT), Err(TenantError::OfProtocol(_))));
+}
+
+#[test]
+fn protocol_tenant_refuses_the_same_users_under_both_names() {
+    for (tenant, is_allowed) in [("acme", false), ("/", true), (TENANT, true)] {
+        let mut broker = setup();
+        authorization::put_user(&broker, "bob", &[&format!("allow in {tenant} all queue **")]);
+        let bob = connect(&mut broker, 1, PORT, "bob");
+        let results = ["/", TENANT].map(|name| can_select(&mut broker, bob, name));
+        assert_eq!(results, [is_allowed; 2], "{tenant}");
+    }
+}
+
+#[test]
+fn protocol_tenant_leaves_a_fifth_of_the_disk_to_the_other_protocols() {
+    let config = TestConfig { protocol_tenant: Some(TENANT), ..TestConfig::default() };
+    let broker = TestBroker::with(Arc::new(memory()), config);
+    let tenant_id = 1;
+    for (used, is_blocked) in [(790, false), (800, true)] {
+        broker.tenants.share_disk(used, 1_000 - used, &BTreeMap::from([(tenant_id, used)]));
+        assert_eq!(broker.tenants.broker(TENANT).unwrap().blocked_reason().is_some(), is_blocked);
+        assert!(broker.tenants.first().blocked_reason().is_none());
+    }
 }

@@ -452,6 +452,25 @@ fn shared_consumer_append_reads_nothing_for_filters_that_do_not_match() {
 }
 
 #[test]
+fn consumer_in_memory_survives_handovers_but_not_the_restart_that_follows() {
+    let mut jobs = Jobs::new();
+    jobs.put("memory", ConsumerConfig { is_stored: false, ..config() }).unwrap();
+    jobs.publish_many(3);
+    assert_eq!(jobs.pull("memory", 2), [0, 1]);
+    jobs.ack("memory", [1]);
+
+    for _ in 0..2 {
+        jobs.broker.tenants.freeze(jobs.broker.now);
+        jobs.broker.tenants.record_handover(jobs.broker.now);
+        jobs = jobs.restarted();
+    }
+    jobs.advance(2 * WAIT_MS);
+    assert_eq!(offsets(&jobs.fetch("memory", 9)), [0, 2]);
+
+    assert!(!jobs.restarted().exists("memory"));
+}
+
+#[test]
 fn shared_consumer_configuration_survives_restart() {
     let mut jobs = Jobs::new();
     let pull = PullConfig {

@@ -1,7 +1,7 @@
 //! The start and end offsets of views, which must ignore the other subjects of their log (ADR 156).
 
 use broker_api::{
-    Position, PurgeSelector, PurgeStream, ReadRequest, Reply, RequestError, Retention,
+    Durability, Position, PurgeSelector, PurgeStream, ReadRequest, Reply, RequestError, Retention,
     StreamRequest, ViewDeclaration, WriteRequest,
 };
 use model::filter::Filter;
@@ -9,7 +9,7 @@ use model::record::DeliveryGuarantee::AtLeastOnce;
 
 use crate::harness::{TestBroker, conn};
 use crate::publish::{describe, destroy, name, read_from, records};
-use crate::retention::{advance_secs, declare, setup};
+use crate::retention::{advance_secs, declaration, declare, setup};
 
 const DOOR: &str = "site.door";
 const MAX_RECORDS: u64 = 20;
@@ -123,23 +123,32 @@ fn new_view_starts_above_zero_only_when_its_subject_was_trimmed() {
     let mut broker = with_door(limited());
     publish(&mut broker, "site/busy", 50);
     publish(&mut broker, "site/new", 1);
-    for (topic, expected) in [("site.new", [0, 55]), ("site.busy", [1, 54])] {
+    for (topic, expected) in [("site.new", [0, 55]), ("site.busy", [35, 54])] {
         describe(&mut broker, name(topic), false);
         assert_eq!(offsets(&mut broker, topic, 0), expected);
     }
 }
 
 #[test]
-fn listed_view_keeps_its_history_after_a_restart() {
-    let mut broker = setup();
-    declare(&mut broker, "site", "site/#", Retention::default());
-    publish(&mut broker, "site/door", 1);
-    broker.request(conn(9), StreamRequest::Describe { streams: None, create: true });
-    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 1]);
+fn listed_view_reports_a_loss_after_a_restart() {
+    for is_fetched in [false, true] {
+        let mut broker = setup();
+        declare(&mut broker, "site", "site/#", limited());
+        publish(&mut broker, "site/door", 1);
+        broker.request(conn(9), StreamRequest::Describe { streams: None, create: true });
+        if is_fetched {
+            assert_eq!(fetch_error(&mut broker, 0), None);
+        } else {
+            assert_eq!(offsets(&mut broker, DOOR, 0), [0, 1]);
+        }
 
-    let mut broker = broker.restarted();
-    advance_secs(&mut broker, 2);
-    assert_eq!(broker.engine.scan("view_histories", &[], 10).len(), 1);
+        let mut broker = broker.restarted();
+        publish(&mut broker, "site/door", 1);
+        publish(&mut broker, "site/busy", 50);
+        advance_secs(&mut broker, 2);
+        assert_eq!(offsets(&mut broker, DOOR, 0), [2, 2]);
+        assert_eq!(fetch_error(&mut broker, 1), Some(RequestError::OutOfRange));
+    }
 }
 
 #[test]
@@ -178,6 +187,31 @@ fn view_keeps_its_start_when_a_stream_captures_its_subject() {
 }
 
 #[test]
+fn age_limit_of_a_promoted_memory_stream_resets_only_consumers_that_missed_a_record() {
+    let mut broker = setup();
+    publish(&mut broker, "site/door", 4);
+    publish(&mut broker, "site/busy", 3);
+    describe(&mut broker, name(DOOR), false);
+
+    let retention = Retention { max_age_ms: Some(100_000), ..Retention::default() };
+    let mut stream = declaration(DOOR, "site/door", retention);
+    stream.durability = Durability::Memory;
+    broker.request(conn(9), StreamRequest::Declare(Box::new(stream)));
+    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 4]);
+
+    advance_secs(&mut broker, 200);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [4, 4]);
+    assert_eq!(fetch_error(&mut broker, 4), None);
+    assert_eq!(fetch_error(&mut broker, 3), Some(RequestError::OutOfRange));
+
+    publish(&mut broker, "site/door", 1);
+    let [start, end] = offsets(&mut broker, DOOR, 0);
+    assert_eq!(start, 4);
+    let found = records(broker.request(conn(9), read_from(name(DOOR), 4, 0)));
+    assert_eq!(found, [(end - 1, "reading".to_owned())]);
+}
+
+#[test]
 fn only_views_that_were_read_have_a_row_until_their_deletion() {
     for deleted in [DOOR, "site"] {
         let mut broker = with_door(Retention::default());
@@ -192,11 +226,10 @@ fn only_views_that_were_read_have_a_row_until_their_deletion() {
 }
 
 #[test]
-fn loss_is_reported_when_too_many_subjects_were_removed_to_remember_them() {
+fn view_keeps_its_offsets_when_too_many_subjects_were_removed_to_remember_them() {
     let mut broker = with_door(limited());
-    publish(&mut broker, "site/door", 1);
     for device in 0..600 {
         publish(&mut broker, &format!("site/{device:04000}"), 1);
     }
-    assert_eq!(offsets(&mut broker, DOOR, 0), [585, 585]);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [4, 4]);
 }

@@ -49,6 +49,8 @@ pub struct ConnectionSnapshot {
     pub pending_bytes: usize,
     /// The client's activity, if its session records it.
     pub stats: Option<Box<SessionStats>>,
+    /// The messages, if there were any.
+    pub traffic: Option<Box<broker_api::ClientTraffic>>,
 }
 
 impl ConnectionSnapshot {
@@ -65,6 +67,7 @@ impl ConnectionSnapshot {
             sent: connection.sent,
             pending_bytes: connection.backlog(),
             stats: connection.session.as_ref().and_then(|session| session.stats()).map(Box::new),
+            traffic: connection.traffic.0.clone(),
         }
     }
 }

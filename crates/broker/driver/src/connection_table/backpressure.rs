@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, Delivery, Message, Notice, ShardId, SlowReceiver};
+use broker_api::{ConnId, Delivery, Message, Notice, ShardId, SlowReceiver, log_client};
 
 use crate::connection::{Connection, InboxEvent};
 use crate::connection_table::ConnectionTable;
@@ -272,9 +272,15 @@ impl<C> ConnectionTable<C> {
         let Some(connection) = self.slab.get(slot) else { return };
         self.shared.counters.count_dropped(connection.protocol, message);
         if let Some(suppressed) = self.drop_log.admit(self.now.unix_ms) {
-            let (name, peer) = self.describe(slot);
+            let (name, client) = self.describe(slot);
             let bytes = message.record.size();
-            tracing::warn!(%peer, bytes, suppressed, "dropped a message for a {name} client: {cause}");
+            log_client!(
+                WARN,
+                client,
+                bytes,
+                suppressed,
+                "dropped a message for a {name} client: {cause}"
+            );
         }
     }
 }

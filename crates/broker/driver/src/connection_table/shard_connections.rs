@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use broker::{ConnectionSink, TenantId};
-use broker_api::{ConnId, Notice, ShardId, SlowReceiver};
+use broker_api::{ClientLabel, ConnId, LoggedClient, Notice, ShardId, SlowReceiver, log_client};
 use shard_client::{Activity, ConnectionDetails, Output, ShardRouter, WorkerSink};
 
 use crate::client_trace::{TraceEvent, format};
@@ -162,7 +162,31 @@ impl<C> WorkerSink for ConnectionTable<C> {
         self.notice(conn, Notice::Kicked);
     }
 
+    fn client(&mut self, conn: ConnId) -> LoggedClient {
+        self.slab.find(conn).map(|connection| connection.logged_client()).unwrap_or_default()
+    }
+
+    fn on_login(&mut self, conn: ConnId, label: ClientLabel) {
+        // A new leader does not know the name that a client has given to a server without users.
+        if let Some(connection) = self.slab.find(conn)
+            && (label.user().is_some() || connection.label.user().is_none())
+        {
+            let label = label.with_client_of(&connection.label);
+            connection.set_label(label);
+        }
+    }
+
     fn on_overflow(&mut self, conn: ConnId) {
+        if let Some(suppressed) = self.drop_log.admit(self.now.unix_ms) {
+            log_client!(
+                WARN,
+                WorkerSink::client(self, conn),
+                suppressed,
+                "dropped a transient message: the shard connection to its client's node or the quorum \
+                 is too slow"
+            );
+        }
+
         if let Some(connection) = self.slab.find(conn)
             && self.policies.get(usize::from(connection.protocol)) == Some(&SlowReceiver::Close)
             && !connection.slow
@@ -187,6 +211,7 @@ impl<C> WorkerSink for ConnectionTable<C> {
             sent: snapshot.sent,
             pending_bytes: snapshot.pending_bytes,
             stats: snapshot.stats,
+            traffic: snapshot.traffic,
         })
     }
 
@@ -231,14 +256,8 @@ impl<C> WorkerSink for ConnectionTable<C> {
                 }
             }
             Activity::Dropped { protocol, message } => {
+                // The client's node writes the log line, in `on_overflow`.
                 self.shared.counters.count_dropped(protocol, message);
-                if let Some(suppressed) = self.drop_log.admit(self.now.unix_ms) {
-                    tracing::warn!(
-                        suppressed,
-                        "dropped a transient message: the shard connection to its client's node or the quorum \
-                         is too slow"
-                    );
-                }
             }
             Activity::Disconnected => self.notify_disconnected(conn),
             Activity::Connected { .. }
@@ -267,5 +286,6 @@ fn remote_snapshot(
         sent: details.sent,
         pending_bytes: details.pending_bytes,
         stats: details.stats,
+        traffic: details.traffic,
     }
 }

@@ -274,8 +274,11 @@ impl ProtocolTotals {
         add(&self.closed[reason as usize], 1);
     }
 
-    /// Counts requests. Returns `true` if one of them is an authentication request.
-    pub(crate) fn count_requests(&self, requests: &[(Option<RequestId>, Request)]) -> bool {
+    /// Counts requests.
+    pub(crate) fn count_requests(
+        &self,
+        requests: &[(Option<RequestId>, Request)],
+    ) -> CountedRequests {
         add(&self.requests, requests.len());
 
         let mut authenticating = false;
@@ -311,7 +314,7 @@ impl ProtocolTotals {
         for (counter, count) in self.published.iter().zip(published) {
             add_nonzero(counter, count);
         }
-        authenticating
+        CountedRequests { authenticating, published: published.iter().sum() }
     }
 
     /// Counts a reply. `authenticating` is `true` while an authentication request is in flight; the
@@ -396,6 +399,15 @@ fn failed_login_label(reason: ReasonLabel) -> LoginLabel {
         | ReasonLabel::ResourceExhausted
         | ReasonLabel::Unmatched => LoginLabel::Rejected,
     }
+}
+
+/// What [`ProtocolTotals::count_requests`] has found.
+#[derive(Default)]
+pub(crate) struct CountedRequests {
+    /// One of the requests is a login.
+    pub(crate) authenticating: bool,
+    /// The number of messages that they publish.
+    pub(crate) published: usize,
 }
 
 /// Returns the number of messages that a request publishes.

@@ -45,6 +45,23 @@ impl CloseReason {
         }
     }
 
+    /// Returns the text that adds to [`Self::for_event`], or an empty one.
+    pub(crate) fn detail(&self) -> String {
+        match self {
+            Self::Closed(Close::Violation(text) | Close::Rejected(text)) | Self::Tls(text) => {
+                text.clone()
+            }
+            Self::Reset(error) => error.to_string(),
+            Self::Closed(_)
+            | Self::PeerClosed
+            | Self::Slow
+            | Self::Stalled
+            | Self::Memory(_)
+            | Self::Panicked
+            | Self::Gone => String::new(),
+        }
+    }
+
     /// Returns the label under which the close is counted.
     pub(crate) fn label(&self) -> CloseLabel {
         match self {

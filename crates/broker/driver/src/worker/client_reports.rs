@@ -1,8 +1,9 @@
 //! Tells the broker who the client of a connection is, and why the connection ends (ADR 143).
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use broker_api::{ClientReport, ConnectionReport, Outbox, SessionRequest};
+use broker_api::{ClientReport, CloseReport, ConnId, ConnectionReport, Outbox, SessionRequest};
+use model::limits::SizeLimit;
 
 use crate::broker_access::BrokerApi;
 use crate::connection::Phase;
@@ -33,12 +34,14 @@ impl<R: BrokerApi> Worker<R> {
         let protocol = self.table.shared.settings.protocols.get(usize::from(connection.protocol));
         let report = ConnectionReport {
             id: self.connection_ids.hash_one(conn),
+            short_id: short_id(self.started_at_ms, conn),
             node: node.id(),
             port,
             protocol: protocol.map_or("", |protocol| protocol.name()).to_owned(),
             connected_at_ms,
             client,
         };
+        self.name_client(slot, report.client.name.as_bytes());
         let report = SessionRequest::Report(ClientReport::Connected(Box::new(report)));
         out.requests.insert(0, (None, report.into()));
     }
@@ -55,10 +58,32 @@ impl<R: BrokerApi> Worker<R> {
     /// Reports why a connection ends. This precedes the last requests of its session, which can let
     /// another connection take the session over.
     pub(super) fn report_close(&mut self, slot: u32, reason: &CloseReason, out: &mut Outbox) {
-        let phase = self.table.slab.get(slot).map(|connection| connection.phase);
-        if matches!(phase, Some(Phase::Reported | Phase::ReportRequested)) {
-            out.send_oneway(SessionRequest::Report(ClientReport::Closing(reason.for_event())));
-            self.dispatch_requests(slot, out);
+        let conn = self.id(slot);
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        if !matches!(connection.phase, Phase::Reported | Phase::ReportRequested) {
+            return;
         }
+
+        let report = CloseReport {
+            short_id: short_id(self.started_at_ms, conn),
+            at_ms: self.now.unix_ms,
+            reason: reason.for_event(),
+            detail: reason.detail(),
+            traffic: connection.traffic.0.take().map(|traffic| *traffic).unwrap_or_default(),
+        };
+        out.send_oneway(SessionRequest::Report(ClientReport::Closing(Box::new(report))));
+        self.dispatch_requests(slot, out);
     }
+
+    /// Reports that the session has rejected a message because of its size.
+    #[cold]
+    pub(super) fn report_oversized(&mut self, slot: u32, limit: SizeLimit, out: &mut Outbox) {
+        self.name_closing_client(slot);
+        out.send_oneway(SessionRequest::Report(ClientReport::TooLarge(limit.to_string())));
+    }
+}
+
+/// Returns [`ConnectionReport::short_id`]. The start time tells apart the nodes and their restarts.
+fn short_id(started_at_ms: i64, conn: ConnId) -> u32 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((started_at_ms, conn)) as u32
 }

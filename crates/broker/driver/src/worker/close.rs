@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use broker_api::{Close, ConnId, Input, Outbox, Session};
+use broker_api::{Close, ConnId, Input, Outbox, Session, log_client};
 
 use crate::broker_access::BrokerApi;
 use crate::connection::Connection;
@@ -109,6 +109,11 @@ impl<R: BrokerApi> Worker<R> {
         out.buffer().clear();
         out.ready().clear();
 
+        // A session that has panicked is not called again.
+        if !matches!(reason, CloseReason::Panicked) {
+            self.name_closing_client(slot);
+        }
+
         let conn = self.id(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
         let session = connection.session.take();
@@ -183,7 +188,8 @@ impl<R: BrokerApi> Worker<R> {
 
         // A panic in `Drop` must not stop the worker.
         if catch_unwind(AssertUnwindSafe(|| drop(session))).is_err() {
-            tracing::error!("session panicked while being dropped");
+            let (_, client) = self.table.describe(slot);
+            log_client!(ERROR, client, "session panicked while being dropped");
         }
     }
 
@@ -219,23 +225,23 @@ impl<R: BrokerApi> Worker<R> {
     /// Logs the end of a connection. A disconnect that the server forces is visible at the default
     /// log level.
     fn log_close(&mut self, slot: u32, reason: &CloseReason) {
-        let (name, peer) = self.table.describe(slot);
+        let (name, client) = self.table.describe(slot);
         let (is_warning, cause) = match reason {
             CloseReason::Gone => return,
             CloseReason::Closed(close @ (Close::Done | Close::Draining)) => {
-                tracing::debug!(%peer, ?close, "{name} connection closed");
+                log_client!(DEBUG, client, ?close, "{name} connection closed");
                 return;
             }
             CloseReason::PeerClosed => {
-                tracing::debug!(%peer, "{name} connection closed by the peer");
+                log_client!(DEBUG, client, "{name} connection closed by the peer");
                 return;
             }
             CloseReason::Reset(error) => {
-                tracing::debug!(%peer, %error, "{name} connection closed: socket error");
+                log_client!(DEBUG, client, %error, "{name} connection closed: socket error");
                 return;
             }
             CloseReason::Panicked => {
-                tracing::error!(%peer, "{name} connection closed: session panicked");
+                log_client!(ERROR, client, "{name} connection closed: session panicked");
                 return;
             }
             CloseReason::Closed(Close::Violation(text) | Close::Rejected(text))
@@ -260,15 +266,20 @@ impl<R: BrokerApi> Worker<R> {
             ),
         };
 
-        let Some(suppressed) = self.log.admit(self.now.unix_ms) else { return };
+        // Two clients with one id can take their session from each other without a pause. That must
+        // not suppress the lines about other clients.
+        let is_takeover = matches!(reason, CloseReason::Closed(Close::SessionTakenOver));
+        let throttle = if is_takeover { &self.takeover_log } else { &self.log };
+        let Some(suppressed) = throttle.admit(self.now.unix_ms) else { return };
+
         // Shorten the text and replace control characters, because it can contain the peer's input.
         let printable = |character: char| if character.is_control() { ' ' } else { character };
         let cause: String = cause.chars().take(CAUSE_CHARS_MAX).map(printable).collect();
         let (_, reason) = CloseLabel::ALL[reason.label() as usize];
         if is_warning {
-            tracing::warn!(%peer, %reason, suppressed, "{name} connection closed: {cause}");
+            log_client!(WARN, client, %reason, suppressed, "{name} connection closed: {cause}");
         } else {
-            tracing::info!(%peer, %reason, suppressed, "{name} connection closed: {cause}");
+            log_client!(INFO, client, %reason, suppressed, "{name} connection closed: {cause}");
         }
     }
 
@@ -376,6 +387,7 @@ fn reset_outbox(out: &mut Outbox) {
     out.dropped.clear();
     out.buffer().clear();
     out.ready().clear();
+    out.client_id = None;
     out.oversized = None;
     out.dropped_publishes.clear();
 }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     Close, ConnId, Delivery, Input, Notice, Outbox, Published, Reply, RequestId, Session,
+    log_client,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::SizeLimit;
@@ -344,6 +345,9 @@ impl<R: BrokerApi> Worker<R> {
         connection.near_capacity = out.take_deliveries_paused();
         connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
 
+        if needs_report && let Some(client_id) = out.client_id.take() {
+            self.name_client(slot, &client_id);
+        }
         self.record_session_drops(slot, out);
 
         let Ok(result) = outcome else {
@@ -370,6 +374,7 @@ impl<R: BrokerApi> Worker<R> {
             self.table.on_dropped(slot, &message, cause);
         }
         if let Some(limit) = out.oversized.take() {
+            self.report_oversized(slot, limit, out);
             self.on_oversized(slot, limit);
         }
         if !out.dropped_publishes.is_empty() {
@@ -386,11 +391,12 @@ impl<R: BrokerApi> Worker<R> {
                 totals.dropped_publishes.add(messages);
             }
             if let Some(suppressed) = THROTTLE.admit(&cause, self.now.unix_ms) {
-                let (name, peer) = self.table.describe(slot);
+                let (name, client) = self.table.describe(slot);
                 // The cause can contain input from the peer.
                 let cause = cause.replace(char::is_control, " ");
-                tracing::warn!(
-                    %peer,
+                log_client!(
+                    WARN,
+                    client,
                     messages,
                     suppressed,
                     "dropped a message from a {name} client: {cause}"
@@ -405,9 +411,10 @@ impl<R: BrokerApi> Worker<R> {
             add(&totals.oversized_messages, 1);
         }
         if let Some(suppressed) = self.log.admit(self.now.unix_ms) {
-            let (name, peer) = self.table.describe(slot);
-            tracing::warn!(
-                %peer,
+            let (name, client) = self.table.describe(slot);
+            log_client!(
+                WARN,
+                client,
                 suppressed,
                 "rejected a message from a {name} client that exceeds {limit}; raise that setting \
                  or send smaller messages"
@@ -446,6 +453,11 @@ impl<R: BrokerApi> Worker<R> {
             totals.count_deliveries(&inbox.deliveries);
         }
         self.table.shared.counters.count_delivered(&inbox.deliveries);
+        if !inbox.deliveries.is_empty()
+            && let Some(connection) = self.table.slab.get(slot)
+        {
+            connection.traffic.on_delivered(slot, self.now, &inbox.deliveries);
+        }
 
         let mut rest = inbox.deliveries.as_slice();
         // Feed a large inbox one message at a time, so that the output can be flushed in between.
@@ -496,6 +508,7 @@ impl<R: BrokerApi> Worker<R> {
             | Notice::ShareSuspended
             | Notice::Draining
             | Notice::Interest(_)
+            | Notice::LinkReopened(_)
             | Notice::Interrupted
             | Notice::LameDuck
             | Notice::BrokersChanged
@@ -525,12 +538,18 @@ impl<R: BrokerApi> Worker<R> {
         if matches!(reply, Reply::Records(_) | Reply::Consumers(_) | Reply::StreamDetails(_)) {
             connection.output = OutputState::ReadResponse;
         }
+        if let fetched @ 1.. = fetched_count(reply) {
+            connection.traffic.get_mut(slot).delivered += fetched as u64;
+        }
 
         let authenticating = connection.authenticating;
         let is_still_authenticating =
             self.totals(slot).is_some_and(|totals| totals.count_reply(reply, authenticating));
         if let Some(connection) = self.table.slab.get(slot) {
             connection.authenticating = is_still_authenticating;
+        }
+        if authenticating {
+            self.refresh_label(slot);
         }
     }
 

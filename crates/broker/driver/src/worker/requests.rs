@@ -21,14 +21,17 @@ impl<R: BrokerApi> Worker<R> {
         let conn = self.id(slot);
         let mut requests = std::mem::take(&mut out.requests);
         // Count the requests for the metrics, which also finds out whether one is a login.
-        let authenticating =
-            self.totals(slot).is_some_and(|totals| totals.count_requests(&requests));
+        let counted =
+            self.totals(slot).map(|totals| totals.count_requests(&requests)).unwrap_or_default();
         let mut has_deferred = false;
         if let Some(connection) = self.table.slab.get(slot) {
             has_deferred = connection.has_deferred;
             let awaiting_reply = requests.iter().filter(|(token, _)| token.is_some()).count();
             connection.in_flight += u32::try_from(awaiting_reply).unwrap_or(u32::MAX / 2);
-            connection.authenticating |= authenticating;
+            connection.authenticating |= counted.authenticating;
+            if counted.published > 0 {
+                connection.traffic.on_published(slot, self.now, counted.published, &requests);
+            }
         }
         self.charge_publish_rate(slot, &requests);
         self.observe_requests(slot, &mut requests);
@@ -148,6 +151,7 @@ impl<R: BrokerApi> Worker<R> {
     fn execute(&mut self, conn: ConnId, token: Option<RequestId>, request: Request) {
         // Each binding of a request copies it, so the common case passes it on directly.
         if let Request::Access(AccessRequest::Authenticate(mut authenticate)) = request {
+            self.name_client(conn.slot, &authenticate.client);
             authenticate.peer = self.table.peer_info(conn);
             let request = self
                 .table

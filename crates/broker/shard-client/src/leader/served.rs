@@ -338,8 +338,8 @@ impl Connections {
             && !remote.has_failed
         {
             remote.has_failed = true;
-            tracing::warn!("closing a connection of another node: {cause}");
-            self.send_control(conn, &FromLeader::Notice(Notice::BrokerClosed));
+            // That node logs the cause, because it knows the names of the client.
+            self.send_control(conn, &FromLeader::Failed(cause.to_string()));
         }
     }
 

@@ -17,9 +17,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, AttachSession, Authenticate, Credentials, DeliveryTag, Notice, Published,
-    QueueRequest, Reply, Request, RequestError, RequestId, SendRetained, SessionClaim,
-    SessionRequest, Settle, Settlement, ShardRequest, Subscribe, SubscriptionGroup, WriteRequest,
+    AccessRequest, AttachSession, Authenticate, ClientLabel, ConnId, Credentials, DeliveryTag,
+    LeafLinkRequest, LoggedClient, Notice, Published, QueueRequest, Reply, Request, RequestError,
+    RequestId, SendRetained, SessionClaim, SessionRequest, Settle, Settlement, ShardRequest,
+    Subscribe, SubscriptionGroup, WriteRequest,
 };
 use bytes::Bytes;
 
@@ -29,7 +30,7 @@ use super::requests::{
 };
 use super::tags::Tags;
 use crate::client::Client;
-use crate::worker::Output;
+use crate::worker::{Output, WorkerSink};
 
 /// The memory of a subscription apart from its request, and of the first node of their map.
 const SUBSCRIPTION_BYTES: usize = 64;
@@ -90,13 +91,14 @@ impl Phase {
 /// The reason why a connection cannot continue, and the notice that closes it.
 pub(super) type Failure = (&'static str, Notice);
 
-/// The session that a connection is attached to.
+/// The session that a connection is attached to, or the leaf link that it has opened.
 #[derive(Debug)]
 enum Attachment {
     None,
     /// The leader has stored no claim, so the next one cannot know whose session it is.
     Unclaimed,
     Claimed(EncodedRequest),
+    Link(EncodedRequest),
 }
 
 /// The form in which the leader keeps the session of a connection.
@@ -155,6 +157,8 @@ struct HeldRequest {
 #[derive(Debug)]
 pub(super) struct ResumableConnection {
     pub(super) client: Client,
+    /// The names of the client once it has closed. Until then, the worker has them.
+    pub(super) label: ClientLabel,
     pub(super) phase: Phase,
     /// The generation of the brokers that know the connection.
     pub(super) generation: Option<u64>,
@@ -199,6 +203,7 @@ impl ResumableConnection {
     pub(super) fn new(client: Client, generation: u64) -> Self {
         Self {
             client,
+            label: ClientLabel::default(),
             phase: Phase::Active,
             generation: Some(generation),
             deadline: None,
@@ -230,7 +235,7 @@ impl ResumableConnection {
     #[inline]
     pub(super) fn memory(&self) -> usize {
         let attachment = match &self.attachment {
-            Attachment::Claimed(request) => request.len(),
+            Attachment::Claimed(request) | Attachment::Link(request) => request.len(),
             Attachment::None | Attachment::Unclaimed => 0,
         };
         let subscription_map = if self.subscriptions.is_empty() { 0 } else { SUBSCRIPTIONS_BYTES };
@@ -266,7 +271,7 @@ impl ResumableConnection {
         if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
-        let has_session = !matches!(self.attachment, Attachment::None);
+        let has_session = matches!(self.attachment, Attachment::Unclaimed | Attachment::Claimed(_));
         let recovery = Recovery::of(&request, has_session);
         self.track_until_reply(id, recovery, request)
     }
@@ -353,7 +358,7 @@ impl ResumableConnection {
         self.held.push_back(HeldRequest { id, request, is_repeat: false, bytes });
     }
 
-    fn hold_first(&mut self, id: Option<RequestId>, request: Request) {
+    pub(super) fn hold_first(&mut self, id: Option<RequestId>, request: Request) {
         let bytes = request_memory(&request);
         self.queued_bytes += bytes;
         self.held.push_front(HeldRequest { id, request, is_repeat: true, bytes });
@@ -418,6 +423,14 @@ impl ResumableConnection {
                 self.phase = Phase::Attaching { is_sent: false };
             }
             Recovery::RestoreSession => return self.on_session_restored(&reply, output),
+            Recovery::RestoreLink => {
+                let Reply::LinkOpened(opened) = reply else {
+                    return Err(("the leader has refused its leaf link", Notice::BrokerClosed));
+                };
+                output(Output::Notice(Notice::LinkReopened(opened)));
+                self.phase = Phase::LimitingPrefetch(0);
+                return Ok(());
+            }
             Recovery::RestoreSubscription(number) => {
                 return self.on_subscription_restored(number, &reply, output);
             }
@@ -450,6 +463,16 @@ impl ResumableConnection {
                 let request = EncodedRequest::new(&request);
                 let saved = SavedSubscription { request, has_acks: false, is_shared: false };
                 self.add_subscription(consume.number, saved);
+            }
+            (Request::Session(SessionRequest::Link(_)), Reply::LinkOpened(_)) => {
+                self.attachment = Attachment::Link(EncodedRequest::new(&request));
+            }
+            (Request::Session(SessionRequest::Link(link_request)), Reply::Subscribed) => {
+                if let LeafLinkRequest::Subscribe(subscribe) = &**link_request {
+                    let request = EncodedRequest::new(&request);
+                    let saved = SavedSubscription { request, has_acks: false, is_shared: false };
+                    self.add_subscription(subscribe.number, saved);
+                }
             }
             _ => {}
         }
@@ -737,12 +760,17 @@ impl ResumableConnection {
                     (Some(ShardRequest::Reclaim(key).into()), Recovery::Reclaim)
                 }
                 Phase::Attaching { is_sent: false } => {
-                    let Attachment::Claimed(attach) = &self.attachment else {
-                        self.phase = Phase::LimitingPrefetch(0);
-                        continue;
+                    let (request, recovery) = match &self.attachment {
+                        Attachment::Claimed(attach) => (attach, Recovery::RestoreSession),
+                        // A closed link is not opened, because it could displace its successor.
+                        Attachment::Link(open) if !self.is_closed => (open, Recovery::RestoreLink),
+                        Attachment::None | Attachment::Unclaimed | Attachment::Link(_) => {
+                            self.phase = Phase::LimitingPrefetch(0);
+                            continue;
+                        }
                     };
                     self.phase = Phase::Attaching { is_sent: true };
-                    (attach.decode(), Recovery::RestoreSession)
+                    (request.decode(), recovery)
                 }
                 // This phase and the next restore one entry per call, beginning at the key `from`.
                 Phase::LimitingPrefetch(from) => {
@@ -825,6 +853,11 @@ impl ResumableConnection {
     /// Returns the number of messages of a closed connection that wait for their replies.
     pub(super) fn last_messages_in_flight(&self) -> usize {
         self.sent.iter().filter(|sent| sent.is_last_message()).count()
+    }
+
+    /// Describes the client for a log line.
+    pub(super) fn logged_client(&self, conn: ConnId, worker: &mut dyn WorkerSink) -> LoggedClient {
+        if self.is_closed { self.label.at(Some(self.client.address)) } else { worker.client(conn) }
     }
 
     /// Returns `true` while a closed connection waits for the reply to one of its messages.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use broker::ConnectionSink;
 use broker_api::{
-    ConnId, CreditChange, Delivery, Notice, QueueRequest, Reply, RequestId, SessionRequest, Settle,
-    Settlement, ShardId, ShardNotice,
+    ConnId, CreditChange, Delivery, LoggedClient, Notice, QueueRequest, Reply, RequestId,
+    SessionRequest, Settle, Settlement, ShardId, ShardNotice, ShardRequest,
 };
 use security::RateLimit;
 
@@ -120,6 +120,14 @@ impl ConnectionSink for InterceptingSink<'_> {
             self.resumption.update(conn, |connection| connection.carried_key = Some(key));
             return;
         }
+        if let Notice::Shard(inner) = &notice
+            && let ShardNotice::UnsentRetained(unsent) = &**inner
+        {
+            // It precedes the held requests, because they can replace its subscription.
+            let request = ShardRequest::ResumeRetained(unsent.clone()).into();
+            self.resumption.update(conn, |connection| connection.hold_first(None, request));
+            return;
+        }
         if let Notice::ConsumerCancelled(number) = notice {
             self.resumption.update(conn, |connection| connection.remove_subscription(number));
         }
@@ -184,6 +192,10 @@ impl WorkerSink for InterceptingSink<'_> {
         } else {
             self.worker.on_refused(conn);
         }
+    }
+
+    fn client(&mut self, conn: ConnId) -> LoggedClient {
+        self.worker.client(conn)
     }
 
     fn on_overflow(&mut self, conn: ConnId) {

@@ -32,6 +32,8 @@ pub(super) enum Recovery {
     Reclaim,
     /// The node's own request that restores the session.
     RestoreSession,
+    /// The node's own request that opens the leaf link again.
+    RestoreLink,
     /// The node's own request that restores the subscription or the consumer with this number.
     RestoreSubscription(u32),
 }
@@ -88,6 +90,7 @@ impl Recovery {
                 copy(request).map_or(Self::Close, repeat)
             }
             Request::Session(SessionRequest::Subscribe(_) | SessionRequest::Unsubscribe(_))
+            | Request::Session(SessionRequest::Link(_))
             | Request::Read(ReadRequest::Tail(_) | ReadRequest::ListOffset(..))
             | Request::Read(ReadRequest::Reread(_))
             | Request::Stream(StreamRequest::Describe { .. })

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use broker_api::{
     ConnId, Login, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardNotice,
+    log_client,
 };
 
 use super::ShardRouter;
@@ -228,7 +229,7 @@ impl ShardRouter {
             if matches!(error, RequestError::PermissionDenied) {
                 self.paths.emit(cx, conn, Output::Notice(Notice::Kicked));
             } else if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
-                tracing::warn!(%shard, suppressed, "a shard has refused a connection: {error}");
+                log_client!(WARN, cx.worker.client(conn), %shard, suppressed, "a shard has refused a connection: {error}");
             }
         }
 
@@ -274,6 +275,7 @@ impl ShardRouter {
             | Notice::Kicked
             | Notice::SlowReceiver
             | Notice::Interest(_)
+            | Notice::LinkReopened(_)
             | Notice::BrokersChanged => true,
         };
 
@@ -300,14 +302,15 @@ impl ShardRouter {
                     self.on_login(cx, conn, login);
                 }
             }
+            ShardNotice::LoginRefused(label) => cx.worker.on_login(conn, label),
             ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
             ShardNotice::PartitionMoved => {
                 // Handle the move in order with the requests that were returned for rerouting.
                 connection.returned.push_back(Returned::Move);
                 self.release_returned(cx, conn);
             }
-            // The gateway takes this notice, unless the connection ends with its leader anyway.
-            ShardNotice::Carried(_) => {}
+            // The gateway takes these notices, unless the connection ends with its leader anyway.
+            ShardNotice::Carried(_) | ShardNotice::UnsentRetained(_) => {}
             // These concern only the router's own connections: shard channels and watchers.
             ShardNotice::Pipe(_) | ShardNotice::Placement { .. } => {}
         }
@@ -317,6 +320,9 @@ impl ShardRouter {
     /// connection's other shards get the login too, or are detached if the tenant has changed.
     fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, mut login: Login) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        // The worker keeps the label, and `adopt` takes it from there.
+        let label = std::mem::take(&mut login.label);
+        cx.worker.on_login(conn, label);
         if let Some(old) = &connection.login {
             keep_client_names(&mut login, old);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker::ConnectionSink;
-use broker_api::{ConnId, Delivery, Notice, Now, Reply, Request, RequestId, ShardId};
+use broker_api::{ConnId, Delivery, LoggedClient, Notice, Now, Reply, Request, RequestId, ShardId};
 use hashbrown::HashMap;
 use security::RateLimit;
 
@@ -345,6 +345,10 @@ impl WorkerSink for ShardWorkerSink<'_> {
 
     fn on_refused(&mut self, conn: ConnId) {
         self.queue_event(conn, Event::Refused);
+    }
+
+    fn client(&mut self, conn: ConnId) -> LoggedClient {
+        self.worker.client(conn)
     }
 
     fn on_overflow(&mut self, conn: ConnId) {

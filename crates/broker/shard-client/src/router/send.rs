@@ -12,7 +12,8 @@
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    ConnId, Notice, ReadRequest, Reply, Request, RequestError, RequestId, ShardId, ShardRequest,
+    ConnId, Login, Notice, ReadRequest, Reply, Request, RequestError, RequestId, ShardId,
+    ShardRequest, log_client,
 };
 
 use super::ShardRouter;
@@ -270,6 +271,7 @@ impl ShardRouter {
         if let Some(login) =
             self.connections.get(conn).and_then(|connection| connection.login.clone())
         {
+            let login = Login { label: cx.worker.client(conn).label, ..login };
             let request = ShardRequest::Adopt(Box::new(login)).into();
             self.transmit(cx, shard, conn, OutgoingRequest::for_waiter(Waiter::Adopt, request));
         }
@@ -290,7 +292,7 @@ impl ShardRouter {
             self.dropped_messages += 1;
         }
         if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
-            tracing::warn!(%shard, suppressed, "failed to send a request: its shard is unavailable");
+            log_client!(WARN, cx.worker.client(conn), %shard, suppressed, "failed to send a request: its shard is unavailable");
         }
 
         let is_proxy = self

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     ConnId, Now, PartitionRef, Publish, PublishStage, Reply, Request, SessionRequest, ShardId,
-    ShardRequest, StreamRef, partition_hash,
+    ShardRequest, StreamRef, log_client, partition_hash,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
@@ -473,13 +473,15 @@ impl ShardRouter {
     ) {
         self.closed += 1;
         if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
-            tracing::warn!(
-                    %shard,
-                    ?reply,
-                    suppressed,
-            "closing a connection: its earlier messages have not reached their receivers; \
-             check that every shard has a leader and disk space"
-                );
+            log_client!(
+                WARN,
+                cx.worker.client(conn),
+                %shard,
+                ?reply,
+                suppressed,
+                "closing a connection: its earlier messages have not reached their receivers; \
+                 check that every shard has a leader and disk space"
+            );
         }
         self.close(cx, conn);
     }

@@ -1,7 +1,8 @@
 //! The transient state that a planned handover carries to the next leader.
 
 use broker_api::{
-    Consume, Declare, DeliveryTag, QueueDeclaration, Settle, Settlement, SubscriptionGroup,
+    Consume, Declare, DeliveryTag, LeafLinkRequest, LeafLinkSubscribe, OpenLeafLink,
+    QueueDeclaration, Settle, Settlement, SubscriptionGroup,
 };
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
@@ -198,11 +199,12 @@ fn queue_is_deleted_if_the_handover_fails_for_its_owner() {
 }
 
 #[test]
-fn queue_is_deleted_at_once_if_its_owner_closes_during_the_handover() {
+fn queue_is_deleted_at_once_if_its_owner_closes_during_a_slow_handover() {
     let mut cluster = Cluster::new();
     let conn = cluster.consumer_of(exclusive("q"));
     cluster.hand_over(HoldRequests);
     cluster.broker.gateway.disconnect(cluster.now, conn, &mut cluster.broker.worker);
+    cluster.advance(18_000);
     cluster.hand_over(Finish);
     cluster.lose_leader();
 
@@ -224,4 +226,63 @@ fn only_the_owner_of_the_largest_backlog_is_closed_beyond_the_limit() {
     assert_eq!(cluster.closed_clients(), [large]);
     assert!(cluster.has_queue("small"));
     assert!(!cluster.has_queue("large"));
+}
+
+#[test]
+fn slow_subscriber_gets_its_retained_messages_from_a_later_leader() {
+    let mut cluster = Cluster::new();
+    let mut publish = message("a", 7);
+    publish.record.guarantee = AtLeastOnce;
+    publish.record.retain = true;
+    cluster.call_leader(Request::Publish(publish));
+
+    let conn = cluster.resumable();
+    // Only a connection that already has a subscription can be paused.
+    cluster.call(conn, subscribe());
+    cluster.broker.gateway.set_paused(cluster.now, conn, true, &mut cluster.broker.worker);
+    let Request::Session(SessionRequest::Subscribe(live)) = subscribe() else { unreachable!() };
+    let send_retained = SendRetained::Always;
+    cluster.call(conn, SessionRequest::Subscribe(Subscribe { send_retained, ..live }));
+    assert!(cluster.delivered_sizes().is_empty());
+
+    for _ in 0..2 {
+        cluster.replace_leader();
+        cluster.advance(1_000);
+    }
+    cluster.broker.gateway.set_paused(cluster.now, conn, false, &mut cluster.broker.worker);
+    cluster.advance(100);
+    assert_eq!(cluster.delivered_sizes(), [7]);
+}
+
+#[test]
+fn leaf_link_is_opened_again_with_its_subscriptions() {
+    let filter = |text: &str| Filter::nats(text.as_bytes()).unwrap();
+    let open = LeafLinkRequest::Open(OpenLeafLink {
+        name: "leaf".into(),
+        cluster: "leaf".into(),
+        is_isolated: false,
+        private: Exchange::named("nats"),
+        markers: filter("$LDS.*"),
+        own_marker: filter("$LDS.own"),
+    });
+    let subscribe = LeafLinkRequest::Subscribe(LeafLinkSubscribe {
+        number: 0,
+        exchange: Exchange::SHARED,
+        filter: filter("a"),
+        group: None,
+        weight: 1,
+    });
+    let mut cluster = Cluster::new();
+    let conn = cluster.resumable();
+    for request in [open, subscribe] {
+        cluster.call(conn, SessionRequest::Link(Box::new(request)));
+    }
+
+    cluster.replace_leader();
+    cluster.advance(1_000);
+    cluster.call_leader(publish("a", 5));
+    cluster.run();
+
+    assert_eq!(cluster.delivered_sizes(), [5]);
+    assert!(cluster.broker.worker.take().iter().any(|output| output.starts_with("LinkReopened")));
 }

@@ -1,22 +1,25 @@
-//! The rates and figures of all resources during the last hour (ADR 133).
+//! The rates and figures of all resources during the last seven days (ADR 133).
 //!
-//! Each kernel samples the resources that it has, and keeps the samples only in memory.
+//! Each kernel samples the resources that it has, and keeps the samples in memory.
 //!
 //! ```text
-//! sampler  reads the counters of the resources at an interval
-//! figures  what is measured for each kind of resource
-//! series   the encoded samples of one resource
+//! sampler      reads the counters of the resources at an interval
+//! figures      what is measured for each kind of resource
+//! series       the encoded samples of one resource
+//! persistence  stores the samples for the next kernel
 //! ```
 
 pub(super) mod figures;
+pub(super) mod persistence;
 pub(super) mod sampler;
 mod series;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::iter::once;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use admin_api::{History, HistorySeries};
 use broker::{ConsumerKey, TenantId};
@@ -30,9 +33,11 @@ use series::{Retention, Series};
 
 /// Maximum share of the memory budget that the history of one kernel uses, in percent.
 const BUDGET_PERCENT_MAX: u64 = 5;
+/// The time for which a restored series waits for the first measurement of its resource.
+const LOADING_TIME: Duration = Duration::from_secs(300);
 
 /// Identifies a resource among those of its kind.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key(Box<[u8]>);
 
 impl Key {
@@ -107,8 +112,17 @@ struct Tables {
 pub(crate) struct HistoryStore {
     retention: Retention,
     max_bytes: usize,
-    /// The zero of all stored times. A step of the system clock therefore distorts no rate.
+    figures: BTreeMap<Kind, Vec<Figure>>,
+    /// The times of the samples are measured from here, so a step of the system clock distorts no rate.
     began: Instant,
+    /// The time of a sample at `began`, which continues the times of the restored samples.
+    began_ms: u64,
+    /// It is `None` if the samples stay in memory.
+    saved: Option<Mutex<persistence::SavedRows>>,
+    /// `true` if clients have changed a figure since the last write.
+    has_activity: AtomicBool,
+    /// The number of messages that clients had published at the last sample.
+    published: AtomicU64,
     budget: Arc<MemoryBudget>,
     tables: Mutex<Tables>,
     /// The time at which the server and its nodes were last measured. It is locked meanwhile.
@@ -116,12 +130,18 @@ pub(crate) struct HistoryStore {
 }
 
 impl HistoryStore {
-    fn new(config: &HistoryConfig, budget: &Arc<MemoryBudget>) -> Self {
+    fn new(config: &HistoryConfig, budget: &Arc<MemoryBudget>, protocols: &[&'static str]) -> Self {
+        let kinds = Kind::STORED.into_iter().chain([Kind::Connection]);
         let max_bytes = usize::try_from(config.max_bytes.0).unwrap_or(usize::MAX);
         Self {
             retention: Retention { interval_ms: config.interval.0 },
             max_bytes: budget.share(BUDGET_PERCENT_MAX, max_bytes),
+            figures: kinds.map(|kind| (kind, kind.figures(protocols))).collect(),
             began: Instant::now(),
+            began_ms: 0,
+            saved: None,
+            has_activity: AtomicBool::default(),
+            published: AtomicU64::default(),
             budget: budget.clone(),
             tables: Mutex::default(),
             totals_ms: tokio::sync::Mutex::default(),
@@ -133,7 +153,21 @@ impl HistoryStore {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.began_ms + self.began.elapsed().as_millis() as u64
+    }
+
+    /// Describes the values of the samples of a kind.
+    pub(super) fn figures(&self, kind: Kind) -> &[Figure] {
+        &self.figures[&kind]
+    }
+
+    /// Returns the used memory from which the series of this kind stop growing.
+    fn growth_bytes(&self, kind: Kind) -> usize {
+        match kind {
+            Kind::Server | Kind::Node => usize::MAX,
+            Kind::Connection | Kind::Session => self.max_bytes / 4 * 3,
+            Kind::Stream | Kind::Queue | Kind::Consumer | Kind::Site => self.max_bytes,
+        }
     }
 
     /// Returns the used memory from which a resource of this kind gets no series. Connections and
@@ -168,24 +202,25 @@ impl HistoryStore {
         // Once the history uses this many bytes, this kind gets no new series.
         let admission_bytes = self.admission_bytes(kind);
         let mut is_full = false;
+        let mut has_changed = false;
+        let figures = self.figures(kind);
         self.change(kind, |table, used_bytes| {
             for Measurement { key, id, values } in measurements {
                 let sample: Vec<_> = once(now_ms).chain(values).collect();
                 match table.entry(key) {
                     Entry::Vacant(_) if *used_bytes >= admission_bytes => is_full = true,
                     Entry::Vacant(entry) => {
+                        has_changed = true;
                         *used_bytes += entry.key().entry_bytes();
                         *used_bytes += entry.insert(Series::new(id, &sample)).heap_bytes();
                     }
                     Entry::Occupied(entry) => {
                         let series = entry.into_mut();
-                        // An existing series may grow up to the overall limit, even if its kind
-                        // gets no new series.
-                        let can_grow = *used_bytes < admission_bytes.max(self.max_bytes);
+                        let can_grow = *used_bytes < self.growth_bytes(kind);
                         *used_bytes -= series.heap_bytes();
                         // Another id means that a new resource has taken over the key.
                         if series.id == id {
-                            series.push(sample, self.retention, can_grow);
+                            has_changed |= series.push(sample, figures, self.retention, can_grow);
                         } else {
                             *series = Series::new(id, &sample);
                         }
@@ -195,6 +230,10 @@ impl HistoryStore {
             }
         });
 
+        // These three kinds change even while the server is idle.
+        if has_changed && !matches!(kind, Kind::Server | Kind::Node | Kind::Connection) {
+            self.has_activity.store(true, Ordering::Relaxed);
+        }
         if is_full {
             model::reached_limits::report("memory for the history");
         }
@@ -203,9 +242,12 @@ impl HistoryStore {
 
     /// Forgets the resources of a kind that were last measured before a time.
     fn forget(&self, kind: Kind, before_ms: u64) {
+        // Services can still be loading the resources whose series were restored.
+        let is_starting = self.began.elapsed() < LOADING_TIME;
         self.change(kind, |table, bytes| {
             table.retain(|key, series| {
-                let is_kept = series.seen_ms >= before_ms;
+                let is_kept =
+                    series.seen_ms >= before_ms || (is_starting && series.seen_ms < self.began_ms);
                 if !is_kept {
                     *bytes -= key.entry_bytes() + series.heap_bytes();
                 }
@@ -263,7 +305,7 @@ impl Drop for HistoryStore {
 fn reported_value(figure: Figure, column: usize, older: &[u64], newer: &[u64]) -> f64 {
     if figure.is_rate() {
         let elapsed_ms = newer[0] - older[0];
-        rate(newer[column].saturating_sub(older[column]), elapsed_ms)
+        rate(newer[column].wrapping_sub(older[column]), elapsed_ms)
     } else {
         newer[column] as f64
     }
@@ -282,7 +324,7 @@ mod tests {
 
     fn store(max_bytes: u64) -> HistoryStore {
         let config = HistoryConfig { max_bytes: ByteSize(max_bytes), ..HistoryConfig::default() };
-        HistoryStore::new(&config, &Arc::default())
+        HistoryStore::new(&config, &Arc::default(), &[])
     }
 
     fn key(number: u64) -> Key {

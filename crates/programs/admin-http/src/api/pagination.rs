@@ -108,6 +108,12 @@ impl Paginator {
         Ok(Self { after, limit: limit as usize, spec, path, cursors })
     }
 
+    /// Selects the first items of a list that is part of another response.
+    pub(super) fn first_page(limit: usize) -> Self {
+        let (after, spec, path, cursors) = Default::default();
+        Self { after, limit, spec, path, cursors }
+    }
+
     /// Parses the parameters of a page of a list that can be sorted. With `sort`, the scan starts
     /// at the first item and holds all items up to the end of the page, at most `HELD_MAX`.
     pub(super) fn sortable(request: PageRequest, query: SortQuery) -> ApiResult<Self> {

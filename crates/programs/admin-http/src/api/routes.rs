@@ -10,6 +10,7 @@ mod backups;
 mod bans;
 #[cfg(feature = "standard")]
 mod buckets;
+mod clients;
 #[cfg(feature = "standard")]
 mod cluster;
 mod config;
@@ -48,9 +49,11 @@ mod profile;
 mod queue_messages;
 mod queues;
 mod quotas;
+mod receivers;
 mod record_consumers;
 mod records;
 mod resource_policies;
+mod retained_deletion;
 #[cfg(feature = "standard")]
 mod rocketmq_groups;
 mod roles;
@@ -176,6 +179,7 @@ const RESOURCES: &[Resource] = &[
     ("access", audit::routes),
     ("connections", connections::routes),
     ("connections", sessions::routes),
+    ("connections", clients::routes),
     ("connections", subscriptions::routes),
     ("streams", streams::routes),
     ("streams", moves::routes),
@@ -192,6 +196,8 @@ const RESOURCES: &[Resource] = &[
     ("messages", messages::routes),
     ("streams", subjects::routes),
     ("messages", subject::routes),
+    ("messages", receivers::routes),
+    ("messages", retained_deletion::routes),
     ("messages", subject_tree::routes),
     ("queues", queues::routes),
     ("queues", queue_messages::routes),

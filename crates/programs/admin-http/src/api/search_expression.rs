@@ -72,7 +72,11 @@ impl Candidate {
             value: bytes(value),
         };
         let properties = self.sender.map(|(client, user)| Properties {
-            sender: Some(Arc::new(Sender { client: client.into(), user: user.into() })),
+            sender: Some(Arc::new(Sender {
+                client: client.into(),
+                user: user.into(),
+                is_will: false,
+            })),
             ..Properties::default()
         });
 

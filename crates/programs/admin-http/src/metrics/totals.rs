@@ -38,7 +38,7 @@ pub(crate) struct KernelTotals {
 #[derive(Debug)]
 pub(crate) struct OtherShards {
     /// See [`KernelTotals::opened_ms`].
-    opened_ms: i64,
+    pub(crate) opened_ms: i64,
     answers: Mutex<Answers>,
 }
 

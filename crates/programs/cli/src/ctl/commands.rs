@@ -5,6 +5,7 @@ pub(super) mod agent;
 pub(super) mod backup;
 pub(super) mod ban;
 pub(super) mod cert;
+pub(super) mod client;
 pub(super) mod cluster;
 pub(super) mod config;
 pub(super) mod connection;

@@ -27,6 +27,29 @@ impl ConfigValue for ColumnTypes {
     }
 }
 
+/// The names and values of HTTP headers, which often carry a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Headers(pub(crate) Vec<(String, Secret)>);
+
+impl ConfigValue for Headers {
+    const EXPECTED: &'static str = "a table such as { X-Api-Key = \"env:KEY\" }";
+
+    fn from_text(_: &str) -> Option<Self> {
+        None
+    }
+
+    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
+        let Fields(pairs) = value.as_table().and(Fields::from_toml(value))?;
+        Some(Self(pairs.into_iter().map(|(name, text)| (name, Secret::new(&text))).collect()))
+    }
+
+    fn to_toml(&self) -> String {
+        let pairs =
+            self.0.iter().map(|(name, value)| format!("{} = {}", name.to_toml(), value.to_toml()));
+        format!("{{{}}}", pairs.collect::<Vec<_>>().join(", "))
+    }
+}
+
 section! {
     /// One `[[connector]]`.
     pub struct ConnectorConfig in "connector" at ConnectorConfig {
@@ -81,6 +104,11 @@ section! {
         /// Body of a webhook request: `json` for an array of records, or `raw` for the payload of
         /// one record.
         pub(crate) format: String = "json".to_owned(),
+        /// [Body](connectors.md#a-chosen-body) that a webhook sends for each record, with placeholders
+        /// such as `${value.temp}`. It replaces `format`.
+        pub(crate) body: String = String::new(),
+        /// Further headers of a webhook request. Each value is a secret, `file:PATH` or `env:NAME`.
+        pub(crate) headers: Headers = Headers::default(),
         /// Table in PostgreSQL or ClickHouse, or measurement in InfluxDB.
         pub(crate) table: String = String::new(),
         /// Columns of a database or of Parquet files and their sources, such as `value.temp`,

@@ -56,7 +56,8 @@ section! {
         pub(crate) stream: String = String::new(),
         /// Position of a new pipeline: `first` for the oldest stored record, or `new`.
         pub(crate) start: String = "first".to_owned(),
-        /// Output subject. A level can be `{subject}` or `{group}`. It is required.
+        /// Output subject. A level can be `{subject}` or `{group}`. It is required, except with
+        /// `silent_after`.
         pub(crate) to: String = String::new(),
         /// Whether each result also becomes the retained message of its subject.
         pub(crate) retain: bool = false,
@@ -72,13 +73,19 @@ section! {
         pub(crate) select: Fields = Fields::default(),
         /// CEL expression that gives the payload of the output as plain text.
         pub(crate) text: String = String::new(),
-        /// CEL expression that gives the group of a record, for `window`, `on_change` and
-        /// `{group}`.
+        /// CEL expression that gives the group of a record, for `window`, `on_change`,
+        /// `silent_after` and `{group}`.
         pub(crate) group_by: String = "subject".to_owned(),
         /// CEL expression whose value must differ from the last published one of the group.
         pub(crate) on_change: String = String::new(),
         /// Time after which `on_change` lets an unchanged value pass.
         pub(crate) repeat_after: OptionalLimit<ConfigDuration> = OptionalLimit(None),
+        /// Time without a record after which a group is [silent](pipelines.md#silence). The pipeline
+        /// reports that to `to`, or without `to` raises the alarm `silence`. The default of `start` is
+        /// then `new`, and that of `key_expiry` is 366d.
+        pub(crate) silent_after: OptionalLimit<ConfigDuration> = OptionalLimit(None),
+        /// The only groups that `silent_after` watches, even if they never get a record.
+        pub(crate) groups: Vec<String> = Vec::new(),
         /// Length of a window in event time.
         pub(crate) window: OptionalLimit<ConfigDuration> = OptionalLimit(None),
         /// Interval between the starts of sliding windows, of which `window` must be a multiple.

@@ -211,7 +211,7 @@ section! {
             OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
         /// Maximum number of stored subjects that are listed as topics, up to 100,000. 0 lists
         /// none. The others can still be read by name.
-        pub max_listed_subjects: u32 = 1_000,
+        pub max_listed_subjects: u32 = 5_000,
         /// Time for which a new consumer group waits for more members before its first assignment,
         /// up to 5m.
         pub initial_rebalance_delay: ConfigDuration = ConfigDuration(0),

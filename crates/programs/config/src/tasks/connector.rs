@@ -5,8 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_tls::CaCertificates;
-use connectors::{Definition, Kind, Login, Mechanism, Remote, TlsSettings, WebhookFormat};
-use service::task::SubjectTemplate;
+use connectors::{
+    BodyTemplate, Definition, Kind, Login, Mechanism, Remote, TlsSettings, WebhookFormat,
+    WebhookHeaders,
+};
+use model::system_subjects::ALARMS;
+use service::task::{Input, SubjectTemplate};
 
 use super::table_sink::{self, DefinedBy, Store};
 use super::{choice, dead_letter, input, start, template};
@@ -179,12 +183,7 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
             }
             Kind::AmqpSource { from: remote_from()?.clone(), to: destination(table)?, queue }
         }
-        (System::Http, true) => {
-            table.forbid(&["to", "client_id"], "in a webhook")?;
-            let formats = [("json", WebhookFormat::Json), ("raw", WebhookFormat::Raw)];
-            let format = choice(table, "format", &keys.format, &formats)?;
-            Kind::WebhookSink { input: input()?, format }
-        }
+        (System::Http, true) => webhook(table, input()?)?,
         (System::Http, false) => return Err(table.invalid("type", "a webhook must be a sink")),
         (System::Table(store), true) => {
             Kind::TableSink { input: input()?, table: table_sink::table(table, store)? }
@@ -193,6 +192,34 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
             return Err(table.invalid("type", "a database or an object store must be a sink"));
         }
     })
+}
+
+fn webhook(table: &Connector, input: Input) -> Result<Kind, ConfigError> {
+    let keys = &table.values;
+    table.forbid(&["to", "client_id"], "in a webhook")?;
+    if input.filter.iter().len() > 1 && input.filter.iter().any(|it| it.to_string() == ALARMS) {
+        let message =
+            "the alarms must not wait for other records; give them a connector of their own";
+        return Err(table.invalid("from", message));
+    }
+
+    let mut headers = WebhookHeaders::default();
+    for (name, value) in &keys.headers.0 {
+        let value = secret(table, "headers", value)?.unwrap_or_default();
+        headers.insert(name, &value).map_err(|message| table.invalid("headers", message))?;
+    }
+
+    let is_raw = choice(table, "format", &keys.format, &[("json", false), ("raw", true)])?;
+    let format = if table.is_set("body") {
+        table.forbid(&["format"], "together with `body`")?;
+        let body = BodyTemplate::new(&keys.body, headers.content_type());
+        WebhookFormat::Template(body.map_err(|message| table.invalid("body", message))?)
+    } else if is_raw {
+        WebhookFormat::Raw
+    } else {
+        WebhookFormat::Json
+    };
+    Ok(Kind::WebhookSink { input, format, headers })
 }
 
 fn mqtt_source(table: &Connector) -> Result<Kind, ConfigError> {
@@ -337,7 +364,7 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
 /// Rejects the keys that apply only to the connections of other systems.
 fn forbid_unused_connection_keys(table: &Connector, system: System) -> Result<(), ConfigError> {
     if system != System::Http {
-        table.forbid(&["format"], "except in a webhook")?;
+        table.forbid(&["format", "body", "headers"], "except in a webhook")?;
     }
     if !matches!(system, System::Http | System::Table(Store::ClickHouse | Store::InfluxDb)) {
         table

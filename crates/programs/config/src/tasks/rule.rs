@@ -21,6 +21,9 @@ const DEFINITION_BYTES_MAX: usize = 64 << 10;
 const HIDDEN: &str = "***";
 /// The keys that decide who gets the secrets of a connector, and in which form.
 const RECIPIENT_KEYS: [&str; 3] = ["url", "sasl_mechanism", "schema_registry"];
+/// The start of the key that each entry of `headers` has in a parsed table, so that it is a secret of
+/// its own.
+const HEADER_PREFIX: &str = "headers.";
 /// The parameters of InfluxDB's URLs that are known not to be secret.
 const PUBLIC_PARAMETERS: [&str; 6] = ["db", "rp", "consistency", "org", "orgID", "bucket"];
 
@@ -145,8 +148,12 @@ impl RuleText {
         use super::table_sink::{self, DefinedBy};
 
         // These checks precede the conversion, which would read the files.
-        let is_reference =
-            |key: &str| self.secrets.get(key).is_some_and(|text| Secret::is_reference(text));
+        let is_reference = |key: &str| {
+            let mut secrets = self.secrets.iter();
+            secrets.any(|(name, text)| {
+                name.split('.').next() == Some(key) && Secret::is_reference(text)
+            })
+        };
         let mut keys = table.key_sources.iter().map(|(key, _)| *key);
         if let Some(key) = keys.find(|key| key.ends_with("_file") || is_reference(key)) {
             let message =
@@ -237,11 +244,24 @@ fn parse<T: TableKeys>(text: &str) -> Result<toml::Table, String> {
         format!("line {} of the definition: {}", before.split('\n').count(), error.message())
     })?;
 
-    match keys.get(T::NAME).and_then(Value::as_array).map(Vec::as_slice) {
-        Some([Value::Table(only)]) if keys.len() == 1 => Ok(only.clone()),
-        Some(_) => Err(format!("a definition must be a single [[{}]] table", T::NAME)),
-        None => Ok(keys),
+    let mut keys = match keys.get(T::NAME).and_then(Value::as_array).map(Vec::as_slice) {
+        Some([Value::Table(only)]) if keys.len() == 1 => only.clone(),
+        Some(_) => return Err(format!("a definition must be a single [[{}]] table", T::NAME)),
+        None => keys,
+    };
+
+    match keys.remove("headers") {
+        Some(Value::Table(headers)) => {
+            keys.extend(
+                headers.into_iter().map(|(name, value)| (format!("{HEADER_PREFIX}{name}"), value)),
+            );
+        }
+        Some(_) => {
+            return Err(format!("{}.headers: expected a table of names and values", T::NAME));
+        }
+        None => {}
     }
+    Ok(keys)
 }
 
 /// Sets the name and removes the tenant. Both must agree with the request.
@@ -267,10 +287,19 @@ fn write<T: TableKeys>(keys: &toml::Table) -> String {
     let position = |key: &str| T::ROWS.iter().position(|known| known.name == key);
     let mut lines: Vec<_> = keys.iter().map(|(key, value)| (position(key), key, value)).collect();
     lines.sort_by_key(|(position, ..)| *position);
+
     let mut text = String::new();
+    let mut headers = toml::Table::new();
     for (position, key, value) in lines {
+        if let Some(name) = key.strip_prefix(HEADER_PREFIX) {
+            headers.insert(name.to_owned(), value.clone());
+            continue;
+        }
         let key = if position.is_some() { key.clone() } else { key.to_toml() };
         let _ = writeln!(text, "{key} = {value}");
+    }
+    if !headers.is_empty() {
+        let _ = writeln!(text, "headers = {}", Value::Table(headers));
     }
     text
 }
@@ -278,6 +307,9 @@ fn write<T: TableKeys>(keys: &toml::Table) -> String {
 /// Returns the text that is shown for a value of a connector, if the value is secret. The path of a
 /// webhook often is, and InfluxDB and its proxies accept passwords and tokens in the query.
 fn hide(key: &str, text: &str) -> Option<String> {
+    if key.starts_with(HEADER_PREFIX) {
+        return Some(HIDDEN.to_owned());
+    }
     if key != "url" {
         let row = ConnectorConfig::KEYS.iter().find(|row| row.name == key)?;
         return (row.expected == Secret::EXPECTED && !text.is_empty()).then(|| HIDDEN.to_owned());
@@ -302,7 +334,8 @@ mod tests {
     use super::*;
 
     const WEBHOOK: &str = "[[connector]] # sesame\ntype = 'sink'\nfrom = 'a'\n\
-                           url = 'https://one.test/sesame'\nauthorization = 'sesame'";
+                           url = 'https://one.test/sesame'\nauthorization = 'sesame'\n\
+                           headers = { X-Key = 'sesame' }";
 
     #[test]
     fn connector_hides_its_secrets_and_keeps_them_for_the_same_recipient() {

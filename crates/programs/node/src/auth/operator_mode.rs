@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::Duration;
 
 use broker::{AuthResult, LoginStatus, TenantError, Tenants};
-use broker_api::{Node, ShardId, UserJwt};
+use broker_api::{ClientLabel, Node, ShardId, UserJwt};
 use bytes::Bytes;
 use config::OperatorModeConfig;
 use model::log_throttle::LogThrottle;
@@ -171,6 +171,7 @@ impl TrustedAccounts {
     pub(super) fn authenticate(
         &self,
         credentials: &UserJwt,
+        client: &[u8],
         address: Option<IpAddr>,
     ) -> AuthResult {
         static LOG: LogThrottle = LogThrottle::new(10);
@@ -180,7 +181,15 @@ impl TrustedAccounts {
             Err(login::LoginError { user, reason }) => {
                 if let Some(suppressed) = LOG.admit(now) {
                     let peer = address.map(tracing::field::display);
-                    tracing::warn!(peer, user, suppressed, "refused a user JWT: {reason}");
+                    let label = ClientLabel::default().with_client(client);
+                    // The JWT is refused, so its user has no tenant.
+                    tracing::warn!(
+                        client = label.client(),
+                        user,
+                        peer,
+                        suppressed,
+                        "refused a user JWT: {reason}"
+                    );
                 }
                 AuthResult::Failure(user)
             }

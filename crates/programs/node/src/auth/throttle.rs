@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use broker_api::Credentials;
+use broker_api::{ClientLabel, Credentials, LoggedClient, log_client};
 use model::log_throttle::LogThrottle;
 
 /// Maximum number of failure counters, of secrets, and of pairs of a user and an address. At the
@@ -323,6 +323,16 @@ impl LoginThrottle {
     /// Over a failure limit, an exempt client is only slowed down, and any other is refused. A
     /// secret that is repeated too often is always refused.
     pub fn decide(&self, keys: &ThrottleKeys, now: Instant) -> ThrottleDecision {
+        self.decide_for(keys, now, || ClientLabel::default().at(keys.network))
+    }
+
+    /// Like [`Self::decide`], with the client that the log line of a refusal names.
+    pub fn decide_for(
+        &self,
+        keys: &ThrottleKeys,
+        now: Instant,
+        client: impl FnOnce() -> LoggedClient,
+    ) -> ThrottleDecision {
         static LOG: LogThrottle = LogThrottle::new(1);
 
         let state = self.lock();
@@ -343,8 +353,9 @@ impl LoginThrottle {
 
         self.refused.add(1);
         if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
-            tracing::warn!(
-                peer = keys.network.map(tracing::field::display),
+            log_client!(
+                WARN,
+                client(),
                 suppressed,
                 "login throttled: the address or the user has failed too often; the audit log \
                  lists the failures"

@@ -8,6 +8,7 @@
 //!  Http             true, then HTTP/1.1 in both directions
 //!  Authorize        true, then null or the error
 //!  Audit            true, then null
+//!  Report           the same
 //!  Usage            true, then the usage of each tenant on that shard
 //!  Totals           true, then the statistics of that shard
 //!  TierFault        true, then null or the fault of that shard's object tier
@@ -123,6 +124,8 @@ pub enum AdminRequest {
     },
     /// Charges a node's traffic to the rates of users and tenants, and returns their balances.
     Rates(Vec<driver::RateReport>),
+    /// Adds the alarms of a node to those that one shard keeps.
+    Report(crate::monitor::NodeReport),
     /// Returns the statistics of one shard.
     Totals,
     /// Returns the fault of the object tier of one data shard.

@@ -36,11 +36,8 @@ fn zone_of(node: &NodeView) -> Option<String> {
 
 /// Returns the reason why a node cannot be stopped now.
 fn stop_risk(view: &ClusterView, node: &NodeView) -> Option<String> {
-    if node.replica == ReplicaRole::None {
-        return None;
-    }
     // A node without storage knows the members of shard 0 only from a leader.
-    if view.members.is_empty() {
+    if view.members.is_empty() && node.replica != ReplicaRole::None {
         return Some("shard 0 has no leader that the answering node can reach".to_owned());
     }
     cluster::check_stoppable(view, &node.name).err().map(|risk| risk.to_string())

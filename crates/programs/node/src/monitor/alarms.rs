@@ -9,11 +9,14 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use strum::{IntoStaticStr, VariantArray};
+use tokio::sync::watch;
 
 /// The fraction of the threshold below which a sample counts towards clearing an alarm.
 const CLEAR_RATIO: f64 = 0.9;
 /// Number of consecutive low samples that clear an alarm.
 const CLEAR_SAMPLES: u32 = 3;
+/// The time within which the end of an alarm is stored, even on a slow disk.
+const STORING_MS: u64 = 30_000;
 /// Maximum number of cleared alarms in the history.
 const HISTORY: usize = 256;
 
@@ -83,6 +86,8 @@ pub enum AlarmKind {
     RuleDeadLetters,
     /// The backlog of a pipeline or connector keeps growing.
     RuleBacklog,
+    /// A device or a topic that a pipeline watches has been silent for too long.
+    Silence,
 }
 
 impl AlarmKind {
@@ -118,6 +123,40 @@ impl AlarmKind {
                 | Self::RuleFailing
                 | Self::RuleDeadLetters
                 | Self::RuleBacklog
+                | Self::Silence
+        )
+    }
+
+    /// Returns `true` if all nodes of a cluster raise the alarm for the same cause.
+    pub const fn is_about_cluster(self) -> bool {
+        matches!(
+            self,
+            Self::NodeOffline
+                | Self::ReplicaLag
+                | Self::ReplicaFault
+                | Self::ShardLeader
+                | Self::ClockSkew
+                | Self::SlowNode
+        )
+    }
+
+    /// Returns `true` if the message names the affected objects and has no measurement, so that a new
+    /// message is worth a notification.
+    pub(super) const fn lists_objects(self) -> bool {
+        matches!(
+            self,
+            Self::StorageDamage
+                | Self::NodeOffline
+                | Self::ReplicaFault
+                | Self::ShardLeader
+                | Self::SyncDrops
+                | Self::DuplicateSite
+                | Self::SiteSilent
+                | Self::UnknownGaps
+                | Self::RuleFailing
+                | Self::RuleDeadLetters
+                | Self::RuleBacklog
+                | Self::Silence
         )
     }
 
@@ -160,7 +199,10 @@ pub struct Alarm {
 
 /// The alarms of a node.
 #[derive(Debug, Default)]
-pub struct Alarms(Mutex<State>);
+pub struct Alarms {
+    state: Mutex<State>,
+    updated: watch::Sender<()>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -179,7 +221,7 @@ struct ActiveAlarm {
 
 impl Alarms {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the alarms with at most one sample per kind.
@@ -188,6 +230,12 @@ impl Alarms {
         for sample in samples {
             state.update(unix_ms, sample);
         }
+        self.updated.send_replace(());
+    }
+
+    /// Returns a receiver that is notified after each round of samples.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.updated.subscribe()
     }
 
     /// Returns `true` if this alarm is active.
@@ -211,7 +259,7 @@ impl State {
         let AlarmSample { kind, load, message } = sample;
         let is_exceeded = load >= 1.0;
         let Some(raised) = &mut self.raised[kind as usize] else {
-            if is_exceeded {
+            if is_exceeded && !self.is_caused_by_clearing(unix_ms, kind) {
                 self.raise(unix_ms, kind, message);
             }
             return;
@@ -229,6 +277,15 @@ impl State {
             // A measurement varies, so its alarm ends only after several low samples in a row.
             self.clear(unix_ms, kind, &message);
         }
+    }
+
+    /// Returns `true` for a slow fsync soon after that alarm has cleared. Storing each change of the
+    /// alarm would otherwise raise it again and again on an idle server.
+    fn is_caused_by_clearing(&self, unix_ms: i64, kind: AlarmKind) -> bool {
+        let last = self.history.iter().rfind(|alarm| alarm.kind == kind);
+        let cleared_ms = last.and_then(|alarm| alarm.cleared_ms);
+        kind == AlarmKind::SlowSyncs
+            && cleared_ms.is_some_and(|ms| unix_ms.abs_diff(ms) < STORING_MS)
     }
 
     fn raise(&mut self, unix_ms: i64, kind: AlarmKind, message: String) {

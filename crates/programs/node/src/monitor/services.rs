@@ -3,7 +3,8 @@
 //! A *kernel* is the brokers of all tenants on one storage engine, and a *rule* is a pipeline or a
 //! connector. A sample's *load* is 0 without a problem, and `FAULT_LOAD` raises its alarm.
 
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use mirror::{Hub, Site, SyncAlarms};
@@ -36,13 +37,28 @@ impl WatchedServices {
     }
 }
 
+/// The alarms of the rules at the previous sample, each with its text, newest first.
+#[derive(Debug, Default)]
+pub(super) struct RuleAlarms(Mutex<Vec<(TaskAlarm, String)>>);
+
+impl RuleAlarms {
+    /// Moves the new and the changed alarms to the front, because a message names only the first ones.
+    fn sort_newest_first(&self, raised: &mut [(TaskAlarm, String)]) {
+        let mut previous = self.0.lock().expect("no panic under this lock");
+        let ranks: BTreeMap<_, _> = previous.drain(..).zip(0_usize..).collect();
+        raised.sort_by_key(|alarm| ranks.get(alarm).copied());
+        previous.extend_from_slice(raised);
+    }
+}
+
 /// Samples the alarms. A recent power loss counts as a gap of unknown size.
 pub(super) fn samples(
     kernels: &[WatchedServices],
+    rule_alarms: &RuleAlarms,
     power_loss: Option<Instant>,
 ) -> Vec<AlarmSample> {
     let mut samples = Vec::from(sync_samples(kernels));
-    samples.extend(rule_samples(kernels));
+    samples.extend(rule_samples(kernels, rule_alarms));
     samples.push(gaps_sample(kernels, power_loss));
     samples
 }
@@ -112,15 +128,20 @@ fn gaps_sample(kernels: &[WatchedServices], power_loss: Option<Instant>) -> Alar
     AlarmSample { kind: AlarmKind::UnknownGaps, load, message }
 }
 
-fn rule_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
+fn rule_samples(kernels: &[WatchedServices], rule_alarms: &RuleAlarms) -> [AlarmSample; 4] {
     /// The number of rules that one alarm names.
     const NAMES_MAX: usize = 16;
     let running = kernels.iter().filter_map(|kernel| kernel.rules.upgrade());
-    let raised: Vec<_> = running.flat_map(|rules| rules.alarms()).collect();
+    let mut raised: Vec<_> = running.flat_map(|rules| rules.alarms()).collect();
+    rule_alarms.sort_newest_first(&mut raised);
 
     let sample = |kind, alarm, problem: &str| {
         let rules = raised.iter().filter(|(raised_alarm, _)| *raised_alarm == alarm);
-        let names: Vec<_> = rules.take(NAMES_MAX).map(|(_, name)| name.as_str()).collect();
+        let mut names: Vec<_> = rules.map(|(_, name)| name.clone()).collect();
+        if let further @ 1.. = names.len().saturating_sub(NAMES_MAX) {
+            names.truncate(NAMES_MAX);
+            names.push(format!("{further} further rules"));
+        }
         let (load, message) = match names.join(", ") {
             names if names.is_empty() => (0.0, format!("no rule {problem}")),
             names => {
@@ -133,5 +154,22 @@ fn rule_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
         sample(AlarmKind::RuleFailing, TaskAlarm::Failing, "cannot deliver its records"),
         sample(AlarmKind::RuleDeadLetters, TaskAlarm::DeadLetters, "has many dead letters"),
         sample(AlarmKind::RuleBacklog, TaskAlarm::Backlog, "has a growing backlog"),
+        sample(AlarmKind::Silence, TaskAlarm::Silence, "has silent devices or topics"),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_alarm_of_a_rule_comes_first_and_stays_there() {
+        let alarms = RuleAlarms::default();
+        for (names, expected) in [("ab", "ab"), ("abc", "cab"), ("abc", "cab"), ("bcd", "dcb")] {
+            let mut raised: Vec<_> =
+                names.chars().map(|name| (TaskAlarm::Silence, name.to_string())).collect();
+            alarms.sort_newest_first(&mut raised);
+            assert_eq!(raised.into_iter().map(|(_, name)| name).collect::<String>(), expected);
+        }
+    }
 }

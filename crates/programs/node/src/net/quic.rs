@@ -200,12 +200,13 @@ impl QuicEndpoint {
 
     /// Serves a new connection until it ends. It counts as pending until it opens a stream.
     async fn establish_and_serve(&self, incoming: Incoming) {
+        let peer = incoming.remote_address();
         let first = timeout(FIRST_STREAM_TIMEOUT, self.first_stream(incoming)).await;
         self.pending.fetch_sub(1, Ordering::Relaxed);
         match first {
             Ok(Ok((connection, stream))) => self.serve(&connection, stream).await,
-            Ok(Err(error)) => tracing::debug!(%error, "QUIC handshake failed"),
-            Err(_) => tracing::debug!("QUIC connection timed out before opening a stream"),
+            Ok(Err(error)) => tracing::debug!(%peer, %error, "QUIC handshake failed"),
+            Err(_) => tracing::debug!(%peer, "QUIC connection timed out before opening a stream"),
         }
     }
 
@@ -285,7 +286,7 @@ impl QuicEndpoint {
             () = revoked => {}
             outcome = first_stream => {
                 if let Err(error) = outcome {
-                    tracing::debug!(%error, "QUIC connection failed");
+                    tracing::debug!(peer = %client.remote, %error, "QUIC connection failed");
                 }
             }
             () = other_streams => {}

@@ -30,7 +30,6 @@ pub fn start(format: LogFormat, filter: Targets) {
         tracing_subscriber::fmt::layer()
             .json()
             .flatten_event(true)
-            .with_current_span(false)
             .with_span_list(false)
             .with_writer(|| SingleLineWriter(io::stderr()))
     });

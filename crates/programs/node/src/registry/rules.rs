@@ -239,6 +239,16 @@ impl Rule {
         connector.copy.as_ref()
     }
 
+    /// Returns the [`Compiled::input`] of a valid rule.
+    pub fn input(&self) -> Option<&Input> {
+        match &self.task {
+            Task::Pipeline(Pipeline { plan, .. }) => Some(&plan.definition().input),
+            #[cfg(feature = "standard")]
+            Task::Connector(connector) => connector.definition().input(),
+            Task::Invalid => None,
+        }
+    }
+
     /// Returns the dead-letter subject of a valid rule, and its [`Compiled::destinations`].
     pub fn outputs(&self) -> Option<(&Subject, Vec<Destination>)> {
         match &self.task {
@@ -470,8 +480,13 @@ impl Rules {
         let mut raised = Vec::new();
         for (key, rule) in self.lock().iter() {
             let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
-            let named = |alarm| (alarm, format!("{key}{separator}{}", key.tenant));
-            raised.extend(rule.monitor.alarms().into_iter().map(named));
+            for alarm in rule.monitor.alarms() {
+                let mut name = format!("{key}{separator}{}", key.tenant);
+                if alarm == TaskAlarm::Silence {
+                    name = format!("{} in {name}", silent_names(&rule.monitor.status()));
+                }
+                raised.push((alarm, name));
+            }
         }
         raised
     }
@@ -716,4 +731,15 @@ fn unavailable(error: impl fmt::Display) -> RuleError {
 
 fn of_file() -> RuleError {
     RuleError::Conflict("the configuration file defines it; change the file and restart".to_owned())
+}
+
+/// Names the groups of a pipeline that have become silent last.
+fn silent_names(status: &StreamTaskStatus) -> String {
+    const NAMED_MAX: usize = 5;
+    let named = status.silent_groups.iter().take(NAMED_MAX);
+    let names = named.map(|name| format!("{name:.100}")).collect::<Vec<_>>().join(", ");
+    match status.silent.unwrap_or(0).saturating_sub(NAMED_MAX as u64) {
+        0 => names,
+        further => format!("{names} and {further} more"),
+    }
 }

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AppliedPolicies, ClientDescription, ClientEvent, Close, ConsumerAdvisory, Coordinator, Declare,
-    DeliveryTag, GroupAdmin, Input, Message, Node, Notice, Now, Outbox, Peer, Protocol, Publish,
-    Published, RecordOrigin, RequestId, ResourcePolicy, ScheduleRecord, Seed, Session,
-    SessionStats, ShardRouting, SlowReceiver,
+    AppliedPolicies, ClientDescription, ClientEvent, ClientLabel, Close, ConsumerAdvisory,
+    Coordinator, Declare, DeliveryTag, GroupAdmin, Input, Message, Node, Notice, Now, Outbox, Peer,
+    Protocol, Publish, Published, RecordOrigin, RequestId, ResourcePolicy, ScheduleRecord, Seed,
+    Session, SessionStats, ShardRouting, SlowReceiver,
 };
 use bytes::Bytes;
 use model::record::{Address, Record};
@@ -137,6 +137,10 @@ impl Session for SelectingSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         self.current.on_published(now, replies, out)
+    }
+
+    fn set_label(&mut self, label: &ClientLabel) {
+        self.current.set_label(label);
     }
 
     fn deadline(&self) -> Option<Instant> {

@@ -92,7 +92,7 @@ pub(super) fn run(
 
     let storage = replica.clone().zip(directories.clone());
     let node = start_node(server, &bound, secrets.clone(), storage)?;
-    let primary_role = disaster_recovery::start_primary(config, &node, signals)?;
+    let primary_role = disaster_recovery::start_primary(server, &node, signals)?;
     // A node whose cluster was stopped for a takeover by the standby cluster serves no clients.
     let serves_clients = !primary_role.as_ref().is_some_and(RunningPrimary::has_started_stopped);
     if serves_clients {
@@ -263,6 +263,7 @@ fn start_front(server: &Server<'_>, front: &Arc<ClusterFront>) {
     server.runtime.spawn(front.clone().watch_leader());
     server.runtime.spawn(front.clone().share_rates());
     server.status.set_cluster(front.clone());
+    admin_http::report_alarms(&server.status, &server.runtime);
     admin_http::serve_node_metrics(&server.status, server.runtime.clone());
 }
 

@@ -11,7 +11,6 @@ use signal_hook::consts::SIGHUP;
 
 use super::signals::Signals;
 use super::{Server, StartError, system};
-use config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -39,10 +38,11 @@ pub(super) fn run_standby(
 
 /// Starts to serve the standby cluster, if there is one.
 pub(super) fn start_primary(
-    config: &Config,
+    server: &Server<'_>,
     node: &cluster::Node,
     signals: &Signals,
 ) -> Result<Option<RunningPrimary>, StartError> {
+    let config = &server.loaded.config;
     let is_needed = !config.cluster.other_site.is_empty() && config.cluster.has_storage();
     if !is_needed {
         return Ok(None);
@@ -50,7 +50,7 @@ pub(super) fn start_primary(
 
     // SIGTERM can start the lame duck mode, in which the node would acknowledge further writes.
     let shut_down = signals.interrupter();
-    let running = RunningPrimary::start(config, node, shut_down);
+    let running = RunningPrimary::start(config, node, server.budget.clone(), shut_down);
     running.map(Some).map_err(system("failed to serve the standby site"))
 }
 

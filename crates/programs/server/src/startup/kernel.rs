@@ -159,7 +159,7 @@ impl Kernel {
             cluster_id: node.config.node().cluster_id.clone(),
         });
 
-        admin_http::start_history(status, &node.config.current().config.history);
+        admin_http::start_history(status, &node.config.current().config);
         #[cfg(feature = "standard")]
         self.registry.add(admin_http::system_service(status));
         self.tenants.first().set_quota(node.config.current().config.quota.quota());
@@ -233,6 +233,7 @@ fn options(
     let quota = config.quota.quota();
     let shared_subscriptions = config.clients.shared_subscriptions();
     let retained = config.clients.retained_limits();
+    let persists_client_history = config.history.enabled && config.history.persist;
     let max_delayed_bytes = config
         .limits
         .max_delayed_bytes
@@ -261,6 +262,7 @@ fn options(
             audit,
             quota,
             max_delayed_bytes,
+            persists_client_history,
             shared_subscriptions,
             retained,
             tenant: Arc::default(),

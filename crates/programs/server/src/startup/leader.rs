@@ -35,7 +35,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a shutdown waits for another node to take over.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(11);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(23);
 /// The time that a shutdown waits until this node's clients have reached the next leader.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The intervals at which the kernel looks for changes to announce: while it expects one, and otherwise.
@@ -170,6 +170,7 @@ impl<'a> Leader<'a> {
         let began = Instant::now();
         let Some(tenants) = self.tenants() else { return };
 
+        self.front.flush_history(shard);
         for action in HandoverAction::SEQUENCE {
             match action {
                 HandoverAction::Call(call) | HandoverAction::CallBlocking(call) => {
@@ -432,6 +433,7 @@ impl<'a> Leader<'a> {
     /// Stops the deliveries of the kernel and stores the state that it writes lazily, if one is open.
     pub(super) fn flush(&self) {
         if let Some(tenants) = self.tenants() {
+            self.front.flush_history(self.shard);
             tenants.flush(read_clocks());
         }
     }

@@ -117,6 +117,7 @@ fn options(settings: Settings) -> OptionsFactory {
         quota: Default::default(),
         retained: Default::default(),
         max_delayed_bytes: None,
+        persists_client_history: true,
         shared_subscriptions: Default::default(),
         tenant: Arc::default(),
         budget: settings.budget.clone(),

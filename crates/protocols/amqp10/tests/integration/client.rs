@@ -31,6 +31,16 @@ pub fn start_with(options: Options) -> (TestServer, Client) {
     (server, client)
 }
 
+/// Completes at most `count` held writes, including those that the timers of the server add.
+pub fn complete_writes(server: &TestServer, count: usize) {
+    for _ in 0..count {
+        testkit::advance(std::time::Duration::from_millis(200));
+        if server.engine().held_writes() > 0 {
+            server.engine().release_one();
+        }
+    }
+}
+
 pub fn rejected(condition: &str) -> String {
     format!("rejected(error=:amqp:{condition})")
 }

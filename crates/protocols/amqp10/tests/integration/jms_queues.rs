@@ -2,16 +2,45 @@
 
 use std::time::Duration;
 
-use crate::client::{ACCEPTED, Client, start};
-use crate::notation::assert_has;
+use crate::client::{ACCEPTED, Client, RELEASED, complete_writes, start};
+use crate::notation::{assert_has, between};
 
 const SOURCE: &str = "source=source(address='q' capabilities=<:queue>)";
 const TARGET: &str = "target=target(address='q' capabilities=<:queue>)";
+const QPID_JMS: &str = "properties={:product 'QpidJMS'}";
 
 /// Fails each delivery of a link, and returns their number.
 fn fail_all(client: &Client, link: u32) -> usize {
     let deliveries = std::iter::from_fn(|| client.take(link).pop());
     deliveries.inspect(|it| assert_eq!(client.settle(it.id, "modified(failed=true)"), "")).count()
+}
+
+/// Sends a message to the queue `q` for each letter, and rejects it at once.
+fn send_and_reject(client: &Client, letters: &str) {
+    let link = client.receiver_with(SOURCE, 100);
+    for letter in letters.chars() {
+        client.fill("q", &letter.to_string());
+        client.settle(client.take_one(link).id, "rejected()");
+    }
+    client.close_link(link);
+}
+
+/// Consumes `DLQ` until no retry adds a message, and returns the sorted bodies.
+fn drain_dead_letters(client: &Client) -> String {
+    let link = client.receiver("DLQ", 100);
+    let mut bodies: Vec<String> = Vec::new();
+    loop {
+        testkit::advance(Duration::from_secs(20));
+        let deliveries = client.take(link);
+        if deliveries.is_empty() {
+            bodies.sort();
+            return bodies.concat();
+        }
+        for delivery in deliveries {
+            bodies.push(between(&delivery.message, "@value '", "'"));
+            client.settle(delivery.id, ACCEPTED);
+        }
+    }
 }
 
 /// Sends a message for each letter. Both cases of a letter have the same group.
@@ -53,6 +82,107 @@ fn dead_letter_queue_and_the_queues_of_other_clients_have_no_limit() {
             client.receiver_with(&format!("source=source(address='{address}' {fields})"), 30);
         client.fill(address, "a");
         assert_eq!(fail_all(&client, link), 30, "{address}");
+    }
+}
+
+#[test]
+fn full_dead_letter_queue_keeps_its_messages_and_lets_further_ones_wait() {
+    let (_server, client) = start();
+    client.declare("DLQ", "'x-max-length' 2");
+    send_and_reject(&client, "abcd");
+    assert_eq!(client.ready("DLQ"), Some(2));
+    assert_eq!(drain_dead_letters(&client), "abcd");
+}
+
+#[test]
+fn waiting_dead_letters_make_their_queue_reject_publishes() {
+    let (_server, client) = start();
+    client.declare("DLQ", "'x-max-length' 1");
+    client.declare("q", "'x-jms' true 'x-max-length' 2 'x-overflow' 'reject-publish'");
+    send_and_reject(&client, "abc");
+    assert_has(&client.publish(client.sender("q"), "@value 'd'"), "rejected");
+
+    assert_eq!(drain_dead_letters(&client), "abc");
+    client.fill("q", "de");
+}
+
+#[test]
+fn queue_that_drops_messages_keeps_dead_letters_up_to_its_length_limit() {
+    let (_server, client) = start();
+    client.declare("DLQ", "'x-max-length' 1");
+    client.declare("q", "'x-jms' true 'x-max-length' 2");
+    send_and_reject(&client, "abcde");
+    assert_eq!(drain_dead_letters(&client), "abc");
+}
+
+#[test]
+fn reading_a_dead_letter_needs_a_grant_and_no_deny_for_its_queue() {
+    for (grants, is_readable) in [
+        (&["allow all queue DLQ"][..], true),
+        (&["allow all queue q", "allow all subject **"][..], false),
+        (&["allow all queue DLQ", "deny consume queue q"][..], false),
+    ] {
+        let (server, admin) = start();
+        let reader = Client::with_grants(&server, grants);
+        send_and_reject(&admin, "a");
+        for mode in [":copy", ":move"] {
+            let source = format!("receiver=true source=source(address='DLQ' mode={mode})");
+            let (link, _) = reader.try_attach(&source);
+            reader.flow(link, "credit=1");
+            assert_eq!(reader.bodies(link) == "a", is_readable, "{grants:?} {mode}");
+        }
+    }
+}
+
+#[test]
+fn crash_after_any_write_keeps_a_message_that_its_full_queue_dead_letters() {
+    let mut totals = Vec::new();
+    for completed_writes in 0..6 {
+        let (server, client) = start();
+        client.declare("dead", "");
+        client.declare(
+            "full",
+            "'x-max-length' 0 'x-overflow' 'reject-publish-dlx' 'x-dead-letter-exchange' '' \
+             'x-dead-letter-routing-key' 'dead'",
+        );
+        let link = client.sender("full");
+        server.engine().hold_writes();
+        client.publish(link, "header(durable=true) @value 'a'");
+        complete_writes(&server, completed_writes);
+
+        let server = server.crash_and_restart();
+        testkit::advance(Duration::from_secs(2));
+        let client = Client::connect(&server);
+        totals.push(client.ready("full").unwrap() + client.ready("dead").unwrap());
+    }
+
+    // The first write is that of the publish.
+    assert_eq!(totals, [0, 1, 1, 1, 1, 1]);
+}
+
+#[test]
+fn release_by_qpid_jms_counts_an_attempt_only_when_a_listener_has_failed() {
+    for (fields, is_transacted, letters, expected) in [
+        (QPID_JMS, false, "a", 10),
+        // These stand for a rollback, and for a consumer that closes while it holds `a`.
+        (QPID_JMS, true, "a", 30),
+        (QPID_JMS, false, "ab", 29),
+        ("", false, "a", 30),
+    ] {
+        let (server, _) = start();
+        let client = Client::open(&server, "", fields);
+        if is_transacted {
+            client.attach("target=coordinator()");
+        }
+        let link = client.receiver_with(SOURCE, 30);
+        client.fill("q", letters);
+
+        let mut attempts = 0;
+        while let Some(newest) = client.take(link).pop() {
+            client.settle(newest.id, RELEASED);
+            attempts += 1;
+        }
+        assert_eq!(attempts, expected, "{fields} {is_transacted} {letters}");
     }
 }
 

@@ -230,3 +230,15 @@ fn denied_dead_letter_is_neither_shown_nor_tested() {
         }
     }
 }
+
+#[test]
+fn selector_above_the_frame_size_of_the_client_refuses_only_its_link() {
+    let (server, _) = start();
+    let client = Client::open(&server, "", "max-frame=32768");
+    let link = |length| with_selector(QUEUE, &format!("kind = '{}'", "x".repeat(length)));
+    assert_eq!(client.refusal(&link(33_000)), "frame-size-too-small");
+    assert_has(&client.manage("GET /queues/q", "null"), "'consumer_count' 0}");
+
+    client.attach(&link(32_000));
+    assert!(client.largest_frame.get() <= 32_768);
+}

@@ -1,7 +1,8 @@
 //! Local transactions.
 
 use crate::client::{
-    ACCEPTED, Client, ONE_MESSAGE, RELEASED, closed, detached, options, rejected, start, start_with,
+    ACCEPTED, Client, ONE_MESSAGE, RELEASED, closed, complete_writes, detached, options, rejected,
+    start, start_with,
 };
 use crate::notation::{assert_has, between};
 
@@ -191,4 +192,27 @@ fn unsupported_uses_of_a_transaction_are_refused() {
 
     let link = client.receiver("q", 0);
     assert_eq!(client.flow(link, "properties={:txn-id b'a'}"), detached(link, "not-implemented"));
+}
+
+#[test]
+fn crash_during_a_commit_keeps_either_the_order_or_its_result() {
+    let mut outcomes = Vec::new();
+    for completed_writes in 0..4 {
+        let (server, client) = start();
+        client.fill("orders", "a");
+        let order = client.take_one(client.receiver("orders", 1));
+        let transaction = Transaction::declare(&client);
+        transaction.settle(order.id, ACCEPTED);
+        transaction.publish(client.sender("results"), "a");
+
+        server.engine().hold_writes();
+        transaction.commit();
+        complete_writes(&server, completed_writes);
+        let server = server.crash_and_restart();
+        let client = Client::connect(&server);
+        outcomes.push(["orders", "results"].map(|queue| client.ready(queue).unwrap()));
+    }
+
+    outcomes.dedup();
+    assert_eq!(outcomes, [[1, 0], [0, 1]]);
 }

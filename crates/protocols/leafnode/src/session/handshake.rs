@@ -393,7 +393,7 @@ impl LeafLinkSession {
         // Subscribe to a marker subject, which reveals a loop if it returns to this server.
         let marker = self.own_marker();
         leaf::subscription(&mut self.sender.control, marker.as_bytes(), None, 1);
-        self.announce(&opened.interest);
+        self.on_interest(&opened.interest);
         self.announce_domain();
         self.open_sync(out);
         // The first PONG marks the link as up. A leaf node has sent its PING with CONNECT.

@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broker_api::Close;
+use broker_api::{Close, log_client};
 use bytes::Bytes;
 use nats_codec::encode;
 use nats_codec::leaf::{self, LeafInterest};
@@ -63,7 +63,7 @@ impl LeafLinkSession {
         self.links.totals.loops.fetch_add(1, Ordering::Relaxed);
         let reason = "the links between the servers form a loop; remove one of them";
         let name = self.link.as_ref().map_or("", |link| &link.name);
-        tracing::error!(peer = %self.peer.remote, "closing the link to {name:?}: {reason}");
+        log_client!(ERROR, self.logged_client(), "closing the link to {name:?}: {reason}");
         self.close_reason_and_delay = Some((reason.to_owned(), LOOP_DELAY));
         Close::Rejected(reason.to_owned())
     }

@@ -147,6 +147,10 @@ impl Script {
         output
             .extend(dropped.map(|(message, _)| format!("drop {}", show_address(&message.address))));
         for (token, request) in self.out.requests.drain(..) {
+            // A report only adds to the history of the client.
+            if matches!(request, Request::Session(SessionRequest::Report(_))) {
+                continue;
+            }
             if let Request::Session(SessionRequest::Detach(release)) = request {
                 output.push(format!("detach {}", show_release(&release)));
                 self.handover = release.handover;

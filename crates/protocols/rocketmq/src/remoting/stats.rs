@@ -90,7 +90,7 @@ async fn appended(client: &Client, topic: &Topic, window_ms: i64) -> Result<u64>
     for queue in 0..topic.queues {
         let locate = |position| topic::locate(client.broker(), &topic.stream, queue, position);
         let (start, end) = tokio::try_join!(locate(since), locate(Position::Latest))?;
-        sum += end.saturating_sub(start);
+        sum += topic::distance_to_end(client.broker(), &topic.stream, queue, start, end).await?;
     }
     Ok(sum)
 }
@@ -177,15 +177,22 @@ impl Progress {
             let position = position.unwrap_or(first).max(first).min(end);
             let pulled = shared.map_or(0, |status| status.delivered.offset).clamp(position, end);
 
+            let distance =
+                |offset| topic::distance_to_end(client.broker(), &topic.stream, queue, offset, end);
+            let lag = distance(position).await?;
+            let in_flight = lag.saturating_sub(distance(pulled).await?);
+
+            // Tools subtract these offsets, so they omit the gap of a forced promotion. That of the
+            // consumer is the true one, because tools also copy it to other groups.
             let offsets = json!({
-                "brokerOffset": end,
+                "brokerOffset": position + lag,
                 "consumerOffset": position,
-                "pullOffset": pulled,
+                "pullOffset": position + in_flight,
                 "lastTimestamp": previous_message_ms(client, topic, queue, position).await?,
             });
             self.table.insert(&topic.name, queue, &offsets)?;
-            self.lag += end - position;
-            self.in_flight += pulled - position;
+            self.lag += lag;
+            self.in_flight += in_flight;
         }
 
         let [last_minute, ..] = delivered(client, group, topic).await?;

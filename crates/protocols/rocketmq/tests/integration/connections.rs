@@ -186,6 +186,8 @@ impl Script {
         self.session.handle(self.now, input, &mut out).unwrap();
 
         while let Some((id, request)) = out.requests.pop() {
+            // A report about the client has no reply.
+            let Some(id) = id else { continue };
             let mut reply = Reply::Authenticated(Default::default());
             if let Request::Service(ServiceRequest::Coordinator(call)) = request {
                 let name = str::from_utf8(&call.command).unwrap().split('"').nth(1).unwrap();
@@ -195,7 +197,7 @@ impl Script {
                 names.push(name.to_owned());
                 reply = Reply::Coordinator(r#"{"Ok":null}"#.into());
             }
-            self.session.handle(self.now, Input::Reply(id.unwrap(), reply), &mut out).unwrap();
+            self.session.handle(self.now, Input::Reply(id, reply), &mut out).unwrap();
         }
         names.sort();
         names

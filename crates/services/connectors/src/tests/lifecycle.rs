@@ -14,10 +14,13 @@ use super::local::{
 };
 use super::network::{HttpServer, Peer, UNREACHABLE};
 use super::{amqp, kafka, kafka_copy, mqtt, postgres, webhook};
-use crate::{Definition, Kind, Target, TlsSettings, WebhookFormat, probe};
+use crate::{Definition, Kind, Target, TlsSettings, WebhookFormat, WebhookHeaders, probe};
 
 fn sink_of(input: Input) -> Definition {
-    definition("http", Kind::WebhookSink { input, format: WebhookFormat::Raw })
+    definition(
+        "http",
+        Kind::WebhookSink { input, format: WebhookFormat::Raw, headers: WebhookHeaders::default() },
+    )
 }
 
 fn all_kinds() -> Vec<Definition> {

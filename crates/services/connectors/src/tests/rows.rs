@@ -12,7 +12,7 @@ fn sample(payload: &str) -> InputRecord {
     let mut record = Record { key: Some("key".into()), timestamp_ms: 1_500, ..record(payload) };
     record.headers.push(Header { name: "k".into(), value: Some("last".into()) });
     record.properties_mut().sender =
-        Some(Arc::new(Sender { client: "c".into(), user: "u".into() }));
+        Some(Arc::new(Sender { client: "c".into(), user: "u".into(), is_will: false }));
     InputRecord { partition: 2, epoch: 3, offset: 4, subject: subject("out/a"), record }
 }
 

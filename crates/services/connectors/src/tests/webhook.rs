@@ -7,14 +7,28 @@ use testkit::{advance, unix_ms, wait_until};
 use super::local::{Local, SECOND, definition, input, record, sent};
 use super::network::HttpServer;
 use crate::transport::http_agent;
-use crate::{Definition, Kind, WebhookFormat};
+use crate::{BodyTemplate, Definition, Kind, WebhookFormat, WebhookHeaders};
 
 pub(super) fn raw() -> Definition {
-    definition("http", Kind::WebhookSink { input: input(), format: WebhookFormat::Raw })
+    definition(
+        "http",
+        Kind::WebhookSink {
+            input: input(),
+            format: WebhookFormat::Raw,
+            headers: WebhookHeaders::default(),
+        },
+    )
 }
 
 fn as_json() -> Definition {
-    definition("http", Kind::WebhookSink { input: input(), format: WebhookFormat::Json })
+    definition(
+        "http",
+        Kind::WebhookSink {
+            input: input(),
+            format: WebhookFormat::Json,
+            headers: WebhookHeaders::default(),
+        },
+    )
 }
 
 #[test]
@@ -99,4 +113,40 @@ fn http_client_has_a_timeout_and_follows_no_redirect() {
     assert_eq!(agent.config().max_redirects(), 0);
     assert_eq!(agent.config().timeouts().global, Some(5 * SECOND));
     assert!(!agent.config().http_status_as_error());
+}
+
+#[test]
+fn body_escapes_each_value_for_its_place() {
+    for (content_type, body, expected) in [
+        (
+            "application/json",
+            r#"{"a":"\"${value.t}","b":${value.t},"c":${value.n}}"#,
+            r#"{"a":"\"x\"&","b":"x\"&","c":1.50}"#,
+        ),
+        ("application/x-www-form-urlencoded", "a=${value.t}", "a=x%22%26"),
+        ("text/plain", "${subject}: ${value.t}", "out/a: x\"&"),
+    ] {
+        let http = HttpServer::start();
+        let local = Local::new(&[r#"{"t": "x\"&", "n": 1.50}"#, "{}"]);
+        let mut headers = WebhookHeaders::default();
+        headers.insert("Content-Type", content_type).unwrap();
+        let format = WebhookFormat::Template(BodyTemplate::new(body, Some(content_type)).unwrap());
+        let kind = Kind::WebhookSink { input: input(), format, headers };
+        let connector = local.start(definition("http", kind));
+        wait_until(|| connector.monitor.status().dead_lettered == 1);
+
+        let request = &http.take()[0];
+        assert_eq!(request.body(), expected);
+        assert_eq!(Vec::from_iter(request.headers().get_all("content-type")), [content_type]);
+    }
+}
+
+#[test]
+fn malformed_body_or_header_is_refused() {
+    for body in ["${value.a", "${temp}", "{text: ${value}}"] {
+        assert!(BodyTemplate::new(body, None).is_err(), "{body}");
+    }
+    for (name, value) in [("Host", "other"), ("a b", "c"), ("a", "b\r\nHost: other")] {
+        assert!(WebhookHeaders::default().insert(name, value).is_err(), "{name}");
+    }
 }

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use admin_api::MailboxPriority as Priority;
+use broker_api::log_client;
 use security::{Action, Decision, ResourceKind};
 use service::{Caller, ServiceContext, now_ms};
 use tokio::sync::futures::OwnedNotified;
@@ -512,7 +513,7 @@ impl Mailboxes {
             count(&self.store.metrics.rejected, 1);
             // A sender that has given no reply subject does not see the error.
             if let Some(suppressed) = self.store.log.admit(now_ms()) {
-                tracing::info!(user = &**caller.user(), suppressed, %error, "rejected a message for a mailbox");
+                log_client!(INFO, caller.logged_client(), suppressed, %error, "rejected a message for a mailbox");
             }
         })
     }

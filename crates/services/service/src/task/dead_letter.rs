@@ -8,7 +8,7 @@ use bytes::Bytes;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
-use model::system_subjects::AUDIT;
+use model::system_subjects::is_admin_subject;
 
 use crate::task::{Input, InputRecord, TaskError, TaskMonitor};
 
@@ -68,14 +68,15 @@ impl Rejected {
 
     /// Returns `false` if the dead letter lacks the payload of its record.
     pub(super) fn has_content(&self) -> bool {
-        let is_withheld = self.subject == AUDIT || self.reason.ends_with(OMITTED);
+        let is_withheld =
+            is_admin_subject(self.subject.as_bytes()) || self.reason.ends_with(OMITTED);
         !is_withheld || !self.record.payload().is_empty()
     }
 
     /// Returns the record as the task has read it, unless it is not part of this input.
     pub fn into_input(self, input: &Input) -> Option<InputRecord> {
         let subject = self.local_subject().filter(|subject| input.filter.matches(subject))?;
-        if self.subject == AUDIT {
+        if is_admin_subject(self.subject.as_bytes()) {
             return None;
         }
         let (partition, offset) = self.position?;
@@ -153,14 +154,18 @@ impl DeadLetters {
     pub fn letter(&self, rejected: &Rejected) -> Record {
         let Record { key, mut value, headers, properties, .. } = rejected.record.clone();
         let mut reason = rejected.reason.as_str();
-        // The readers of a dead letter need no permission for the audit log, and the reason can quote
+        // The readers of a dead letter need no `admin` grant, and the reason can quote
         // the event. The server's log has all events anyway.
-        if !rejected.is_remote && rejected.subject == AUDIT {
+        if !rejected.is_remote && is_admin_subject(rejected.subject.as_bytes()) {
             if self.log.admit(now_ms()).is_some() {
-                tracing::warn!(reason, "{} rejected an audit event", self.monitor.label());
+                tracing::warn!(
+                    reason,
+                    "{} rejected an audit event or an alarm",
+                    self.monitor.label()
+                );
             }
             value = None;
-            reason = "an audit event was rejected; the server's log has the reason";
+            reason = "an alarm or an audit event was rejected; the server's log has the reason";
         }
 
         let reply_to = properties.as_ref().and_then(|properties| properties.reply_to.clone());

@@ -22,7 +22,7 @@ const GROWING_TIME: Duration = Duration::from_secs(300);
 const BACKLOG_AGE: Duration = Duration::from_secs(60);
 
 /// A condition of a task that needs an operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskAlarm {
     /// The destination refuses every record, or the task has been failing for a while.
     Failing,
@@ -30,6 +30,8 @@ pub enum TaskAlarm {
     DeadLetters,
     /// The backlog keeps growing.
     Backlog,
+    /// A pipeline with `silent_after` and without an output has silent groups.
+    Silence,
 }
 
 /// A period in which a backlog has not fallen clearly.
@@ -57,11 +59,13 @@ pub(super) struct Health {
 impl Health {
     /// Takes a sample, and returns the raised alarms.
     pub(super) fn sample(&mut self, status: &StreamTaskStatus, now: Instant) -> Vec<TaskAlarm> {
+        let reports_silence = status.to.is_empty() && !status.silent_groups.is_empty();
         // The checks update their state, so they also run for a paused task.
         let alarms = [
             self.is_failing(status, now).then_some(TaskAlarm::Failing),
             self.has_many_letters(status, now).then_some(TaskAlarm::DeadLetters),
             self.is_growing(status, now).then_some(TaskAlarm::Backlog),
+            reports_silence.then_some(TaskAlarm::Silence),
         ];
         self.previous.clone_from(status);
 

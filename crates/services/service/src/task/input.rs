@@ -5,7 +5,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
-use model::system_subjects::{AUDIT_STREAM, birth_of, is_audit_filter};
+use model::system_subjects::{AdminSubject, birth_of};
 
 use crate::task::{FilterSet, Rejected, TaskError};
 use crate::{LocalClient, calls};
@@ -132,8 +132,8 @@ pub(super) async fn describe_stream(
 /// Returns the names of the streams that store subjects of a filter, or did so earlier. The default
 /// stream stores all other subjects, so it is included unless one stream covers the whole filter.
 async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<String>, TaskError> {
-    if is_audit_filter(filter) {
-        return Ok(vec![AUDIT_STREAM.to_owned()]);
+    if let Some(admin) = AdminSubject::of_filter(filter) {
+        return Ok(vec![admin.stream.to_owned()]);
     }
     let text = filter.to_string();
     if let Some(births) = birth_of(text.as_bytes()).map(String::from_utf8_lossy) {

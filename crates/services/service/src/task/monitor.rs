@@ -220,7 +220,8 @@ impl TaskMonitor {
         let _ = tokio::time::timeout(START_WAIT, started).await;
     }
 
-    pub(crate) fn report_started(&self) {
+    /// Ends [`Self::wait_until_started`].
+    pub fn report_started(&self) {
         self.has_started.send_replace(true);
     }
 

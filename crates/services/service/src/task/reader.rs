@@ -375,7 +375,7 @@ impl StreamReader {
         if self.by_time && self.partition_count() > MERGED_PARTITIONS_MAX {
             return Err(TaskError(format!(
                 "the input has more than {MERGED_PARTITIONS_MAX} partitions, which is the limit for \
-                 windows"
+                 windows and `silent_after`"
             )));
         }
         Ok(())

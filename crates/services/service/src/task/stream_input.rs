@@ -9,7 +9,7 @@ use broker_api::{
     Call, Consumption, DEFAULT_STREAM, PartitionOffset, RequestError, StartPosition, StreamDetails,
     StreamRef, StreamStatus, Tail, TailBatch,
 };
-use model::system_subjects::{AUDIT, AUDIT_STREAM, is_server_event};
+use model::system_subjects::{AdminSubject, is_admin_subject, is_server_event};
 use serde::{Deserialize, Serialize};
 
 use crate::task::{CopyPosition, History, Input, InputRecord, Start, TaskError, TaskMonitor};
@@ -293,6 +293,7 @@ impl StreamInput {
         // Accept server events only from the default stream or a named one, because a client can
         // imitate them in its own stream.
         let trusts_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
+        let is_admin_stream = AdminSubject::of_stream(self.name.as_bytes()).is_some();
         // The upload buffer of a site has copies of records from its other streams. An input that
         // names no stream already gets the originals.
         let skips_copies =
@@ -306,7 +307,7 @@ impl StreamInput {
             let is_skipped = (needs_filtering && !self.cx.input.filter.matches(subject))
                 || (skips_copies && broker_api::is_buffered_copy(&message.record))
                 || (!trusts_events && is_server_event(subject.as_bytes()))
-                || (subject.as_bytes() == AUDIT.as_bytes() && self.name != AUDIT_STREAM);
+                || (!is_admin_stream && is_admin_subject(subject.as_bytes()));
             if is_skipped {
                 continue;
             }

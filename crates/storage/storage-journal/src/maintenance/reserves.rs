@@ -42,15 +42,16 @@ impl Maintenance {
 
     /// Restores or grows the reserve file while there is no other work.
     pub(super) fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
-        if !self.pool.has_reserve() {
-            return Ok(());
-        }
-
+        // Even a pool without reserved files can have released the reserve file of an earlier start.
         if self.pool.reserve.is_released() {
             if let Err(error) = self.pool.reserve.restore() {
                 tracing::debug!(%error, "failed to restore the reserve file");
             }
             self.update_reserve_metric();
+            return Ok(());
+        }
+
+        if !self.pool.has_reserve() {
             return Ok(());
         }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::kept_files;
 use super::store::Store;
 use crate::fs::vfs::Vfs;
 use crate::open::{self, OpenError};
@@ -47,6 +48,7 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Ok(());
     }
+    kept_files::remove_all(vfs.as_ref()).map_err(OpenError::NotWritable)?;
 
     let options = Options { on_damage: OnDamage::Fail, flush_bytes_per_second: 0, ..options };
     let (mut store, _) = Store::recover(vfs, &options)?;

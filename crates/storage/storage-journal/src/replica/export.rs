@@ -8,14 +8,19 @@
 //!
 //! The files follow each other, and every file has at least one chunk. `clock_ms` is the engine
 //! clock of the sender at its last group, which the receiver continues.
+//!
+//! The files that the receiver already has ([`kept_files`]) come first. Each of them is one chunk
+//! with its kept name and without data.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use sha2::{Digest, Sha256};
 use storage::replica::{EntryId, ReplicaCallback, SnapshotSource};
 
+use super::kept_files;
 use super::shared::{Background, Shared};
 use super::store::Store;
 use crate::file_set::{FileSet, PinnedFile, PinnedReader};
@@ -48,6 +53,7 @@ impl Source {
             files: None,
             reader: None,
             crc: 0,
+            kept: BTreeMap::new(),
         };
         Self {
             applied: store.log.position.applied,
@@ -64,6 +70,15 @@ impl SnapshotSource for Source {
 
     fn membership(&self) -> Option<(EntryId, Bytes)> {
         self.membership.clone()
+    }
+
+    fn omit(&mut self, kept: Vec<String>, done: ReplicaCallback) {
+        let entry = |name: String| Some((kept_files::original_name(&name)?.to_owned(), name));
+        let omit = move |export: &mut Export| {
+            export.kept = kept.into_iter().filter_map(entry).collect();
+            Ok(())
+        };
+        self.export.run(omit, done);
     }
 
     fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>) {
@@ -84,6 +99,8 @@ struct Export {
     /// The first of these files, and the position in it.
     reader: Option<(PinnedReader, u64)>,
     crc: u32,
+    /// The kept names of the receiver's files, by their names in a snapshot.
+    kept: BTreeMap<String, String>,
 }
 
 impl Export {
@@ -97,6 +114,17 @@ impl Export {
         };
 
         let Some(file) = files.front() else { return Ok(None) };
+        if let Some(kept_name) = self.kept.remove(&file.name) {
+            if kept_name == kept_files::kept_name(&file.name, hash(&self.set, file)?) {
+                put_bytes(&mut chunk, kept_name.as_bytes());
+                chunk.put_u64_le(file.length);
+                files.pop_front();
+                return Ok(Some(self.with_checksum(chunk)));
+            }
+            // The receiver has its files from another sender, and removes them at this chunk.
+            self.kept.clear();
+        }
+
         let (reader, position) = match self.reader.take() {
             Some(reader) => reader,
             // Verify each file before its first chunk, because the receiver gives up its own
@@ -130,7 +158,10 @@ impl Export {
 
     /// Lists the files, and appends the body of the first chunk.
     fn begin(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
-        let files = self.files.insert(self.set.files()?.into());
+        let mut files = self.set.files()?;
+        files.sort_by_key(|file| !self.kept.contains_key(&file.name));
+        let files = self.files.insert(files.into());
+
         chunk.put_u8(VERSION);
         rows::encode_position(chunk, &self.position);
         chunk.put_u64_le(self.set.lsn());
@@ -142,4 +173,13 @@ impl Export {
         put_length(chunk, files.len());
         Ok(())
     }
+}
+
+fn hash(set: &FileSet, file: &PinnedFile) -> io::Result<Sha256> {
+    let reader = set.open(file)?;
+    let mut content = Sha256::new();
+    for position in (0..file.length).step_by(DATA_BYTES) {
+        content.update(reader.read(position, DATA_BYTES)?);
+    }
+    Ok(content)
 }

@@ -19,10 +19,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage::replica::Entry;
 
+use super::kept_files;
 use crate::files::{FileId, data_file};
 use crate::format::group::GroupBuilder;
 use crate::format::raft::{self, Control};
-use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::fs::vfs::{self, ROOT_DIR, Vfs, VfsFile};
 use crate::open::{self, OpenError};
 use crate::quarantine;
 use crate::raft_log::{DecodedEntry, Position};
@@ -54,6 +55,8 @@ pub(super) struct StagedCopy {
     id: String,
     /// The final names of the files.
     names: Vec<String>,
+    /// The final and the present name of each file that stays if this is dropped ([`kept_files`]).
+    kept: Vec<(String, String)>,
     /// The sequence number and the length of the newest segment.
     newest_segment: Option<(u64, u64)>,
     /// Whether the wait for disk space has been logged.
@@ -63,7 +66,15 @@ pub(super) struct StagedCopy {
 impl StagedCopy {
     pub(super) fn new(vfs: Arc<dyn Vfs>, id: u128, header: CopyHeader) -> Self {
         let id = format!("{id:032x}");
-        Self { header, vfs, id, names: Vec::new(), newest_segment: None, has_warned: false }
+        Self {
+            header,
+            vfs,
+            id,
+            names: Vec::new(),
+            kept: Vec::new(),
+            newest_segment: None,
+            has_warned: false,
+        }
     }
 
     fn staged_name(&self, name: &str) -> String {
@@ -82,6 +93,19 @@ impl StagedCopy {
         Ok(file)
     }
 
+    /// Keeps a complete and synced file of [`Self::create`] under another name.
+    pub(super) fn keep(&mut self, name: &str, kept_name: &str) -> io::Result<()> {
+        self.vfs.rename(&self.staged_name(name), kept_name)?;
+        self.kept.push((name.to_owned(), kept_name.to_owned()));
+        self.vfs.fsync_dir("")
+    }
+
+    /// Adds a file that an earlier copy has kept.
+    pub(super) fn reuse(&mut self, name: &str, kept_name: &str) {
+        self.names.push(name.to_owned());
+        self.kept.push((name.to_owned(), kept_name.to_owned()));
+    }
+
     /// Completes the received files, whose WAL still holds the sender's Raft log, with one more
     /// segment. Its replay removes the sender's entries, and adds this node's `metadata` and
     /// `entries`.
@@ -94,6 +118,10 @@ impl StagedCopy {
         metadata: Bytes,
         entries: Vec<Entry>,
     ) -> io::Result<bool> {
+        for (name, kept_name) in std::mem::take(&mut self.kept) {
+            self.vfs.rename(&kept_name, &self.staged_name(&name))?;
+        }
+
         let CopyHeader { position, last_lsn, clock_ms } = self.header;
         let Some((sequence, previous_end)) = self.newest_segment else {
             return Err(io::Error::other("it has no WAL segment"));
@@ -142,7 +170,7 @@ impl StagedCopy {
     ///
     /// Returns `false` if the disk is full. The call can then be repeated.
     pub(super) fn commit(&mut self) -> io::Result<bool> {
-        self.vfs.fsync_dir("")?;
+        self.vfs.fsync_dir(ROOT_DIR)?;
         let marker = marker_name(&self.id, CLEAR);
         // The marker can exist even if its creation fails, and then the files are needed.
         let names = std::mem::take(&mut self.names);
@@ -202,6 +230,7 @@ fn is_content(name: &str) -> bool {
 /// Returns `true` if a file belongs to one copy of the data, and not to the directory.
 fn is_of_copy(name: &str) -> bool {
     is_content(name.strip_suffix(".new").unwrap_or(name))
+        || kept_files::original_name(name).is_some()
         || durable_mark::parse_name(name).is_some()
         || [quarantine::REPORT, quarantine::REPAIR_REPORT].contains(&name)
 }
@@ -219,7 +248,7 @@ pub fn is_journal_file(name: &str) -> bool {
 ///
 /// Returns the error of the file system.
 pub fn is_standalone(vfs: &dyn Vfs) -> io::Result<bool> {
-    Ok(vfs.list("")?.iter().any(|name| is_content(name)) && !segment::is_replicated(vfs)?)
+    Ok(vfs.list(ROOT_DIR)?.iter().any(|name| is_content(name)) && !segment::is_replicated(vfs)?)
 }
 
 /// Renames all files of a stopped replica to `<name>.damaged`, so that it opens as a new replica.
@@ -236,15 +265,15 @@ pub fn set_aside(vfs: &dyn Vfs) -> Result<(), OpenError> {
 
 /// Completes a committed installation, and removes the staged files of all others.
 pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
-    let names = vfs.list("")?;
+    let names = vfs.list(ROOT_DIR)?;
     let marked = |step: &str| {
         names.iter().find_map(|name| name.strip_prefix(INSTALL_PREFIX)?.strip_suffix(step))
     };
     if let Some(id) = marked(MOVE) {
-        vfs.fsync_dir("")?;
+        vfs.fsync_dir(ROOT_DIR)?;
         move_new_files(vfs, &names, id)?;
     } else if let Some(id) = marked(CLEAR) {
-        vfs.fsync_dir("")?;
+        vfs.fsync_dir(ROOT_DIR)?;
         clear_old_files(vfs, &names, id)?;
         move_new_files(vfs, &names, id)?;
     }
@@ -268,10 +297,10 @@ fn clear_old_files(vfs: &dyn Vfs, names: &[String], id: &str) -> io::Result<()> 
             vfs.remove(name)?;
         }
     }
-    vfs.fsync_dir("")?;
+    vfs.fsync_dir(ROOT_DIR)?;
 
     vfs.create(&marker_name(id, MOVE))?;
-    vfs.fsync_dir("")
+    vfs.fsync_dir(ROOT_DIR)
 }
 
 /// Gives the staged files of an installation their names, and removes its markers.
@@ -283,8 +312,8 @@ fn move_new_files(vfs: &dyn Vfs, names: &[String], id: &str) -> io::Result<()> {
             vfs.rename(staged, name)?;
         }
     }
-    vfs.fsync_dir("")?;
+    vfs.fsync_dir(ROOT_DIR)?;
 
     vfs.remove(&marker_name(id, MOVE))?;
-    vfs.fsync_dir("")
+    vfs.fsync_dir(ROOT_DIR)
 }

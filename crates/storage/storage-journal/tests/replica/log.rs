@@ -130,6 +130,48 @@ fn snapshot_is_pinned_while_its_sender_flushes_merges_and_purges() {
     assert!(packs.iter().all(|name| !leader.files(".pack").contains(name)));
 }
 
+/// Transfers a snapshot without the files that the receiver has kept. Returns the sink and the bytes.
+fn resume(sender: &Node, receiver: &Node) -> (Box<dyn storage::replica::SnapshotSink>, usize) {
+    let mut sink = receiver.replica.import();
+    let kept = wait(|done| sink.resume(done)).expect("lists");
+    let mut source = wait(|done| sender.replica.export(done)).expect("exports");
+    wait(|done| source.omit(kept, done)).expect("omits");
+
+    let mut bytes = 0;
+    while let Some(chunk) = wait(|done| source.next_chunk(done)).expect("reads") {
+        bytes += chunk.len();
+        wait(|done| sink.write_chunk(chunk, done)).expect("stages");
+    }
+    (sink, bytes)
+}
+
+#[test]
+fn resumed_snapshot_omits_only_the_files_with_the_same_content() {
+    let first = Node::new(1);
+    first.fill(100);
+    first.maintain();
+    let other = Node::new(3);
+    let engine = other.fill(0);
+    for _ in 0..100 {
+        other.commit(engine.as_ref(), record(2_999)).expect("appends");
+    }
+    other.maintain();
+
+    for (sender, has_same_files) in [(&first, true), (&other, false)] {
+        let receiver = Node::new(2);
+        drop(resume(&first, &receiver));
+        let receiver = receiver.crash(CrashModel::Kill);
+        assert!(!receiver.files(".kept").is_empty());
+
+        let (sink, bytes) = resume(sender, &receiver);
+        let whole: usize = export(&sender.replica).iter().map(Bytes::len).sum();
+        assert_eq!(bytes < whole, has_same_files);
+        wait(|done| sink.install(done)).expect("installs");
+        assert_eq!(receiver.digest(), sender.digest());
+        assert!(receiver.files(".kept").is_empty());
+    }
+}
+
 #[test]
 fn snapshot_waits_for_disk_space_before_it_is_installed() {
     let leader = Node::new(1);

@@ -46,6 +46,8 @@ mod name {
     pub(super) const SENDER_CLIENT: &[u8] = b"robust.client-id";
     /// The user of the sender, unless it is anonymous.
     pub(super) const SENDER_USER: &[u8] = b"robust.user-name";
+    /// Marks the will of the sender.
+    pub(super) const SENDER_WILL: &[u8] = b"robust.last-will";
     /// Bit flags for the delivery guarantee, the retain flag and the presence of a key.
     pub(super) const FLAGS: &[u8] = b"robust.flags";
     /// The exchange, unless it is the shared one.
@@ -333,6 +335,7 @@ impl ReservedHeaders {
             }
             name::SENDER_CLIENT => self.sender().client = value.clone(),
             name::SENDER_USER => self.sender().user = value.clone(),
+            name::SENDER_WILL => self.sender().is_will = true,
             name::EXPIRES => self.properties().expires_at_ms = number(),
             name::PRIORITY => {
                 self.properties().priority = number().and_then(|n| u8::try_from(n).ok());
@@ -397,10 +400,13 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
 
     put(name::SCHEDULE_AUTHOR, properties.schedule_author.as_deref());
     put(name::PUBLISHED_SUBJECT, properties.published_subject.as_ref().map(Subject::as_bytes));
-    if let Some(Sender { client, user }) = properties.sender.as_deref() {
+    if let Some(Sender { client, user, is_will }) = properties.sender.as_deref() {
         put(name::SENDER_CLIENT, Some(client));
         if !user.is_empty() {
             put(name::SENDER_USER, Some(&user[..]));
+        }
+        if *is_will {
+            put(name::SENDER_WILL, Some(b"1"));
         }
     }
     if properties.text {

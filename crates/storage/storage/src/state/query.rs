@@ -461,17 +461,19 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         };
         match known {
             LastKnown::Is(last) => Ok(last),
-            LastKnown::Below(before) => self.last_within(log, filter, 0..before),
+            LastKnown::Below(before) => {
+                self.last_within(log, filter, 0..before, Log::hidden_from_search)
+            }
         }
     }
 
-    /// Scans backward for the last visible matching record in `range`. The caller guarantees that
-    /// there is no such record before the range.
+    /// Scans backward for the last matching record in `range` that `hidden_in` does not hide.
     fn last_within(
         &self,
         log: LogId,
         filter: &Filter,
         range: Range<Offset>,
+        hidden_in: fn(&Log<P>) -> DeletedOffsets,
     ) -> Result<Option<Offset>, ReadError> {
         let mut before = range.end;
         let mut attempts = 0;
@@ -479,7 +481,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             let (extent, hidden) = {
                 let state = self.state();
                 let Some(stored) = state.existing(log) else { return Ok(None) };
-                let mut hidden = stored.hidden_from_search();
+                let mut hidden = hidden_in(stored);
                 // Treat the offsets before the range as trimmed, so that the scan ends there.
                 hidden.first = hidden.first.max(range.start);
 

@@ -153,9 +153,9 @@ impl AuditEvent {
 
     /// Writes the event to the server's log.
     pub(super) fn log(&self) {
-        let [tenant, user, client, details] =
-            [&self.tenant, &self.user, &self.client, &self.details]
-                .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
+        let tenant = if self.tenant.is_empty() { security::DEFAULT_TENANT } else { &self.tenant };
+        let [user, client, details] = [&self.user, &self.client, &self.details]
+            .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
         let address = self.address.map(tracing::field::display);
         let action = &self.action;
         let result = self.kind.result();

@@ -54,7 +54,11 @@ impl TenantBroker {
     fn record_for(&self, caller: &CallerInfo, kind: AuditKind, action: String, unix_ms: i64) {
         let actor = Actor { identity: caller.identity.clone(), address: caller.address };
         let client = String::from_utf8_lossy(&caller.client).into_owned();
-        self.record_audit(AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) });
+        let event = AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) };
+        match kind == AuditKind::Denial {
+            true => self.shared.record_denial(event),
+            false => self.record_audit(event),
+        }
     }
 
     /// Returns the number of messages since the last call that the full buffer of a site has rejected,

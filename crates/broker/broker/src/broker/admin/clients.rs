@@ -86,7 +86,7 @@ impl TenantBroker {
     }
 
     /// Returns the session with this name.
-    pub(super) fn session_named(&self, name: &[u8]) -> Option<SessionStatus> {
+    pub fn session_named(&self, name: &[u8]) -> Option<SessionStatus> {
         let state = self.lock();
         state.sessions.status_of(state.sessions.id_of(name)?, &mut self.log_states(&state.catalog))
     }

@@ -19,7 +19,7 @@ use crate::context::tables::SPOOL;
 use crate::lag::{Lag, LagCounter, SessionLagScan};
 use crate::ranking::Ranking;
 use crate::streams::gate::Permit;
-use crate::streams::source::{PartitionSource, end_before_promotion};
+use crate::streams::source::PartitionSource;
 
 /// Maximum number of group offsets examined per call.
 pub(super) const POSITIONS_MAX: usize = 20_000;
@@ -274,16 +274,14 @@ impl TenantBroker {
         partitions
             .take(limit)
             .filter_map(|(stream, partition, log)| {
-                let bounds = self.shared.shards.bounds(&*self.shared.engine, LogId(log))?;
-                let earlier_end =
-                    end_before_promotion(&*self.shared.engine, LogId(log), bounds.end);
-                let end_offset = earlier_end.unwrap_or(bounds.end);
+                let bounds =
+                    self.shared.shards.reported_bounds(&*self.shared.engine, LogId(log))?;
                 let stream = stream.clone();
                 Some(LogBounds {
                     stream,
                     partition,
-                    start_offset: bounds.first.min(end_offset),
-                    end_offset,
+                    start_offset: bounds.first,
+                    end_offset: bounds.end,
                 })
             })
             .collect()

@@ -19,7 +19,7 @@ use model::subject::Subject;
 use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 use storage::{Bounds, LogId};
 
-use crate::auth::permissions::listing_steps;
+use crate::auth::permissions::{DeniedSubjects, PermissionChecks, listing_steps};
 use crate::broker::TenantBroker;
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_describe;
@@ -201,7 +201,7 @@ impl TenantHandle {
                     );
                 drop(state);
 
-                let visible_bounds = |log: &u64| match shards.bounds(engine, LogId(*log)) {
+                let visible_bounds = |log: &u64| match shards.reported_bounds(engine, LogId(*log)) {
                     Some(bounds) if !hides_bounds => bounds,
                     Some(_) | None => Bounds::default(),
                 };
@@ -388,6 +388,12 @@ impl TenantHandle {
         let engine = shared.engine.clone();
         let index = SubjectIndex { engine, shards: shared.shards.clone(), permissions };
         Ok((index, logs))
+    }
+
+    /// Returns `true` if the caller can subscribe to a filter, possibly without some of its subjects.
+    pub fn can_subscribe(&self, conn: ConnId, filter: &Filter) -> bool {
+        let permissions = self.broker.shared.authorizer.permissions(conn);
+        permissions.can_subscribe(&Exchange::SHARED, filter, DeniedSubjects::Skip)
     }
 
     /// Returns `true` if the caller can receive messages with this subject.

@@ -15,7 +15,7 @@ use broker_api::{
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
-use model::record::Address;
+use model::record::{Address, Record};
 use model::render;
 use model::subject::Subject;
 use security::Permissions;
@@ -29,6 +29,7 @@ use crate::context::ids::QueueId;
 use crate::context::message::{matched_in, message_of};
 use crate::queues::record_status::WantedMessage;
 use crate::routing::conditional::resolve_header_bindings;
+use crate::routing::target::TargetStream;
 use crate::sharding::shards::message::{Answer, ConsumerStatuses, Query, RecordLookup};
 use crate::streams::gate::{self, Access, Permit};
 use crate::streams::source::OPTIONAL_READ_WAIT;
@@ -38,6 +39,8 @@ const LISTED_MAX: usize = 1_000;
 /// Maximum number of committed offsets, and of groups, queues and sessions, that are examined.
 const OFFSETS_MAX: usize = 250_000;
 const EXAMINED_MAX: usize = 10_000;
+/// An offset that no log reaches, and after which another one still exists.
+const FUTURE_OFFSET: u64 = u64::MAX - 1;
 /// The number of sessions that are examined while the broker lock is held.
 const SESSIONS_PER_STEP: usize = 256;
 /// The size and the maximum number of the reads that look for a record in a relay log.
@@ -154,6 +157,48 @@ impl TenantBroker {
         let consumers = visible.by_ref().take(LISTED_MAX).collect();
         let is_truncated = is_truncated || visible.next().is_some();
         Ok(RecordConsumers { message, consumers, is_truncated })
+    }
+
+    /// Returns the groups and shared consumers that would read a new record of a stream, and `true`
+    /// if some are missing. It can wait for other shards.
+    pub(super) fn next_record_consumers(
+        &self,
+        permissions: &Permissions,
+        stream: &TargetStream,
+        subject: &Subject,
+    ) -> (Vec<ConsumerKey>, bool) {
+        let logs = stream.possible_logs(subject);
+        let message = Message::new(Address::shared(subject.clone()), Record::default(), None);
+        let query = RecordQuery {
+            stream: StreamRef::Name(stream.name.clone()),
+            partition: 0,
+            offset: FUTURE_OFFSET,
+            name: None,
+            has_sessions: false,
+            unix_ms: 0,
+        };
+        let mut search = RecordSearch {
+            broker: self,
+            query: &query,
+            log: logs[0],
+            message: &message,
+            stored_subject: subject,
+            published_subject: subject,
+            found: BTreeMap::new(),
+            is_truncated: false,
+        };
+
+        // A group reads all partitions of its topic, but a shared consumer reads only one.
+        search.add_groups(permissions);
+        for (partition, log) in (0..).zip(&stream.logs).filter(|(_, log)| logs.contains(log)) {
+            search.log = *log;
+            let all = ConsumerName { stream: stream.name.clone(), partition, name: Bytes::new() };
+            if search.found.len() >= EXAMINED_MAX || search.add_shared_consumers(all).is_err() {
+                search.is_truncated = true;
+                break;
+            }
+        }
+        (search.found.into_keys().collect(), search.is_truncated)
     }
 
     /// Reads the record with the log that stores it, if the caller can consume it.

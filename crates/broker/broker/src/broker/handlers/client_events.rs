@@ -17,6 +17,8 @@ use storage::WriteMode;
 use crate::auth::inboxes::is_inbox_filter;
 use crate::broker::TenantBroker;
 use crate::broker::handle::TenantHandle;
+use crate::broker::handlers::client_history::record_disconnect;
+use crate::client_history::record::RefusalCause;
 use crate::context::sink::ConnectionSink;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::event::EventKind;
@@ -38,7 +40,7 @@ fn text(name: &[u8]) -> String {
 }
 
 fn sender(client: &[u8], user: &[u8]) -> Arc<Sender> {
-    Arc::new(Sender { client: text(client).into(), user: text(user).into() })
+    Arc::new(Sender { client: text(client).into(), user: text(user).into(), is_will: false })
 }
 
 impl TenantBroker {
@@ -98,13 +100,25 @@ impl TenantHandle {
     /// Handles `SessionRequest::Report`.
     pub(crate) fn on_report(
         &mut self,
-        cx: &RequestContext<'_>,
+        cx: &mut RequestContext<'_>,
         conn: ConnId,
         report: ClientReport,
     ) {
         match report {
-            ClientReport::Connected(report) => self.on_connected(cx, conn, *report),
-            ClientReport::Closing(reason) => cx.shared.presence.set_reason(conn, reason),
+            ClientReport::Connected(report) => {
+                self.record_connect(cx, conn, &report);
+                self.on_connected(cx, conn, *report);
+            }
+            ClientReport::Closing(report) => {
+                cx.shared.presence.set_reason(conn, report.reason);
+                record_disconnect(cx, conn, *report);
+            }
+            ClientReport::Refused(report) => {
+                cx.record_refusal(conn, &report.name, RefusalCause::Handshake, &report.detail);
+            }
+            ClientReport::Rejected(detail) => cx.record_rejected(conn, &detail),
+            ClientReport::Named => cx.sink.notice(conn, Notice::ReportClient),
+            ClientReport::TooLarge(limit) => cx.record_too_large(conn, &limit),
         }
     }
 
@@ -118,7 +132,7 @@ impl TenantHandle {
             return;
         }
 
-        let ConnectionReport { id, node, port, protocol, connected_at_ms, client } = report;
+        let ConnectionReport { id, node, port, protocol, connected_at_ms, client, .. } = report;
         let session = self.session_name(conn);
         // Ignore a report that names a session which is not attached to this connection.
         if client.session.is_some() && session.is_none() {
@@ -150,7 +164,7 @@ impl TenantHandle {
         presence.connect(cx, conn, known, client.session);
     }
 
-    fn session_name(&self, conn: ConnId) -> Option<Vec<u8>> {
+    pub(super) fn session_name(&self, conn: ConnId) -> Option<Vec<u8>> {
         let state = self.broker.lock();
         state.sessions.name_of(state.connections.session_of(conn)?).map(<[u8]>::to_vec)
     }
@@ -221,7 +235,9 @@ impl TenantHandle {
         if needs_sender(cx, &will.to) {
             let login =
                 self.senders.get(&conn).cloned().unwrap_or_else(|| self.sender_of(cx, conn));
-            will.record.properties_mut().sender = Some(sender(name, &login.user));
+            let mut author = sender(name, &login.user);
+            Arc::make_mut(&mut author).is_will = true;
+            will.record.properties_mut().sender = Some(author);
         }
     }
 

@@ -4,7 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker_api::{BindTarget, Binding, ConnId, Reply, RequestError};
+use broker_api::{BindTarget, Binding, ConnId, Reply, RequestError, UnsentRetained};
+use storage::Op;
 
 use crate::broker::handle::TenantHandle;
 use crate::broker::state::TenantState;
@@ -17,6 +18,7 @@ use crate::handover::{HandoverMark, TransientRows};
 use crate::queues::QueueTimer;
 use crate::queues::carried::QueueSnapshot;
 use crate::request_context::RequestContext;
+use crate::retained::delivery::RetainedDelivery;
 
 /// The shortest time for which placeholders wait. The nodes of their clients wait as long for a leader.
 const PLACEHOLDER_GRACE: Duration = Duration::from_secs(15);
@@ -30,14 +32,24 @@ pub(crate) struct TenantSnapshot {
     pub(crate) queues: QueueSnapshot,
     /// The connections whose clean sessions must be stored, each with the size of its rows.
     pub(crate) clean_sessions: Vec<(ConnId, usize)>,
+    /// The rows of each shared consumer that is only in memory.
+    pub(crate) consumers: Vec<Vec<Op>>,
+    pub(crate) unsent_retained: Vec<(ConnId, UnsentRetained)>,
     has_sessions: bool,
 }
 
 impl TenantSnapshot {
-    /// Returns `true` if the next leader need not learn of the handover. It must if there are
-    /// sessions, because it then spares their wills.
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.has_sessions && self.queues.is_empty() && self.rows.catalog.is_empty()
+    /// Returns `true` if the next leader must learn of the handover. Sessions alone need that too,
+    /// because it then spares their wills.
+    pub(crate) fn needs_mark(&self) -> bool {
+        self.has_sessions || !self.queues.is_empty() || !self.rows.catalog.is_empty()
+    }
+
+    /// Returns the size of the rows of the consumers.
+    pub(crate) fn consumer_bytes(&self) -> usize {
+        let row_bytes =
+            |op: &Op| if let Op::Put { key, value, .. } = op { key.len() + value.len() } else { 0 };
+        self.consumers.iter().flatten().map(row_bytes).sum()
     }
 }
 
@@ -61,7 +73,14 @@ impl TenantState {
             owners: self.owners.unstored_rows(),
         };
         let clean_sessions = self.session_handler().clean_sessions_to_store(cx);
-        TenantSnapshot { rows, queues, clean_sessions, has_sessions: self.sessions.len() > 0 }
+        TenantSnapshot {
+            rows,
+            queues,
+            clean_sessions,
+            consumers: self.consumers.unstored_rows(),
+            unsent_retained: self.retained.unsent(),
+            has_sessions: self.sessions.len() > 0,
+        }
     }
 
     /// Makes the objects that the recovery has restored from the rows of a handover transient again.
@@ -132,5 +151,24 @@ impl TenantHandle {
         // The permissions can have changed while no broker knew the client.
         self.reauthorize_connection(cx, conn);
         cx.reply(reply_to, Reply::Done);
+    }
+
+    /// Delivers the retained messages that the previous leader had yet to send to a subscription.
+    pub(crate) fn deliver_unsent_retained(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        UnsentRetained { number, exchange, filter, after }: UnsentRetained,
+    ) {
+        let delivery = RetainedDelivery {
+            conn,
+            number,
+            exchange,
+            filter: filter.detached(),
+            // Include the newest messages, which can have preceded the return of the subscription.
+            mark: cx.shared.retained.mark(),
+            after: after.map(|subject| subject.detached()),
+        };
+        self.broker.lock().confirmation_handler().deliver_retained(cx, delivery);
     }
 }

@@ -28,6 +28,7 @@ use crate::limits::resources::{log_blocked_change, stored_bytes};
 use crate::pins::{PinEvent, scan};
 use crate::publish::pending::PendingFlush;
 use crate::request_context::RequestContext;
+use crate::streams::retention::submit_trims;
 use crate::streams::{StreamEvent, compaction};
 
 /// Interval of the maintenance tick.
@@ -177,6 +178,7 @@ impl TenantState {
             + cx.shared.aliases.memory()
             + cx.shared.authorizer.memory()
             + cx.shared.audit.memory()
+            + cx.shared.client_history.memory()
             + cx.shared.presence.memory();
 
         let budget = cx.shared.resources.budget();
@@ -231,18 +233,23 @@ impl TenantState {
 
         cx.shared.audit.find_stream(&self.catalog);
         cx.shared.sweep_audit(cx.now.unix_ms);
+        cx.shared.sweep_client_history();
         cx.shared.batches.sweep();
         cx.shared.loader.sweep();
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
 
-        if let Some(sweep) = self.view_sweep.take() {
-            self.view_sweep = sweep.step(cx, &self.catalog);
-        }
-        for name in self.retention.expire(cx, &self.catalog) {
+        let mut trims = Vec::new();
+        for name in self.retention.expire(cx, &self.catalog, &mut trims) {
             self.stream_handler().start_expiry(cx, &name);
         }
+        match self.view_sweep.take() {
+            Some(sweep) => self.view_sweep = sweep.step(cx, &self.catalog, trims),
+            // The last step still reads the disk, for which retention must not wait any longer.
+            None => submit_trims(cx, trims),
+        }
+
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {
             let remove = |key| Op::Remove { table: table::RETAINED, key };
             let ops = keys.into_iter().map(remove).collect();

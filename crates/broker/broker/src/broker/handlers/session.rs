@@ -31,6 +31,7 @@ use super::access::authorize_settlement::SettlementCheck;
 use crate::auth::permissions::can_consume;
 use crate::broker::borrow::{ReadHandler, SessionHandler};
 use crate::broker::handlers::publish::reject::drop_blocked;
+use crate::client_history::record::RefusalCause;
 use crate::connections::ActiveSubscription;
 use crate::context::durable_timers::Deadline;
 use crate::context::ids::{QueueId, SessionId};
@@ -137,7 +138,7 @@ impl SessionHandler<'_> {
         if let Some(id) = existing
             && let Err(denied_action) = self.check_takeover(cx, conn, id, &attach.name)
         {
-            cx.deny(conn, denied_action);
+            cx.deny_attach(conn, &attach.name, RefusalCause::IdInUse, denied_action);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
 
@@ -154,7 +155,7 @@ impl SessionHandler<'_> {
             .and_then(|()| self.admit_will(cx, conn, &mut attach.will))
             .and_then(|()| self.sessions.check_replay(&attach));
         if let Err(error) = admitted {
-            return cx.reject(reply_to, error);
+            return cx.refuse(reply_to, &attach.name, error);
         }
 
         if !is_replay(&attach) {

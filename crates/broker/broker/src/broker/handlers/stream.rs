@@ -36,7 +36,7 @@ use model::filter::Filter;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
-use model::system_subjects::AUDIT_STREAM;
+use model::system_subjects::AdminSubject;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
@@ -315,7 +315,7 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
         let is_default_tenant = cx.shared.tenant.is_empty();
-        if name == AUDIT_STREAM && !is_default_tenant {
+        if AdminSubject::of_stream(name).is_some() && !is_default_tenant {
             return Err(RequestError::NotFound);
         }
         if self.coordinators.is_changelog(name) {

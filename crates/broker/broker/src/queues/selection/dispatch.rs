@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broker_api::Message;
+use broker_api::{ConnId, Message, log_client};
 use model::log_throttle::KeyedLogThrottle;
 use model::record::DeadLetterReason;
 
@@ -190,17 +190,24 @@ impl Queue {
 
         let group = cx.message_group(&message).map(hash);
         let owner = group.and_then(|group| self.selection_mut().groups.owner(group));
+        let is_withheld =
+            owner.is_some_and(|owner| self.owner_excludes(cx, owner, &message, &mut input));
         for &rank in ranks {
             let consumer = self.consumers.by_rank(rank);
-            if owner.is_none_or(|owner| owner == rank) {
+            let can_take = owner.is_none_or(|owner| owner == rank);
+            if can_take || is_withheld {
                 // The permission comes first, or the selector would reveal the fields of the message.
                 if !cx.authorize_queued(consumer.conn, &message) {
                     return Step::Denied(rank);
                 }
                 let is_match = input.matches(cx, consumer.selector.as_deref());
                 cx.add_turn_steps(input.take_steps());
-                if is_match {
+                if is_match && can_take {
                     return Step::Accepted(rank, entry, message.clone());
+                } else if is_match {
+                    // As in ActiveMQ Artemis, the message waits until the owner has left.
+                    self.selection_mut().withheld.insert(rank, entry.position());
+                    report_withheld(cx, self.consumers.by_rank(rank).conn, &self.declaration.name);
                 }
             }
 
@@ -210,6 +217,27 @@ impl Queue {
             }
         }
         Step::Advanced
+    }
+
+    /// Returns `true` if the owner of a message's group has a selector that excludes the message.
+    fn owner_excludes(
+        &mut self,
+        cx: &mut impl Context,
+        owner: Rank,
+        message: &Message,
+        input: &mut SelectorInput<'_>,
+    ) -> bool {
+        // A group outlives its owner until its messages are settled.
+        if self.selection_mut().groups.has_left(owner) {
+            return false;
+        }
+
+        let consumer = self.consumers.by_rank(owner);
+        let excludes = consumer.selector.is_some()
+            && cx.authorize_queued(consumer.conn, message)
+            && !input.matches(cx, consumer.selector.as_deref());
+        cx.add_turn_steps(input.take_steps());
+        excludes
     }
 
     /// Notes that a consumer does not accept the message that it had to examine next.
@@ -226,7 +254,7 @@ impl Queue {
         cursor.note_expiry(entry.expires_ms());
         // A consumer without a selector only waits for the owners of groups, which is no fault.
         if cursor.is_at_limit() && self.consumers.by_rank(rank).selector.is_some() {
-            report_blocked(cx, &self.declaration.name);
+            report_blocked(cx, self.consumers.by_rank(rank).conn, &self.declaration.name);
         }
     }
 
@@ -269,14 +297,30 @@ impl Queue {
 }
 
 #[cold]
-fn report_blocked(cx: &impl Context, queue: &[u8]) {
+fn report_blocked(cx: &impl Context, conn: ConnId, queue: &[u8]) {
     static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
     model::reached_limits::report("messages that a selector skips");
     if THROTTLE.admit((cx.tenant(), queue), cx.now().unix_ms).is_some() {
-        tracing::warn!(
-            tenant = cx.tenant(),
+        log_client!(
+            WARN,
+            cx.client(conn),
             "a consumer of queue {} is blocked: its selector matches none of the first {LOOK_AHEAD} \
              messages, and looks no further; consume or remove these messages",
+            queue.escape_ascii()
+        );
+    }
+}
+
+#[cold]
+fn report_withheld(cx: &impl Context, conn: ConnId, queue: &[u8]) {
+    static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
+    if THROTTLE.admit((cx.tenant(), queue), cx.now().unix_ms).is_some() {
+        log_client!(
+            WARN,
+            cx.client(conn),
+            "a consumer of queue {} is blocked: a message for it is in the group of another consumer, \
+             whose selector excludes it; close that consumer, and use separate groups for messages \
+             that different selectors match",
             queue.escape_ascii()
         );
     }

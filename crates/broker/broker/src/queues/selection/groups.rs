@@ -39,6 +39,11 @@ impl MessageGroups {
         self.groups.get(&group).map(|group| group.owner)
     }
 
+    /// Returns `true` if the owner of a group is no consumer of the queue any more.
+    pub(super) fn has_left(&self, owner: Rank) -> bool {
+        !self.owners.contains(&owner)
+    }
+
     /// Notes that a consumer gets the message of a group with this position.
     pub(super) fn on_assigned(&mut self, group: u64, owner: Rank, position: u64) {
         let state = self.groups.entry(group).or_insert_with(|| {

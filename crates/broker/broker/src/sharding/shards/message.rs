@@ -24,6 +24,7 @@ use super::move_message::{MoveId, MoveStep, StepResult};
 use super::relay_message::RelayMessage;
 use super::reports::LogReport;
 use crate::auth::audit::AuditEvent;
+use crate::client_history::NamedRecords;
 use crate::context::tables::table;
 
 /// One message of a shard channel.
@@ -47,6 +48,8 @@ pub(crate) enum Frame {
     Tenant(u32, TenantMessage),
     /// To shard 0: new audit events. From shard 0: stored ones, for the default tenant's readers.
     Audit(Vec<AuditEvent>),
+    /// To the home of a tenant: new records for its client history.
+    ClientHistory(u32, NamedRecords),
 }
 
 impl Frame {

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use broker_api::ShardId;
 use hashbrown::HashMap;
-use storage::{Bounds, LogId};
+use storage::{Bounds, Engine, LogId};
 
 use super::message::{ConsumerReport, ExhaustedQuotas, Report};
+use crate::context::promotion_gaps::promotion_gaps;
 
 /// Maximum number of remembered timestamps.
 const TIMESTAMPS_MAX: usize = 4_096;
@@ -24,13 +25,27 @@ pub(crate) struct LogReport {
     bytes: u64,
     pinned_bytes: u64,
     pub(crate) consumers: u64,
+    /// The start and the end of the offsets that the last forced promotion has skipped.
+    pub(crate) promotion_gap: Option<(u64, u64)>,
 }
 
 impl LogReport {
-    pub(crate) fn new(bounds: Bounds, consumers: u64) -> Self {
+    /// Returns `None` if the log does not exist.
+    pub(crate) fn of(engine: &dyn Engine, log: LogId, consumers: u64) -> Option<Self> {
         let Bounds { first, contiguous_from, end, unstable, records, bytes, pinned_bytes, .. } =
-            bounds;
-        Self { first, contiguous_from, end, unstable, records, bytes, pinned_bytes, consumers }
+            engine.bounds(log)?;
+        let promotion_gap = promotion_gaps(engine, log, end).pop().map(|gap| (gap.start, gap.end));
+        Some(Self {
+            first,
+            contiguous_from,
+            end,
+            unstable,
+            records,
+            bytes,
+            pinned_bytes,
+            consumers,
+            promotion_gap,
+        })
     }
 
     pub(crate) fn bounds(self) -> Bounds {

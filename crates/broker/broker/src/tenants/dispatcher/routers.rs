@@ -155,6 +155,12 @@ impl TenantDispatcher {
                     handle.direct_request(cx, conn, request)
                 });
             }
+            ShardRequest::ResumeRetained(unsent) => {
+                let tenant = self.tenant_of(conn);
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.deliver_unsent_retained(cx, conn, unsent)
+                });
+            }
 
             // The handlers of these requests send the replies.
             ShardRequest::AwaitPublishes(stage) => {
@@ -201,6 +207,7 @@ impl TenantDispatcher {
             self.assign(conn, login.tenant, |_| ()).ok_or(RequestError::ShardUnavailable)?;
         }
         self.tenants.first.shared.peers.insert(conn, login.address);
+        self.tenants.first.shared.peers.set_label(conn, login.label.clone());
 
         self.with_connection(conn, |handle| -> Result<(), RequestError> {
             let client = login.client.clone();
@@ -375,6 +382,11 @@ impl TenantDispatcher {
                 }),
             },
             Frame::Audit(events) => self.tenants.first.shared.receive_audit(events),
+            Frame::ClientHistory(tenant, records) => self.in_tenant(now, tenant, sink, |_, cx| {
+                for (name, record) in records {
+                    cx.shared.add_client_record(&name, record);
+                }
+            }),
             Frame::Hello(number) => self.on_hello(id, epoch, number),
             Frame::Credit(bytes) => shard_channels.on_credit(id, bytes),
             Frame::Offer(tenant) => self.join(id.peer, tenant),

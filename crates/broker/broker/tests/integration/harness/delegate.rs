@@ -118,13 +118,22 @@ macro_rules! delegate_lookups {
             self.inner.forget_removals(log, below);
         }
 
-        fn removed_range(
+        fn last_removed(
             &self,
             log: storage::LogId,
             filter: &model::filter::Filter,
-            from: storage::Offset,
-        ) -> Option<std::ops::Range<storage::Offset>> {
-            self.inner.removed_range(log, filter, from)
+            range: std::ops::Range<storage::Offset>,
+        ) -> Option<storage::Offset> {
+            self.inner.last_removed(log, filter, range)
+        }
+
+        fn last_stored(
+            &self,
+            log: storage::LogId,
+            filter: &model::filter::Filter,
+            range: std::ops::Range<storage::Offset>,
+        ) -> Result<Option<storage::Offset>, storage::ReadError> {
+            self.inner.last_stored(log, filter, range)
         }
 
         fn is_partly_trimmed(

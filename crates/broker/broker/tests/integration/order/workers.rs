@@ -140,6 +140,7 @@ impl Server {
             quota: config.quota,
             retained: config.retained,
             max_delayed_bytes: None,
+            persists_client_history: true,
             shared_subscriptions: config.shares,
             tenant: Arc::default(),
             budget: config.budget,

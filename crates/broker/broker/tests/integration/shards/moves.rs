@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use broker::ShardEngines;
-use broker_api::{MovePartition, Reply, Request, RequestError, Retention, ShardId, StreamRequest};
+use broker_api::{
+    GroupPosition, MovePartition, Reply, Request, RequestError, Retention, ShardId, StreamRequest,
+};
 use model::record::DeliveryGuarantee::ExactlyOnce;
 use storage::{Engine, LogId};
 
@@ -211,6 +213,37 @@ fn forced_promotion_at_any_step_keeps_the_records_and_skips_the_offsets_once() {
             assert_eq!(stored_records(&cluster, NEW), 1_000_000_002, "{from} {rounds}");
         }
     }
+}
+
+/// Returns a cluster after a forced promotion, whose stream `t` has one record on [`OLD`].
+fn promoted() -> TestCluster {
+    let lost = filled(OLD);
+    let engines: Vec<_> = (0..3).map(|at| lost.kernels[at].engine.clone()).collect();
+    for (at, engine) in engines.iter().enumerate() {
+        broker::promote_shard(engine, shard(at), &[0, 1, 2, 3], true, &[]).unwrap();
+    }
+    let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
+    cluster.heal();
+    cluster.advance_seconds(2);
+    cluster
+}
+
+#[test]
+fn home_does_not_count_the_offsets_that_a_remote_partition_has_skipped() {
+    let lags = |cluster: &TestCluster| {
+        let _scope = storage::NonBlocking::enter();
+        let positions =
+            [0, 1, 7].map(|offset| GroupPosition { stream: "t".into(), partition: 0, offset });
+        Vec::from_iter(
+            cluster.kernels[HOME].inner.lags_at(&positions).iter().map(|lag| lag.records),
+        )
+    };
+
+    let mut cluster = promoted();
+    assert_eq!(lags(&cluster), [1, 0, 0]);
+    produce(&mut cluster, OLD, "second");
+    cluster.advance_seconds(2);
+    assert_eq!(lags(&cluster), [2, 1, 1]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::api::routes::overview::delivered;
 use crate::metrics::Recording;
 use crate::metrics::nodes::LOCAL_PROTOCOL;
 
-/// A kind of resource that has a history.
+/// A kind of resource that has a history. The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::api) enum Kind {
     /// The single node or the whole cluster.
@@ -132,7 +132,7 @@ pub(super) fn values<T>(readers: Readers<T>, resource: &T) -> Vec<u64> {
 }
 
 /// Returns the protocols that have figures of their own. They do not change while the process runs.
-fn protocols(services: &Services) -> Vec<&'static str> {
+pub(super) fn protocols(services: &Services) -> Vec<&'static str> {
     let listeners = services.protocols.iter().copied();
     let of_clients = listeners.filter(|name| serves_clients(name) && public_name(name) == *name);
     of_clients.chain([LOCAL_PROTOCOL]).collect()
@@ -153,11 +153,22 @@ fn describe<T>(readers: Readers<T>, protocol: Option<&'static str>) -> Vec<Figur
 }
 
 impl Kind {
+    /// The kinds whose resources outlive a kernel.
+    pub(super) const STORED: [Self; 7] = [
+        Self::Server,
+        Self::Node,
+        Self::Stream,
+        Self::Queue,
+        Self::Consumer,
+        Self::Site,
+        Self::Session,
+    ];
+
     /// Describes the values of the samples, in their order.
-    pub(in crate::api) fn figures(self, services: &Services) -> Vec<Figure> {
+    pub(super) fn figures(self, protocols: &[&'static str]) -> Vec<Figure> {
         match self {
             Self::Server => {
-                let protocols = protocols(services).into_iter();
+                let protocols = protocols.iter().copied();
                 let of_protocols = protocols.flat_map(|name| describe(PROTOCOL, Some(name)));
                 describe(SERVER, None).into_iter().chain(of_protocols).collect()
             }

@@ -4,17 +4,19 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use broker::{BacklogScope, ConsumerKey, TenantBroker};
 use broker_api::ShardId;
 use bytes::Bytes;
-use config::HistoryConfig;
+use config::Config;
 use driver::ConnectionSnapshot;
 use tokio::task::{spawn_blocking, yield_now};
 
 use super::figures::{self, Kind, values};
-use super::{HistoryStore, Key, Measurement};
+use super::series::WINDOW_MS;
+use super::{HistoryStore, Key, Measurement, persistence};
 use crate::api::routes::connections::ConnectionScan;
 use crate::api::routes::overview;
 use crate::metrics::totals;
@@ -37,15 +39,32 @@ enum Source {
     Consumers,
 }
 
-/// Starts to measure a kernel whose services are set, and to record its history unless that is disabled.
-pub fn start_history(status: &Arc<ServerStatus>, config: &HistoryConfig) {
+/// Starts to measure a kernel whose services are set, to collect alarms, and to record its history
+/// unless that is disabled.
+pub fn start_history(status: &Arc<ServerStatus>, config: &Config) {
     let Some(services) = status.services() else { return };
     services.running.context.spawn(estimate_queues(services.tenants.homes()));
-    if !config.enabled {
+    let persists = config.history.enabled && config.history.persist;
+    crate::alarms::start_collector(status, persists);
+    let rows = crate::history_table::open(&services.tenants, persistence::SAMPLES_ROW, persists);
+    if !config.history.enabled {
         return;
     }
 
-    status.history.get_or_init(|| HistoryStore::new(config, &services.budget));
+    let mut store =
+        HistoryStore::new(&config.history, &services.budget, &figures::protocols(services));
+    if persists {
+        persistence::restore(&mut store, rows, service::now_ms());
+    }
+    status.history.get_or_init(|| store);
+    if persists {
+        #[cfg(feature = "standard")]
+        let has_tier = !config.tier.url.is_empty();
+        #[cfg(not(feature = "standard"))]
+        let has_tier = false;
+        services.running.context.spawn(persistence::save_regularly(status.clone(), has_tier));
+    }
+
     let mut sources = vec![Source::Resources, Source::Consumers];
     // Shard 0 knows the connections and the figures of all nodes.
     if services.tenants.shard() == ShardId::META {
@@ -100,6 +119,11 @@ pub(in crate::api) async fn sample_totals(
 
     let totals = totals::current(status, services).await;
     *last_ms = Some(store.now_ms());
+    let published = totals.of_clients("published_messages_total");
+    if store.published.swap(published, Ordering::Relaxed) != published {
+        store.has_activity.store(true, Ordering::Relaxed);
+    }
+
     let of_server = figures::server_values(services, &overview::view(status, services, &totals));
     store.record(Kind::Server, now_ms, [Measurement::new(Key::new(&[]), of_server)]);
 
@@ -109,7 +133,7 @@ pub(in crate::api) async fn sample_totals(
     });
     store.record(Kind::Node, now_ms, nodes);
     // The history of a node matters most when the node is down.
-    store.forget(Kind::Node, now_ms.saturating_sub(store.retention.window_ms()));
+    store.forget(Kind::Node, now_ms.saturating_sub(WINDOW_MS));
 }
 
 async fn sample_connections(services: &Services, store: &HistoryStore) {
@@ -127,8 +151,9 @@ async fn sample_connections(services: &Services, store: &HistoryStore) {
 
 async fn sample_resources(services: &Services, store: &HistoryStore) {
     let began_ms = store.now_ms();
+    let mut has_all_streams = true;
     for broker in services.tenants.homes() {
-        sample_streams(&broker, store).await;
+        has_all_streams &= sample_streams(&broker, store).await;
         sample_queues(&broker, store).await;
     }
 
@@ -143,16 +168,21 @@ async fn sample_resources(services: &Services, store: &HistoryStore) {
     });
     store.record(Kind::Site, store.now_ms(), measured);
 
-    for kind in [Kind::Stream, Kind::Queue, Kind::Site] {
-        store.forget(kind, began_ms);
+    store.forget(Kind::Queue, began_ms);
+    store.forget(Kind::Site, began_ms);
+    if has_all_streams {
+        store.forget(Kind::Stream, began_ms);
     }
 }
 
-async fn sample_streams(broker: &TenantBroker, store: &HistoryStore) {
+/// Returns `false` if a stream was not measured, because the shard of a partition has not reported.
+async fn sample_streams(broker: &TenantBroker, store: &HistoryStore) -> bool {
+    let mut is_complete = true;
     let mut after = Some(Bytes::new());
     while let Some(from) = after {
         let page = broker.stream_samples(&from, PAGE);
         after = page.get(PAGE - 1).map(|last| last.name.clone());
+        is_complete &= page.iter().all(|stream| stream.partitions.is_some());
         let measured = page.into_iter().filter_map(|stream| {
             let key = Key::in_tenant(broker.tenant_id(), &stream.name);
             let values = values(figures::STREAM, &stream.partitions?);
@@ -161,6 +191,7 @@ async fn sample_streams(broker: &TenantBroker, store: &HistoryStore) {
         store.record(Kind::Stream, store.now_ms(), measured);
         yield_now().await;
     }
+    is_complete
 }
 
 async fn sample_queues(broker: &TenantBroker, store: &HistoryStore) {
@@ -194,7 +225,7 @@ async fn sample_consumers(status: &Arc<ServerStatus>, services: &Services, store
 
     store.forget(Kind::Session, began_ms);
     // A consumer that is missing from an incomplete round can still exist.
-    let grace_ms = if is_complete { 0 } else { store.retention.window_ms() };
+    let grace_ms = if is_complete { 0 } else { WINDOW_MS };
     store.forget(Kind::Consumer, began_ms.saturating_sub(grace_ms));
 }
 

@@ -1,4 +1,4 @@
-//! `/alarms`: active and recently cleared alarms.
+//! `/alarms`: the active and the past alarms of all nodes.
 
 use admin_api::{Alarm, AlarmFilter};
 
@@ -6,24 +6,18 @@ use super::prelude::*;
 
 define_routes!(list);
 
-/// Lists the active alarms and the last 256 cleared ones, newest first. `match` applies to the
-/// kind.
+/// Lists the active alarms of all nodes and those of the last seven days, newest first. `match`
+/// applies to the kind.
 #[route(get, "/alarms", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json<Page<Alarm>>> {
-    let alarms = cx.require_describe("alarms")?.monitor.alarms.all();
+    cx.require_describe("alarms")?;
+    let log = cx.status().alarms.get().ok_or_else(HttpError::not_ready)?.log.borrow();
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
-    let matching = alarms.into_iter().filter(|alarm| {
+    let matching = log.alarms().filter(|alarm| {
         (after == 0 || alarm.number < after)
             && request.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
-            && paginator.matches(alarm.kind.name())
+            && paginator.matches(&alarm.kind)
     });
-    let items = matching.map(|alarm| Alarm {
-        number: alarm.number,
-        kind: alarm.kind.name().to_owned(),
-        message: alarm.message,
-        raised_ms: alarm.raised_ms,
-        cleared_ms: alarm.cleared_ms,
-    });
-    Ok(Json(paginator.first(items, |alarm| alarm.number.to_string())))
+    Ok(Json(paginator.first(matching.cloned(), |alarm| alarm.number.to_string())))
 }

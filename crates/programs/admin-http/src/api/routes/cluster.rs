@@ -50,6 +50,8 @@ async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> 
     };
 
     authorize_read(front, &parts, AREA).await?;
+    // An older view could show a node as stoppable although another one has just stopped.
+    front.node.refresh_view().await;
     let view = front.node.view().borrow().clone();
     let id = Some(front.services.config.node().cluster_id.clone()).filter(|id| !id.is_empty());
     Ok(Json(describe(&view, front.node.name(), id)))

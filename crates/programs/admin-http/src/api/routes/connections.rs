@@ -438,7 +438,11 @@ fn view(
 
 /// Combines the channels that a session reports with the queues of its consumers. Returns `None` if
 /// the session reports no channels, or if its tenant does not exist.
-fn channels(services: &Services, snapshot: &ConnectionSnapshot, tenant: &str) -> Option<Channels> {
+pub(super) fn channels(
+    services: &Services,
+    snapshot: &ConnectionSnapshot,
+    tenant: &str,
+) -> Option<Channels> {
     let stats = snapshot.stats.as_ref()?;
     let details = stats.channels.as_ref()?;
     let queues: HashMap<_, _> =

@@ -1,10 +1,10 @@
-//! `/.../history`: the rates and figures of the last hour (ADR 133).
+//! `/.../history`: the rates and figures of the last seven days (ADR 133).
 //!
 //! Each handler first looks the resource up as the caller, which checks the permission.
 
 use std::ops::ControlFlow;
 
-use admin_api::{ConsumerKind, ConsumerRef, History};
+use admin_api::{ConsumerKind, ConsumerRef, History, HistoryMarkKind, HistoryMarks};
 use broker::{Backlog, BacklogScope, ConsumerKey};
 use broker_api::ConnId;
 
@@ -17,7 +17,7 @@ use crate::api::history::figures::Kind;
 use crate::api::history::sampler::sample_totals;
 use crate::api::subject_scan::run_blocking;
 
-define_routes!(of_server, of_node, of_stream, of_queue, of_consumer, of_connection, of_site);
+define_routes!(of_server, of_node, of_stream, of_queue, of_consumer, of_connection, of_site, marks);
 
 fn store(cx: &ApiContext) -> ApiResult<&HistoryStore> {
     cx.status().history.get().ok_or_else(|| {
@@ -34,7 +34,7 @@ fn read(cx: &ApiContext, kind: Kind, key: &Key) -> ApiResult<Json<History>> {
             HttpError::new(Code::Limit, text).hint("raise history.max_bytes or memory.budget")
         );
     }
-    Ok(Json(store.read(kind, key, &kind.figures(cx.services()?))))
+    Ok(Json(store.read(kind, key, store.figures(kind))))
 }
 
 /// Checks the permission for the server and its nodes, and brings their history up to date.
@@ -45,14 +45,14 @@ async fn refresh_totals(cx: &ApiContext) -> ApiResult<&HistoryStore> {
     Ok(store)
 }
 
-/// Returns the last hour of the server or of the whole cluster, and of the traffic of each protocol.
+/// Returns the last seven days of the server or of the whole cluster, and of the traffic of each protocol.
 #[route(get, "/overview/history", AnsweredBy::Meta)]
 async fn of_server(cx: ApiContext) -> ApiResult<Json<History>> {
     refresh_totals(&cx).await?;
     read(&cx, Kind::Server, &Key::new(&[]))
 }
 
-/// Returns the last hour of a node. That of a node that does not answer ends with its last answer.
+/// Returns the last seven days of a node. That of a node that does not answer ends with its last answer.
 #[route(
     get,
     "/nodes/{name}/history",
@@ -67,7 +67,7 @@ async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<His
     read(&cx, Kind::Node, &key)
 }
 
-/// Returns the last hour of a stream.
+/// Returns the last seven days of a stream.
 #[route(get, "/streams/{name}/history", AnsweredBy::Home, tag = "streams")]
 async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let stream = streams::find(&cx, &name)?;
@@ -78,14 +78,14 @@ async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<H
     read(&cx, Kind::Stream, &Key::in_tenant(cx.broker().tenant_id(), &stream.name))
 }
 
-/// Returns the last hour of a queue.
+/// Returns the last seven days of a queue.
 #[route(get, "/queues/{name}/history", AnsweredBy::Home, tag = "queues")]
 async fn of_queue(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     queues::describe(&cx, &name).await?;
     read(&cx, Kind::Queue, &Key::in_tenant(cx.broker().tenant_id(), &queue_key(&name)))
 }
 
-/// Returns the last hour of a consumer of any protocol. The caller must see all streams that it reads.
+/// Returns the last seven days of a consumer of any protocol. The caller must see all streams that it reads.
 #[route(get, "/lag/history", AnsweredBy::Home, tag = "consumers")]
 async fn of_consumer(
     cx: ApiContext,
@@ -142,7 +142,7 @@ fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> O
     found
 }
 
-/// Returns the last hour of an open connection.
+/// Returns the last seven days of an open connection.
 #[route(
     get,
     "/connections/{id}/history",
@@ -158,9 +158,21 @@ async fn of_connection(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json
     read(&cx, Kind::Connection, &Key::of_connection(snapshot.conn))
 }
 
-/// Returns the last hour of a site.
+/// Returns the last seven days of a site.
 #[route(get, "/sites/{name}/history", AnsweredBy::Home, tag = "edge")]
 async fn of_site(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     sites::find(&cx, &name).await?;
     read(&cx, Kind::Site, &Key::in_tenant(cx.broker().tenant_id(), name.as_bytes()))
+}
+
+/// Returns the starts of nodes and the leader changes of the last seven days, and the alarms if the
+/// caller can list them.
+#[route(get, "/overview/marks", AnsweredBy::Meta)]
+async fn marks(cx: ApiContext) -> ApiResult<Json<HistoryMarks>> {
+    cx.require_describe("metrics")?;
+    let mut marks = cx.status().alarms.get().ok_or_else(HttpError::not_ready)?.log.borrow().marks();
+    if !cx.can_describe("alarms") {
+        marks.retain(|mark| mark.kind != HistoryMarkKind::Alarm);
+    }
+    Ok(Json(HistoryMarks { marks }))
 }

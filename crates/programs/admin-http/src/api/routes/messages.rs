@@ -170,6 +170,7 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
                 | Notice::Throttled(_)
                 | Notice::Interrupted
                 | Notice::Interest(_)
+                | Notice::LinkReopened(_)
                 | Notice::LameDuck
                 | Notice::BrokersChanged
                 | Notice::ReportClient

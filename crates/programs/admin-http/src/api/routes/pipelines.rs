@@ -185,7 +185,7 @@ fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> Result<InputRe
     if sample.client_id.is_some() || sample.user.is_some() {
         let client = sample.client_id.unwrap_or_default().into();
         let user = sample.user.unwrap_or_default().into();
-        record.properties_mut().sender = Some(Arc::new(Sender { client, user }));
+        record.properties_mut().sender = Some(Arc::new(Sender { client, user, is_will: false }));
     }
 
     let subject = spelling::subject(&sample.subject)?;

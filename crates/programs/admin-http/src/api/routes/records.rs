@@ -61,7 +61,7 @@ async fn list(
             }
             ReadRecords { items, payloads, next }
         });
-        (reader.bounds(), page, permit)
+        (reader.reported_bounds(), page, permit)
     });
     let ((start_offset, end_offset), page, permit) = read.await?;
     let ReadRecords { items, payloads, next } =

@@ -187,7 +187,7 @@ pub(super) fn ids_scanned(after: u64, next: u64) -> usize {
     usize::try_from(next - after).unwrap_or(0)
 }
 
-fn view(shard: ShardId, session: &SessionStatus, lag: Lag) -> Session {
+pub(super) fn view(shard: ShardId, session: &SessionStatus, lag: Lag) -> Session {
     Session {
         id: session.id,
         client: String::from_utf8_lossy(&session.name).into_owned(),

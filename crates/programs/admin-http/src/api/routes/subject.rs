@@ -4,9 +4,11 @@
 use admin_api::{
     LIMIT, SubjectDetail, SubjectName, SubjectQuery, SubjectRecordQuery, SubjectRecords,
 };
+use broker::ReceiversQuery;
 use broker_api::RequestError;
 use bytes::Bytes;
 use model::filter::Filter;
+use model::record::Exchange;
 use model::subject::Subject;
 
 use super::prelude::*;
@@ -24,13 +26,33 @@ const RECORDS_MAX: u32 = 1_000;
 
 define_routes!(show, records);
 
+/// Fails unless the caller can subscribe to a subject.
+pub(super) fn require_consume(cx: &ApiContext, subject: &Subject) -> ApiResult<()> {
+    if cx.with_handle(|handle, conn| handle.can_receive(conn, subject)) {
+        return Ok(());
+    }
+    let name = spelled(subject);
+    let error = HttpError::from(RequestError::PermissionDenied).for_resource("subject", &name);
+    Err(cx.explain(error.hint("reading messages requires the permission to consume")))
+}
+
+pub(super) fn receivers_query(cx: &ApiContext, subject: &Subject) -> ApiResult<ReceiversQuery> {
+    // Each protocol has its own exchange for the subjects that start with `$`.
+    let mut exchanges = vec![Exchange::SHARED];
+    if subject.is_private() {
+        exchanges.extend(cx.services()?.protocols.iter().copied().map(Exchange::named));
+    }
+    Ok(ReceiversQuery {
+        subject: subject.clone(),
+        exchanges,
+        has_clients: cx.can_describe("connections"),
+        unix_ms: driver::read_clocks().unix_ms,
+    })
+}
+
 /// Finds the messages of a subject. Fails unless the caller can subscribe to it.
 fn find<'a>(cx: &'a ApiContext, subject: &Subject) -> ApiResult<(SubjectScan<'a>, SubjectData)> {
-    if !cx.with_handle(|handle, conn| handle.can_receive(conn, subject)) {
-        let name = spelled(subject);
-        let error = HttpError::from(RequestError::PermissionDenied).for_resource("subject", &name);
-        return Err(cx.explain(error.hint("reading messages requires the permission to consume")));
-    }
+    require_consume(cx, subject)?;
     let mut scan =
         SubjectScan::new(cx, &Filter::literal(subject), None, ScanScope::LogsAndRetained)?;
     let data = scan.next_subject()?.filter(|(found, _)| found == subject).map(|(_, data)| data);
@@ -76,6 +98,7 @@ async fn show(
             partitions: data.stored.iter().map(|stored| stored.view(&subject)).collect(),
             records: records.min(COUNT_MAX) as u64,
             records_exact: records <= COUNT_MAX,
+            stores_transient: cx.broker().stores_transient(&receivers_query(cx, &subject)?),
             retained: data.retained.map(|retained| retained_message(&retained)),
         })
     };

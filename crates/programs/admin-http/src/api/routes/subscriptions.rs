@@ -203,6 +203,29 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     if has_ended { Ok(StatusCode::NO_CONTENT) } else { Err(not_found()) }
 }
 
+/// Returns the first subscriptions of a client's session, and of its connections to this kernel.
+pub(super) fn of_client(
+    broker: &TenantBroker,
+    session: Option<&admin_api::Session>,
+    open: &[admin_api::Connection],
+    limit: usize,
+) -> Vec<Subscription> {
+    let paginator = Paginator::first_page(limit);
+    let mut page =
+        PageBuilder { paginator: &paginator, shard: broker.home(), after: None, items: Vec::new() };
+    if let Some(session) = session {
+        collect_session(broker, &mut page, session.id);
+    }
+    for connection in open {
+        let (_, conn) = read_id_on(&connection.id).expect("this kernel has made the id");
+        let client = Client::new(&connection.client, &connection.protocol);
+        page.add(Subscriber::Connection(conn), client, broker.live_subscriptions(conn));
+    }
+
+    page.items.truncate(limit);
+    page.items
+}
+
 /// Adds the subscriptions of one connection to the page.
 async fn collect_connection(
     services: &Services,

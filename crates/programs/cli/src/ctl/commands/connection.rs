@@ -159,7 +159,7 @@ fn trace_line(event: &Value) -> String {
     format!("{dropped}{time}  {}  {}\n", text("connection"), text("description"))
 }
 
-const CONNECTIONS: &[Column] = &[
+pub(super) const CONNECTIONS: &[Column] = &[
     text("id"),
     text("protocol"),
     text("user"),
@@ -184,7 +184,7 @@ const SESSIONS: &[Column] = &[
     text("lag_is_upper_bound"),
     span("expiry_ms").wide(),
 ];
-const SUBSCRIPTIONS: &[Column] = &[
+pub(super) const SUBSCRIPTIONS: &[Column] = &[
     text("id"),
     text("filter"),
     text("client"),

@@ -1,4 +1,4 @@
-//! `robust-ctl history`: the rates and figures of the last hour.
+//! `robust-ctl history`: the rates and figures of the last seven days.
 
 use std::time::Duration;
 

@@ -149,6 +149,47 @@ pub(crate) struct TestArgs {
     recent: Option<u32>,
 }
 
+/// Arguments of `alarms when-silent`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SilenceArgs {
+    /// The name of the new pipeline, with which `pipeline show` and `pipeline delete` find it.
+    name: String,
+    /// The time without a message, such as 10m.
+    #[arg(long, value_name = "TIME")]
+    after: String,
+    /// The topics whose messages count, and are stored from now on. Unless clients are selected, each
+    /// topic is watched by itself [default: all].
+    #[arg(long, value_name = "FILTER", required_unless_present_any = ["client", "each_client"])]
+    topic: Option<String>,
+    /// Watch the client with this id. It can be repeated.
+    #[arg(long, value_name = "ID")]
+    client: Vec<String>,
+    /// Watch each client from its first message.
+    #[arg(long, conflicts_with = "client")]
+    each_client: bool,
+    /// Publish a message to this subject instead of raising an alarm.
+    #[arg(long, value_name = "SUBJECT")]
+    to: Option<String>,
+}
+
+impl SilenceArgs {
+    /// Creates the pipeline.
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
+        let from = self.topic.as_deref().unwrap_or("#");
+        let mut keys = vec![("from", json!(from)), ("silent_after", json!(self.after))];
+        if self.each_client || !self.client.is_empty() {
+            keys.extend([("group_by", json!("client_id")), ("groups", json!(self.client))]);
+        }
+        keys.extend(self.to.as_ref().map(|to| ("to", json!(to))));
+
+        // Strings and their lists have the same form in JSON and in TOML.
+        let lines: Vec<_> = keys.iter().map(|(key, value)| format!("{key} = {value}")).collect();
+        let body = json!({ "definition": lines.join("\n"), "create_only": true });
+        let resource = Resource::new(["pipelines", &self.name]);
+        cx.change(Method::PUT, &resource, Some(&body), &format!("created pipeline {}", self.name))
+    }
+}
+
 impl PipelineCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {

@@ -4,8 +4,14 @@ use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, text, time};
 use crate::ctl::prometheus::MetricsSnapshot;
 
-const ALARMS: &[Column] =
-    &[text("number").wide(), text("kind"), time("raised_ms"), time("cleared_ms"), text("message")];
+const ALARMS: &[Column] = &[
+    text("number").wide(),
+    text("kind"),
+    text("node"),
+    time("raised_ms"),
+    time("cleared_ms"),
+    text("message"),
+];
 
 const TRAFFIC: &[Column] = &[
     text("protocol"),
@@ -27,9 +33,17 @@ const NODES: &[Column] = &[
     text("error"),
 ];
 
+#[derive(Clone, Debug, Subcommand)]
+enum AlarmsCommand {
+    /// Raise an alarm or publish a message when a device or a topic is silent. It creates a pipeline.
+    WhenSilent(super::pipeline::SilenceArgs),
+}
+
 /// Arguments of `alarms`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AlarmsArgs {
+    #[command(subcommand)]
+    command: Option<AlarmsCommand>,
     /// Show only active (true) or only cleared (false) alarms.
     #[arg(long, value_name = "BOOL")]
     raised: Option<bool>,
@@ -97,8 +111,11 @@ pub(crate) fn overview(cx: &CommandContext) -> CliResult {
 }
 
 impl AlarmsArgs {
-    /// Prints the matching alarms.
+    /// Runs the subcommand, or else prints the matching alarms.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
+        if let Some(AlarmsCommand::WhenSilent(silence)) = &self.command {
+            return silence.run(cx);
+        }
         cx.list(&Resource::new(["alarms"]).with("raised", self.raised), &self.part, ALARMS)
     }
 }

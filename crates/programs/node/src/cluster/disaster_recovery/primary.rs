@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cluster::{Node, PeerStream, Purpose, ReplicaRole};
 use config::Config;
+use model::budget::MemoryBudget;
 use standby::{ClusterInfo, Primary, PrimaryNode, Promotion, Shard};
 use storage_journal::format::tier_rows::TierEpoch;
 use tokio::runtime::Runtime;
@@ -111,6 +112,7 @@ impl RunningPrimary {
     pub fn start(
         config: &Config,
         node: &Node,
+        budget: Arc<MemoryBudget>,
         shut_down: Box<dyn Fn() + Send + Sync>,
     ) -> io::Result<Self> {
         let directories = ShardDirectories::new(config);
@@ -133,7 +135,7 @@ impl RunningPrimary {
         });
         runtime.spawn(former_copy::remove_when_replicated(former_copy::path(config), node.clone()));
 
-        let primary = Arc::new(Primary::new(local.clone(), network(config)?));
+        let primary = Arc::new(Primary::new(local.clone(), network(config)?, budget));
         runtime.spawn(maintain(node.clone(), primary.clone()));
         let checker = primary.clone();
         let other_site = config.cluster.other_site.clone();

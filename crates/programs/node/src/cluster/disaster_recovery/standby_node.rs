@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
 
-use broker_api::ShardId;
+use broker_api::{ShardId, Topology};
 use cluster::{Node, PeerStream, Purpose};
 use config::Config;
 use standby::{BoxFuture, ClusterInfo, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
@@ -28,9 +28,6 @@ use super::{
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
 use crate::registry::{ServerState, conversion, engines, object_storage, protocols};
-
-/// The number of leader epochs that the old cluster can have used after the last point.
-const SKIPPED_LEADER_EPOCHS: u64 = 1 << 16;
 
 fn directory(config: &Config) -> PathBuf {
     ShardDirectories::new(config).root().join("standby")
@@ -150,8 +147,8 @@ impl Replicas {
         if shard == 0 {
             // Clients ignore a lower leader epoch than they know, so skip all that the old cluster
             // can have used.
-            let skipped_epochs =
-                i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
+            let terms = i32::try_from(cluster.terms).unwrap_or(i32::MAX);
+            let skipped_epochs = terms.saturating_add(Topology::EPOCHS_SKIPPED_IN_PROMOTION);
             Self::raise_leader_epoch(&*engine, skipped_epochs)?;
             self.supersede_backups(&*engine, &cluster.id)?;
             // This file makes the node found a cluster at its next start.

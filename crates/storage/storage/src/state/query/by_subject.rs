@@ -170,7 +170,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 
         // The last record in the subject table is hidden, so search the log for the one before it.
         let before = hidden.stable_limit.map_or(last, |limit| limit.min(last));
-        let last_visible = self.last_within(log, &Filter::literal(subject), first..before)?;
+        let filter = Filter::literal(subject);
+        let last_visible =
+            self.last_within(log, &filter, first..before, Log::hidden_from_search)?;
         // Store the result for later queries, unless the last record is hidden only by an open
         // transaction and can still become visible.
         if !hidden.is_unstable(last) {
@@ -240,6 +242,23 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             }
         }
         Ok(count as u64)
+    }
+
+    /// See [`Engine::last_stored`](crate::Engine::last_stored).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the engine method.
+    pub fn last_stored(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        range: Range<Offset>,
+    ) -> Result<Option<Offset>, ReadError> {
+        if range.is_empty() {
+            return Ok(None);
+        }
+        self.last_within(log, filter, range, Log::uncommitted)
     }
 
     /// See [`Engine::watch_removals`](crate::Engine::watch_removals).

@@ -9,6 +9,7 @@ use crate::engine::Offset;
 use crate::state::Location;
 use crate::state::log::{DeletedOffsets, LocatedBatch, Log};
 use crate::state::subjects::{Column, REMOVED_SLOT, Slot};
+use crate::transaction::Isolation;
 
 /// The number of subjects for which a scan remembers whether they match.
 const RECENT_SLOTS: usize = 32;
@@ -85,6 +86,16 @@ impl<P: Location> Log<P> {
         })
     }
 
+    /// Returns the offsets that a search skips if it also wants the trimmed and deleted records.
+    pub(super) fn uncommitted(&self) -> DeletedOffsets {
+        let mut hidden = self.isolated(DeletedOffsets::default(), Isolation::Committed);
+        // The log has forgotten which of the earlier records were aborted.
+        hidden.first = self.first_indexed();
+        // Unlike the last stable offset, this limit can be below the log start.
+        hidden.stable_limit = self.extra().transactions.as_ref().and_then(|all| all.first_open());
+        hidden
+    }
+
     /// Returns the last visible matching offset below `before` in the WAL batches.
     pub(super) fn last_in_wal(
         &self,
@@ -92,9 +103,17 @@ impl<P: Location> Log<P> {
         before: Offset,
         hidden: &DeletedOffsets,
     ) -> Option<Offset> {
+        let only_slot = match filter.as_literal() {
+            Some(subject) => Some(self.subjects.find(&subject)?),
+            None => None,
+        };
+
         for batch in self.index.below(before).rev() {
             if batch.last < hidden.first {
                 break;
+            }
+            if only_slot.is_some_and(|slot| !batch.column.contains(slot)) {
+                continue;
             }
 
             let offsets = (batch.base..=batch.last.min(before - 1)).rev();

@@ -1,4 +1,4 @@
-//! Passes stored audit events to their readers, and records the changes of queues and bindings.
+//! Passes audit events and alarms to their readers, and records the changes of queues and bindings.
 
 use broker_api::{BindTarget, Binding, ConnId, Publish};
 use model::record::{Address, Record};
@@ -8,13 +8,23 @@ use crate::broker::handle::TenantHandle;
 use crate::context::ids::QueueId;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
-use crate::routing::audit::{audit_exchange, audit_subject};
+use crate::routing::audit::{alarm_subject, audit_exchange, audit_subject};
 use crate::routing::groups::queue_label;
 
 /// The approximate size of a published event in bytes.
 const EVENT_BYTES: usize = 256;
 
 impl TenantHandle {
+    /// Publishes the change of an alarm to the subscribers of the alarm subject.
+    pub(crate) fn on_alarm_changed(&mut self, cx: &mut RequestContext<'_>, json: &[u8]) {
+        let exchange = audit_exchange();
+        let subject = alarm_subject();
+        if cx.shared.fresh_route(&exchange, &subject).receivers() > 0 {
+            let record = Record { value: Some(json.to_vec().into()), ..Record::default() };
+            self.publish(cx, None, Publish::new(Address::Subject(exchange, subject), record));
+        }
+    }
+
     /// Runs when a batch of audit events has been written. It wakes the readers of the audit
     /// stream, and publishes the events to the subscribers of the audit subject. `last` is the
     /// offset of the last event, or `None` if there is no audit stream.

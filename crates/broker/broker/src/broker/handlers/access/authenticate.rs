@@ -19,6 +19,7 @@ use crate::auth::authorizer::login::{LoginEffect, LoginOrigin, NewLogin};
 use crate::auth::principal::Principal;
 use crate::auth::verified_login::{check_login, describe_login};
 use crate::broker::handle::TenantHandle;
+use crate::client_history::record::RefusalCause;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::event::{BrokerEvent, EventKind};
@@ -128,7 +129,7 @@ impl TenantHandle {
     ) {
         let conn = reply_to.conn;
         if cx.shared.authorizer.is_over_limit(conn) {
-            cx.reject(reply_to, RequestError::Limit(Limit::ConnectionsPerPort));
+            cx.refuse(reply_to, &request.client, RequestError::Limit(Limit::ConnectionsPerPort));
             return;
         }
 
@@ -150,6 +151,12 @@ impl TenantHandle {
         }
 
         let Some(authenticator) = authenticator else {
+            cx.record_refusal(
+                conn,
+                &request.client,
+                RefusalCause::UnknownUser,
+                "the server has no users",
+            );
             cx.reject(reply_to, RequestError::PermissionDenied);
             return;
         };
@@ -199,12 +206,13 @@ impl TenantHandle {
     ) {
         let conn = reply_to.conn;
         if let Err(error) = cx.shared.check_connection_share(conn, 1) {
-            cx.reject(reply_to, error);
+            cx.refuse(reply_to, client, error);
             return;
         }
 
         self.on_unverified_login(conn, client, &user);
         if !user.is_empty() {
+            cx.shared.name_user(conn, &user, &cx.shared.tenant);
             cx.shared.announce_unverified(conn, Some([client, &user]), cx.sink);
         }
         let authenticated = Authenticated { user, ..Authenticated::default() };
@@ -254,14 +262,21 @@ impl TenantHandle {
                         cx.reject(reply_to, error);
                     }
                     Err(error) => {
-                        cx.shared.record_audit(failed_login(cx, conn, client, Some(&user)));
-                        cx.reject(reply_to, error);
+                        cx.shared.name_refused_user(conn, &user, &cx.shared.tenant, cx.sink);
+                        cx.shared.record_audit(failed_login(cx, conn, client.clone(), Some(&user)));
+                        cx.refuse(reply_to, &client, error);
                     }
                 }
             }
             AuthResult::Challenge(bytes) => cx.reply(reply_to, Reply::Challenge(bytes)),
             AuthResult::Failure(user) => {
                 let user = user.as_deref();
+                if let Some(name) = user
+                    && !self.has_user(conn)
+                {
+                    let tenant = policy.user(name).map_or(&*cx.shared.tenant, |user| &*user.tenant);
+                    cx.shared.name_refused_user(conn, name, tenant, cx.sink);
+                }
                 cx.shared.record_failed_login(user, failed_login(cx, conn, client, user));
                 cx.reject(reply_to, RequestError::PermissionDenied);
             }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::generated_names::{is_temporary_topic, queue_of_topic};
 use model::record::{Address, Exchange};
-use model::system_subjects::{AUDIT_STREAM, is_audit_filter};
+use model::system_subjects::{AdminSubject, is_admin_filter};
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
 
 use crate::auth::denies;
@@ -125,7 +125,7 @@ impl TenantHandle {
                 Ok(())
             }
             Err(denied_action) => {
-                cx.deny(conn, denied_action);
+                cx.deny_request(conn, request, denied_action);
                 Err(RequestError::PermissionDenied)
             }
         }
@@ -512,9 +512,9 @@ impl PermissionHandler<'_> {
             if !source.is_local() {
                 continue;
             }
-            // Never copy the audit log, because readers of the copy would bypass its permission.
-            if source.stream == AUDIT_STREAM {
-                return Err(format!("copy stream {AUDIT_STREAM}"));
+            // Readers of a copy of the audit log or of the alarms would bypass their permission.
+            if let Some(admin) = AdminSubject::of_stream(&source.stream) {
+                return Err(format!("copy stream {}", admin.stream));
             }
             let origin = StreamRef::Name(source.stream.clone());
             for filter in &source.filters {
@@ -663,7 +663,7 @@ fn check_transform(permissions: &Permissions, options: &StreamOptions) -> Result
 pub(crate) fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Result<(), String> {
     denies::check_filter(permissions, Action::Publish, to)?;
     match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
-        FilterCoverage::Full if !is_audit_filter(to) => Ok(()),
+        FilterCoverage::Full if !is_admin_filter(to) => Ok(()),
         FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => Err(
             describe_permission(Action::Publish, ResourceKind::Subject, to.to_string().as_bytes()),
         ),
@@ -691,9 +691,9 @@ pub(crate) fn check_subscribe_request(
     let Subscribe { exchange, filter, group, .. } = subscribe;
     let key = group.as_ref().map(|group| group_key(group, filter));
     denies::check_subscription(permissions, filter, key.as_ref())?;
-    // Refuse audit events to a group, because other users can read its queue, and to a named
+    // Refuse admin subjects to a group, because other users can read its queue, and to a named
     // tenant, because only the default tenant has the events.
-    if is_audit_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
+    if is_admin_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
         return Err(format!("consume subject {filter} in a group or a tenant"));
     }
     if key.as_ref().is_some_and(|key| is_shared_queue(key)) {

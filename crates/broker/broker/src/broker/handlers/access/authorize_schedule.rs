@@ -78,7 +78,14 @@ impl TenantHandle {
         });
         let Err(denied_action) = checked else { return true };
         cx.deny_principal(&principal, None, denied_action);
-        drop_due(cx, &run.message.to, None, &RequestError::PermissionDenied);
+        drop_due(
+            cx,
+            principal.as_deref(),
+            None,
+            &run.message.to,
+            None,
+            &RequestError::PermissionDenied,
+        );
         false
     }
 }

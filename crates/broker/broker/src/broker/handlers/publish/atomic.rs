@@ -489,7 +489,7 @@ impl TenantHandle {
             state.count_publish(cx, exchange.as_ref(), *queues);
         }
         for (address, unroutable) in &write.counts.unroutable {
-            state.count_unroutable(cx, self.broker.tenant(), address, *unroutable);
+            state.count_unroutable(cx, address, *unroutable);
         }
         for id in write.counts.stream_queues {
             state.queues.count_stream_append(cx, id);

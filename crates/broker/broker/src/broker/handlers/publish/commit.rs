@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use broker_api::{Appended, Message, Reply, Stored};
+use broker_api::{Appended, Message, Reply, Stored, log_client};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
@@ -492,7 +492,9 @@ fn acknowledge_duplicate(
         return;
     }
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
+        log_client!(
+            WARN,
+            cx.publisher(pending.message.publisher.map(ReplyTo::silent)),
             subject = pending.message.subject().map(tracing::field::display),
             suppressed,
             "a stream has discarded a message with a repeated id, and its publisher is not told; \

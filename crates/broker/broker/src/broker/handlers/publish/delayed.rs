@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use broker_api::{ConnId, Message, Publish, RequestError, StreamViolation};
+use broker_api::{ConnId, Message, Publish, RequestError, StreamViolation, log_client};
 use model::log_throttle::LogThrottle;
 use model::record::Address;
 use storage::{Op, WriteMode};
@@ -10,6 +10,7 @@ use storage::{Op, WriteMode};
 use super::record_rules::check_can_fit;
 use super::reply::reject_publish;
 use crate::auth::permissions::describe_address;
+use crate::auth::principal::Principal;
 use crate::broker::handle::TenantHandle;
 use crate::connections::ConnectionStates;
 use crate::context::metrics::add;
@@ -24,7 +25,7 @@ use crate::routing::target::connection_hash;
 use crate::scheduler::message::DelayedMessage;
 use crate::scheduler::{self, DueSource, RETRY_MIN_MS, Scheduler};
 use crate::sessions::{Sessions, client_hash};
-use crate::will::{DueWill, remove_will_op};
+use crate::will::{DueWill, WillClient, remove_will_op};
 
 impl TenantHandle {
     /// Stores a delayed message, and replies when it is durable.
@@ -95,7 +96,7 @@ impl TenantHandle {
             &self.broker.lock().scheduler,
             cx,
             &message,
-            client.map(|client| client.hash),
+            client.as_ref().map(|client| client.hash),
         );
 
         // Reassemble the will, so that it can be put back for a retry if it is not stored.
@@ -113,7 +114,14 @@ impl TenantHandle {
             Err(error) if row.is_some() && is_storage_failure(&error) => {
                 self.broker.lock().sessions.put_back_will(will);
             }
-            Err(error) => drop_due(cx, &will.publish.to, row.map(DueSource::Will), &error),
+            Err(error) => drop_due(
+                cx,
+                will.principal.as_deref(),
+                will.client.as_deref(),
+                &will.publish.to,
+                row.map(DueSource::Will),
+                &error,
+            ),
         }
     }
 
@@ -139,11 +147,18 @@ impl TenantHandle {
         // Only a message with a stored source (`due`) can be retried.
         let retried = if can_wait { options.due.take() } else { None };
         let Some(source) = retried else {
-            drop_due(cx, &message.address, options.due, rejection);
+            drop_due(
+                cx,
+                options.principal.as_deref(),
+                options.will_client.as_deref(),
+                &message.address,
+                options.due,
+                rejection,
+            );
             return;
         };
 
-        count_retry(cx, &message.address, rejection);
+        count_retry(cx, options.principal.as_deref(), &message.address, rejection);
         match source {
             DueSource::Scheduler(due) => {
                 let ops = self.broker.lock().scheduler.retry_ops(&due, cx.engine().clock_ms());
@@ -151,7 +166,7 @@ impl TenantHandle {
             }
             DueSource::Will(row) => {
                 let principal = options.principal.take();
-                let client = options.will_client;
+                let client = options.will_client.take();
                 let publish = options.into_publish(message);
                 let mut will = DueWill { publish, principal, row: Some(row), client };
                 // The scheduler retries a will whose destination is full. It cannot take the will
@@ -238,6 +253,8 @@ fn is_storage_failure(error: &RequestError) -> bool {
 /// Counts and logs a message that is given up, and removes its stored form.
 pub(crate) fn drop_due(
     cx: &RequestContext<'_>,
+    publisher: Option<&Principal>,
+    will_client: Option<&WillClient>,
     to: &Address,
     source: Option<DueSource>,
     reason: &dyn Display,
@@ -247,7 +264,14 @@ pub(crate) fn drop_due(
     add(&cx.shared.counters.delayed_messages_dropped, 1);
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
         let to = describe_address(to);
-        tracing::warn!(
+        let mut label = cx.shared.label_of(publisher);
+        // An anonymous client has no principal, and a stored principal can lack the client id.
+        if let Some(client) = will_client {
+            label = label.with_client(&client.name);
+        }
+        log_client!(
+            WARN,
+            label.into(),
             suppressed,
             "dropped a delayed message, a run of a schedule or a will for {to}: {reason}"
         );
@@ -261,11 +285,18 @@ pub(crate) fn drop_due(
     }
 }
 
-fn count_retry(cx: &RequestContext<'_>, to: &Address, reason: &RequestError) {
+fn count_retry(
+    cx: &RequestContext<'_>,
+    publisher: Option<&Principal>,
+    to: &Address,
+    reason: &RequestError,
+) {
     static THROTTLE: LogThrottle = LogThrottle::new(1);
     add(&cx.shared.counters.delayed_messages_retried, 1);
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
+        log_client!(
+            WARN,
+            cx.shared.label_of(publisher).into(),
             suppressed,
             "failed to store a delayed message or a will for {}: {reason}; it is retried until \
              there is space",

@@ -137,14 +137,28 @@ impl TenantHandle {
             self.authorize_due(cx, &options.principal, &publish, kind, publishers)
         {
             cx.deny_principal(&options.principal, None, denied_action);
-            drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
+            drop_due(
+                cx,
+                options.principal.as_deref(),
+                options.will_client.as_deref(),
+                &publish.to,
+                options.due,
+                &RequestError::PermissionDenied,
+            );
             return;
         }
         // Only a will needs admission here. A delayed message was admitted before it was stored.
         if kind == DueKind::Will
             && let Err(rejection) = admit(cx, &mut publish)
         {
-            drop_due(cx, &publish.to, options.due, &rejection);
+            drop_due(
+                cx,
+                options.principal.as_deref(),
+                options.will_client.as_deref(),
+                &publish.to,
+                options.due,
+                &rejection,
+            );
             return;
         }
 
@@ -179,7 +193,14 @@ impl TenantHandle {
                 self.reject_due(cx, &routed.message, options, &rejection);
             } else {
                 let reason = "it alone exceeds the length limits of its queues";
-                drop_due(cx, &routed.message.address, options.due, &reason);
+                drop_due(
+                    cx,
+                    options.principal.as_deref(),
+                    options.will_client.as_deref(),
+                    &routed.message.address,
+                    options.due,
+                    &reason,
+                );
             }
             return;
         }
@@ -188,7 +209,14 @@ impl TenantHandle {
         // the message twice. Without a source, `drop_due` only counts and logs.
         if routed.targets.rejected {
             let reason = "one of its queues is full; its other receivers get it";
-            drop_due(cx, &routed.message.address, None, &reason);
+            drop_due(
+                cx,
+                options.principal.as_deref(),
+                options.will_client.as_deref(),
+                &routed.message.address,
+                None,
+                &reason,
+            );
         }
         self.persist(cx, routed, options);
     }

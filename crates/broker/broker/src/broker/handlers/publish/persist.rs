@@ -29,7 +29,7 @@ use crate::broker::handle::TenantHandle;
 use crate::context::ids::SessionId;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::publish::durability::{
     Capture, PublishDurability, PublishFacts, Queuing, Sender, Visibility, WriteTime,
     decide_durability,
@@ -183,7 +183,7 @@ impl TenantHandle {
     ) -> Option<SessionId> {
         // The lookup takes the broker lock, so skip it if no session can get the message.
         let session = if route.may_reach_sessions() { self.session_of(conn) } else { None };
-        session.or(options.will_client.map(|client| client.session))
+        session.or(options.will_client.as_ref().map(|client| client.session))
     }
 
     /// Sets when the write happens, and keeps a message that is delivered later in order.
@@ -243,7 +243,9 @@ impl TenantHandle {
 
         let location = DropLocation::Address(&routed.message.address);
         let reason = "a limit on retained messages is reached; delete some, or raise the limit";
-        count_drops(cx, DropKind::NotRetained, 1, location, reason);
+        count_client_drops(cx, DropKind::NotRetained, 1, location, reason, &|| {
+            cx.publisher(routed.reply_to)
+        });
         let can_reject =
             routed.reply_to.is_some_and(|to| to.request_id.is_some()) && !options.block_when_full;
         if can_reject { Err(RetainedStoreFull) } else { Ok(None) }
@@ -264,7 +266,7 @@ impl TenantHandle {
         if options.extras.has_message_id() {
             return None;
         }
-        let will_hash = options.will_client.map(|client| client.hash);
+        let will_hash = options.will_client.as_ref().map(|client| client.hash);
         match will_hash.or_else(|| options.scheduled()?.publisher) {
             Some(hash) => Some(PublisherHash::Stable(hash)),
             None => Some(self.publisher_hash(conn?)),

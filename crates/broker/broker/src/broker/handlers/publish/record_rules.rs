@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_api::{
     AckLevel, Node, RecordRules, RequestError, Retention, SchemaRegistry, ShardId, StreamRef,
-    StreamViolation,
+    StreamViolation, log_client,
 };
 use bytes::Bytes;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
@@ -18,6 +18,7 @@ use super::reply::too_large;
 use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::TenantHandle;
+use crate::context::Context;
 use crate::coordinators::Coordinators;
 use crate::request_context::RequestContext;
 use crate::routing::target::TargetStream;
@@ -178,7 +179,14 @@ fn check_payload(
         }
         Err(reason) => {
             if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-                tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
+                log_client!(
+                    WARN,
+                    cx.requesting_client(),
+                    suppressed,
+                    schema,
+                    reason,
+                    "rejected a message by its schema"
+                );
             }
             Err(RequestError::InvalidRecord(match registry.has_schema(schema) {
                 true => "the payload does not conform to the stream's schema",

@@ -4,9 +4,10 @@ use broker_api::{ConnId, Message, Publish, RequestError};
 
 use super::reply::reject_publish;
 use crate::broker::handle::TenantHandle;
+use crate::context::Context;
 use crate::context::metrics::set;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -17,12 +18,13 @@ pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'
     let dropped = blocked.remove_connection(conn);
     if dropped > 0 {
         let reason = "it was still waiting for disk space or memory";
-        count_drops(
+        count_client_drops(
             cx,
             DropKind::RejectedSilently,
             dropped,
             DropLocation::ClosedConnection,
             reason,
+            &|| cx.client(conn),
         );
         set(&cx.shared.counters.publishes_blocked, blocked.len());
     }

@@ -1,6 +1,8 @@
 //! Replies to publishers.
 
-use broker_api::{Limit, Published, Reply, RequestError, Stored, is_site_stream};
+use broker_api::{
+    Limit, Published, Reply, RequestError, Stored, StreamViolation, is_site_stream, log_client,
+};
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
@@ -8,7 +10,7 @@ use model::record::Address;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::publish::pending::{AckKind, PendingPublish};
 use crate::request_context::RequestContext;
 use crate::routing::router::shared_route;
@@ -88,10 +90,15 @@ pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
 pub(crate) fn too_large(cx: &RequestContext<'_>, limit: SizeLimit) -> RequestError {
     static THROTTLE: LogThrottle = LogThrottle::new(10);
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
+        log_client!(
+            WARN,
+            cx.requesting_client(),
             suppressed,
             "rejected a message that exceeds {limit}; raise that setting or send smaller messages"
         );
+    }
+    if let Some(conn) = cx.requester {
+        cx.record_too_large(conn, &limit.to_string());
     }
     RequestError::TooLarge(limit.bytes)
 }
@@ -100,11 +107,13 @@ pub(crate) fn too_large(cx: &RequestContext<'_>, limit: SizeLimit) -> RequestErr
 #[cold]
 pub(super) fn reject_publish(
     cx: &mut RequestContext<'_>,
-    reply_to: Option<ReplyTo>,
+    publisher: Option<ReplyTo>,
     to: &Address,
     rejection: RequestError,
 ) {
-    let reply_to = reply_to.unwrap_or(ReplyTo::NOBODY);
+    record_rejection(cx, publisher, DropLocation::Address(to), &rejection);
+
+    let reply_to = publisher.unwrap_or(ReplyTo::NOBODY);
     let is_answered = reply_to.request_id.is_some();
     // A condition that is not met is an ordinary result for the client that has set it.
     if is_answered && matches!(rejection, RequestError::Stream(_)) {
@@ -112,7 +121,9 @@ pub(super) fn reject_publish(
     }
 
     let kind = if is_answered { DropKind::Rejected } else { DropKind::RejectedSilently };
-    count_drops(cx, kind, 1, DropLocation::Address(to), &rejection.to_string());
+    count_client_drops(cx, kind, 1, DropLocation::Address(to), &rejection.to_string(), &|| {
+        cx.publisher(publisher)
+    });
     cx.reject(reply_to, rejection);
 }
 
@@ -134,6 +145,40 @@ pub(super) fn reject_batch(
     location: DropLocation<'_>,
     rejection: RequestError,
 ) {
-    count_drops(cx, DropKind::Rejected, 1, location, &rejection.to_string());
+    count_client_drops(cx, DropKind::Rejected, 1, location, &rejection.to_string(), &|| {
+        cx.client(reply_to.conn)
+    });
+    record_rejection(cx, Some(reply_to), location, &rejection);
     cx.reject(reply_to, rejection);
+}
+
+/// Adds a rejected message to the history of its publisher. One that expects no reply is the
+/// requester.
+#[cold]
+pub(super) fn record_rejection(
+    cx: &RequestContext<'_>,
+    publisher: Option<ReplyTo>,
+    location: DropLocation<'_>,
+    rejection: &RequestError,
+) {
+    let Some(conn) = publisher.map(|publisher| publisher.conn).or(cx.requester) else { return };
+    let has_own_event =
+        matches!(rejection, RequestError::TooLarge(_) | RequestError::PermissionDenied);
+    // A healthy client gets these results from its own conditions, or during a failover.
+    let is_expected = matches!(
+        rejection,
+        RequestError::Unmatched
+            | RequestError::UnknownOutcome
+            | RequestError::ShardUnavailable
+            | RequestError::StorageUnavailable
+            | RequestError::Stream(
+                StreamViolation::WrongEnd(_)
+                    | StreamViolation::WrongLastId
+                    | StreamViolation::Duplicate
+            )
+    );
+
+    if !has_own_event && !is_expected {
+        cx.record_rejected(conn, &format!("{rejection} ({location})"));
+    }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use broker_api::{
     AckLevel, BoxedExtras, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Publish,
-    Reply, RequestError, Unroutable, detach_record,
+    Reply, RequestError, Unroutable, detach_record, log_client,
 };
 use bytes::Bytes;
 use model::log_throttle::LogThrottle;
@@ -257,7 +257,7 @@ impl TenantHandle {
         }
 
         if unroutable != Unroutable::Ignored && has_no_readers(route, chained_routes) {
-            self.broker.lock().count_unroutable(cx, self.broker.tenant(), to, unroutable);
+            self.broker.lock().count_unroutable(cx, to, unroutable);
         } else if is_counted_by_exchange {
             self.broker.lock().count_publish(cx, counted_exchange(to), 0);
         }
@@ -515,7 +515,6 @@ impl TenantState {
     pub(super) fn count_unroutable(
         &mut self,
         cx: &RequestContext<'_>,
-        tenant: &str,
         to: &Address,
         unroutable: Unroutable,
     ) {
@@ -542,8 +541,9 @@ impl TenantState {
                 Some(_) => "no binding matches the message",
                 None => "it does not exist",
             };
-            tracing::warn!(
-                tenant,
+            log_client!(
+                WARN,
+                cx.requesting_client(),
                 count,
                 "dropped an unroutable message for {}: {cause}; `robust-ctl exchange unroutable` \
                  shows the routing keys",

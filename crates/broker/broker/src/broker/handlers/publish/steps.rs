@@ -12,7 +12,7 @@ use super::route::{RouteOutcome, RoutedPublish};
 use crate::broker::handle::TenantHandle;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::publish::batch::PendingBatch;
 use crate::publish::durability::{ReplyTime, Visibility};
 use crate::publish::pending::PublishOptions;
@@ -150,7 +150,13 @@ impl TenantHandle {
         let kind =
             if publisher_gets_error { DropKind::Rejected } else { DropKind::RejectedSilently };
         let location = DropLocation::Address(&routed.message.address);
-        count_drops(cx, kind, 1, location, &rejection.to_string());
+        count_client_drops(cx, kind, 1, location, &rejection.to_string(), &|| {
+            cx.publisher(reply_to)
+        });
+
+        if options.due.is_none() {
+            super::reply::record_rejection(cx, reply_to, location, &rejection);
+        }
 
         if let Some(source) = options.due {
             // A delayed message has no publisher to answer. Remove its stored row.

@@ -47,6 +47,8 @@ const DEAD_LETTERS_PER_ITERATION: usize = 256;
 // The causes for which the destination of a dead letter does not get it.
 const NO_ROUTE: &str = "its routing key leads to no queue";
 const QUEUE_FULL: &str = "the destination queue is full";
+const FALLBACK_FULL: &str =
+    "the shared dead-letter queue is full (consume or purge it, or raise its length limits)";
 const CYCLE: &str = "it would return to a queue that has already dead-lettered it";
 
 /// Returns `true` if a copy has a subscriber, a capturing stream, or a queue that accepts it.
@@ -204,7 +206,9 @@ impl TenantHandle {
         let can_publish = match stream_refusal {
             Some(cause) if dead.is_kept || routed.targets.accepted.is_empty() => Err(cause),
             None if cycles_in_all_queues && goes_nowhere(&routed) => Err(CYCLE),
-            None if dead.is_kept => self.require_all_destinations(&mut routed),
+            None if dead.is_kept || dead.is_for_fallback => {
+                self.require_all_destinations(&dead, &mut routed)
+            }
             Some(_) | None => Ok(()),
         };
         if let Err(cause) = can_publish {
@@ -271,9 +275,13 @@ impl TenantHandle {
         Ok(targets)
     }
 
-    /// Checks that an at-least-once dead letter has a destination, and reserves room in all of its
-    /// queues. The error is the cause for which it must wait.
-    fn require_all_destinations(&self, routed: &mut RoutedPublish) -> Result<(), &'static str> {
+    /// Checks that a dead letter has a destination, and reserves room in all of its queues. The error
+    /// is the cause for which it cannot be published now.
+    fn require_all_destinations(
+        &self,
+        dead: &PendingDeadLetter,
+        routed: &mut RoutedPublish,
+    ) -> Result<(), &'static str> {
         if routed.targets.rejected {
             return Err(QUEUE_FULL);
         }
@@ -284,21 +292,29 @@ impl TenantHandle {
         if routed.targets.overflows {
             return Err(QUEUE_FULL);
         }
-        if self.reserve_destinations(routed) { Ok(()) } else { Err(QUEUE_FULL) }
+        self.reserve_destinations(dead, routed)
     }
 
-    /// Reserves room for an at-least-once dead letter in all of its queues. Returns `false` if one of
-    /// them is full, or has been deleted since the routing.
-    fn reserve_destinations(&self, routed: &mut RoutedPublish) -> bool {
+    /// Reserves room for a dead letter in all of its queues. It fails if one of them is full, or has
+    /// been deleted since the routing.
+    fn reserve_destinations(
+        &self,
+        dead: &PendingDeadLetter,
+        routed: &mut RoutedPublish,
+    ) -> Result<(), &'static str> {
         let growth: Vec<_> = routed.growth().collect();
         let queues = &mut self.broker.lock().queues;
-        let can_dead_letter = false;
-        let has_room = growth.iter().all(|(id, _)| queues.get(*id).is_some())
-            && queues.check_growth(&growth, can_dead_letter).is_ok();
-        if has_room {
-            queues.reserve_room(routed.targets.reservation.get_or_insert_default(), growth);
+        for &(id, added) in &growth {
+            let queue = queues.get(id).ok_or(NO_ROUTE)?;
+            if dead.is_for_fallback && !queue.has_room_as_fallback(added) {
+                return Err(FALLBACK_FULL);
+            }
         }
-        has_room
+
+        let can_dead_letter = false;
+        queues.check_growth(&growth, can_dead_letter).map_err(|_| QUEUE_FULL)?;
+        queues.reserve_room(routed.targets.reservation.get_or_insert_default(), growth);
+        Ok(())
     }
 }
 

@@ -32,7 +32,7 @@ impl DeliveryHandler<'_> {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
                     settled_queues.push(unacked.queue);
-                    self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
+                    self.queues.settle_one(cx, self.timers, unacked, settle.outcome, Some(conn));
                 }
                 // The tag is from a queue, but the connection no longer holds its delivery.
                 None if self.queues.get(QueueId(tag.source)).is_some() => returned_tags.push(tag),
@@ -115,7 +115,7 @@ impl DeliveryHandler<'_> {
         for (delivery, outcome) in deliveries {
             touched.push(delivery.queue);
             has_requeued |= outcome != Settlement::Ack;
-            self.queues.settle_one(cx, self.timers, delivery, outcome);
+            self.queues.settle_one(cx, self.timers, delivery, outcome, Some(conn));
         }
         self.after_settle(cx, conn, touched, has_requeued);
     }

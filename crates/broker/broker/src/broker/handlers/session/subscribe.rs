@@ -164,7 +164,7 @@ impl SessionHandler<'_> {
         mut subscribe: Subscribe,
     ) {
         let conn = reply_to.conn;
-        if model::system_subjects::is_audit_filter(&subscribe.filter) {
+        if model::system_subjects::is_admin_filter(&subscribe.filter) {
             subscribe.exchange = crate::routing::audit::audit_exchange();
         }
 

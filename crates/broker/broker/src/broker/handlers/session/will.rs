@@ -1,7 +1,7 @@
 //! Admits and stores the will of a connection, and schedules or discards it when the connection
 //! ends (ADR 47).
 
-use broker_api::{ConnId, Publish, RequestError};
+use broker_api::{ConnId, Publish, RequestError, log_client};
 use model::log_throttle::LogThrottle;
 use model::record::DeliveryGuarantee;
 use security::Action;
@@ -11,10 +11,11 @@ use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::borrow::SessionHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::publish::delayed::check_quotas;
+use crate::context::Context;
 use crate::context::ids::SessionId;
 use crate::context::message::detach_publish;
 use crate::context::metrics::add;
-use crate::drops::{DropKind, DropLocation, count_drops};
+use crate::drops::{DropKind, DropLocation, count_client_drops};
 use crate::request_context::RequestContext;
 use crate::scheduler::message::DelayedMessage;
 use crate::sessions::claims::CLAIM_GRACE_MS;
@@ -63,7 +64,7 @@ impl SessionHandler<'_> {
         let can_store = cx.shared.resources.storage_error().is_none()
             && self.admission().can_keep(cx, will_bytes(&publish) + name.len());
         if !can_store && stored_row.is_none() {
-            log_unstored(cx, name);
+            log_unstored(cx, conn, name);
         }
 
         // The row of a will has its own id, which comes from the same counter as session ids.
@@ -119,11 +120,23 @@ impl SessionHandler<'_> {
             // A delayed will needs a row until it is due, so discard it if there is no room.
             if is_over_quota {
                 let reason = "it is a delayed will, and a storage quota is used up";
-                count_drops(cx, DropKind::RejectedSilently, 1, DropLocation::Address(to), reason);
+                count_client_drops(
+                    cx,
+                    DropKind::RejectedSilently,
+                    1,
+                    DropLocation::Address(to),
+                    reason,
+                    &|| cx.client(conn),
+                );
                 return will.row.map(remove_will_op);
             }
             if !self.admission().can_keep(cx, will_bytes(&will.will.publish)) {
                 add(&cx.shared.counters.session_states_discarded, 1);
+                let reason = "it is a delayed will, and the memory for sessions is used up";
+                let location = DropLocation::Address(to);
+                count_client_drops(cx, DropKind::RejectedSilently, 1, location, reason, &|| {
+                    cx.client(conn)
+                });
                 return will.row.map(remove_will_op);
             }
             will.row.get_or_insert_with(|| self.sessions.allocate_id());
@@ -151,10 +164,12 @@ fn will_bytes(publish: &Publish) -> usize {
     2 * (publish.to.memory() + publish.record.memory() + ROW_BYTES)
 }
 
-fn log_unstored(cx: &RequestContext<'_>, name: &[u8]) {
+fn log_unstored(cx: &RequestContext<'_>, conn: ConnId, name: &[u8]) {
     static THROTTLE: LogThrottle = LogThrottle::new(1);
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
+        log_client!(
+            WARN,
+            cx.client(conn),
             suppressed,
             "the will of session {} is not stored and would be lost in a crash: the disk, the memory \
              or a quota is full; free some space",

@@ -321,7 +321,7 @@ impl TenantBroker {
         drop(state);
 
         let of_log = |(log, consumers): (u64, u64)| {
-            Some((log, LogReport::new(shared.engine.bounds(LogId(log))?, consumers)))
+            Some((log, LogReport::of(&*shared.engine, LogId(log), consumers)?))
         };
         let of_view = |view: catalog::View| {
             shared.view_bounds(&view).map(|(first, end)| (view.id, first, end))

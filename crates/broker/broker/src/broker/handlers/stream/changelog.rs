@@ -7,7 +7,7 @@ use broker_api::{Cleanup, ConnId, Durability, Reply, Retention};
 use bytes::Bytes;
 use catalog::Stream;
 use model::render;
-use model::system_subjects::AUDIT_STREAM;
+use model::system_subjects::{ALARM_STREAM, AUDIT_STREAM};
 use storage::batch::{BuiltBy, EncodedRecord};
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
@@ -26,6 +26,8 @@ use crate::streams::registry::store_stream;
 
 /// Maximum number of records in one batch.
 const BATCH_RECORDS_MAX: usize = 128;
+/// Maximum number of records in the stream of alarms.
+const ALARM_RECORDS_MAX: u64 = 10_000;
 
 impl TenantHandle {
     /// Completes a coordinator's write: appends its stored changes to the coordinator's changelog,
@@ -71,16 +73,20 @@ impl TenantHandle {
 }
 
 impl TransactionHandler<'_> {
-    /// Adds a changelog or the audit stream to the catalog, and the operations that create it to `ops`.
+    /// Adds a changelog or the stream of an admin subject to the catalog, and the operations that
+    /// create it to `ops`.
     pub(super) fn create_changelog(
         &mut self,
         cx: &RequestContext<'_>,
         name: &[u8],
         ops: &mut Vec<Op>,
     ) -> Stream {
-        let (partitions, retention) = match name == AUDIT_STREAM.as_bytes() {
-            true => (AuditKind::ALL.len(), cx.shared.audit.options.retention()),
-            false => (1, Retention { cleanup: Cleanup::Compact, ..Retention::default() }),
+        let (partitions, retention) = if name == AUDIT_STREAM.as_bytes() {
+            (AuditKind::ALL.len(), cx.shared.audit.options.retention())
+        } else if name == ALARM_STREAM.as_bytes() {
+            (1, Retention { max_records: Some(ALARM_RECORDS_MAX), ..Retention::default() })
+        } else {
+            (1, Retention { cleanup: Cleanup::Compact, ..Retention::default() })
         };
         let mut logs = Vec::new();
         for _ in 0..partitions {

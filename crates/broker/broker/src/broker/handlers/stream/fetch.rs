@@ -19,6 +19,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::Catalog;
+use catalog::memory::view_memory;
 use security::Action;
 use storage::batch::BatchHeader;
 use storage::{Downloads, Engine, LogId, ReadError, batch};
@@ -31,6 +32,7 @@ use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::capture::renew_capture_lease;
 use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
+use crate::context::tables::catalog_ops;
 use crate::context::{Context, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::limits::memory::{Priority, available};
@@ -44,7 +46,7 @@ use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{
     StreamOrView, find_filter_view, find_stream, is_compacted, stream_name,
 };
-use crate::streams::source::{PartitionSource, TopicBounds, predecessor_expired, read_error};
+use crate::streams::source::{PartitionSource, TopicBounds, read_error};
 use crate::streams::view_sweep::create_histories;
 
 /// Maximum number of partitions per fetch.
@@ -136,6 +138,8 @@ impl ReadHandler<'_> {
 
         let items = self.sources(cx, conn, std::mem::take(&mut read.items));
         if items.iter().any(|(_, source)| !matches!(source, Ok(PartitionSource::Log(_)))) {
+            let readable = items.iter().filter(|(_, source)| source.is_ok());
+            self.store_listed_views(cx, readable.map(|(item, _)| &item.stream));
             prepare_views(cx, &items);
         }
 
@@ -171,6 +175,39 @@ impl ReadHandler<'_> {
         drop(guard);
         if must_read_again {
             self.try_complete_fetch(cx, id);
+        }
+    }
+
+    /// Stores those of the streams that are views which only a topic listing has made. Such a view
+    /// would otherwise lose its offsets with its last record, or at a restart.
+    pub(super) fn store_listed_views<'s>(
+        &self,
+        cx: &RequestContext<'_>,
+        streams: impl IntoIterator<Item = &'s StreamRef>,
+    ) {
+        let mut state = self.broker.lock();
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        for stream in streams {
+            let catalog = &state.catalog;
+            let name = stream_name(catalog, stream).filter(|name| catalog.is_listed(name));
+            let Some(view) = name.and_then(|name| catalog.view(name)).cloned() else { continue };
+            // A failed write would remove the view, but reads must work on a full disk.
+            if cx.shared.resources.storage_error().is_some() {
+                break;
+            }
+
+            bytes += view_memory(&view.name, &view.subject);
+            if state.admission().admit(cx, Lifetime::Shared, bytes).is_err() {
+                // The view can still be read, and the next request tries again.
+                model::reached_limits::report("memory for the start offsets of views");
+                break;
+            }
+            state.catalog.add_view(view, &mut changes);
+        }
+
+        if !changes.is_empty() {
+            cx.reply_after_catalog_change(catalog_ops(changes), ReplyTo::NOBODY, Reply::Done);
         }
     }
 
@@ -440,19 +477,8 @@ pub(crate) fn resolve_partition(
         StreamOrView::View(_) => return None,
         StreamOrView::Stream(stream) => {
             let log = LogId(*stream.logs.get(partition as usize)?);
-            // A promoted stream has taken over the subject of a view. Its first partition also
-            // reads the older records in the view's log (the predecessor) until they expire.
-            if partition == 0
-                && let Some(older) = stream.predecessor.zip(stream.single_subject())
-                && !predecessor_expired(&shared.loader, &stream, log, &older)
-            {
-                let (predecessor, subject) = older;
-                PartitionSource::Promoted {
-                    log,
-                    old: LogId(predecessor.log),
-                    until: predecessor.end_offset,
-                    subject,
-                }
+            if partition == 0 {
+                PartitionSource::of_first_partition(&shared.loader, &stream, log)
             } else {
                 PartitionSource::Log(log)
             }
@@ -658,7 +684,7 @@ fn read_item(
     // Add to the sum of the logs' ends, by which the fetch later notices that a log has grown.
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
-    let TopicBounds { start, first, end: stable_end } = match source.topic_bounds(engine) {
+    let TopicBounds { start, mut first, end: stable_end } = match source.topic_bounds(engine) {
         Ok(bounds) => bounds,
         Err(error) => {
             outcome.error = Some(read_error(&error));
@@ -680,10 +706,42 @@ fn read_item(
         outcome.end = stable_end.max(item.offset.min(log_end));
     }
 
+    let is_view = !matches!(source, PartitionSource::Log(_));
+    if is_view && can_have_missed_records(broker, item, source, first, &outcome) {
+        match source.start_offset(engine) {
+            Ok(start) => outcome.start = start,
+            Err(ReadError::NotResident) => return (outcome, false),
+            Err(error) => {
+                outcome.error = Some(read_error(&error));
+                return (outcome, true);
+            }
+        }
+        first = first.max(outcome.start);
+    }
+
     let starts_reply = result.bytes == 0;
     let is_resident =
         read_within_bounds(broker, item, source, first, max_len, starts_reply, &mut outcome);
     (outcome, is_resident)
+}
+
+/// Returns `true` if the reader of a view is within the bounds of `outcome`, but the log has removed
+/// records after its position. Only a search can tell whether they were the view's.
+fn can_have_missed_records(
+    broker: &TenantBroker,
+    item: &ReadItem,
+    source: &PartitionSource,
+    first: u64,
+    outcome: &ReadOutcome,
+) -> bool {
+    if !(outcome.start..outcome.end).contains(&item.offset) {
+        return false;
+    }
+
+    let log = source.log_at(item.offset);
+    let has_removals = item.offset < first
+        || !broker.shared.engine.deleted(log, item.offset..outcome.end, 1).is_empty();
+    has_removals && !is_compacted(&broker.lock().catalog, &item.stream, source)
 }
 
 /// Adds the batches or the error to an outcome that already has the partition's bounds. Returns

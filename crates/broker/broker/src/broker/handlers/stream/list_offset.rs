@@ -14,7 +14,7 @@ use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::gate::Access;
 use crate::streams::offset_lookup::{LoadedStep, OffsetLookup, OffsetSearch, SearchStep};
-use crate::streams::source::read_error;
+use crate::streams::source::{PartitionSource, read_error};
 use crate::streams::view_sweep::create_histories;
 
 impl ReadHandler<'_> {
@@ -37,6 +37,9 @@ impl ReadHandler<'_> {
             Err(error) => return cx.reject(reply_to, error),
         };
 
+        if matches!(source, PartitionSource::View { .. }) {
+            self.store_listed_views(cx, [stream]);
+        }
         create_histories(cx, &source, &mut available(cx.budget(), Priority::Bulk));
         let search = OffsetSearch::new(source, position);
         self.step_offset_lookup(cx, OffsetLookup { reply_to, search });

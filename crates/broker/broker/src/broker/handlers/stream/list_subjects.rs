@@ -233,6 +233,8 @@ impl StreamHandler<'_> {
                 free_bytes -= bytes;
                 let id = view_id(seed, &name);
                 views.push(View { id, name, subject: subject.detached(), log: log.0 });
+            } else {
+                model::reached_limits::report("memory for the subjects that are listed as topics");
             }
         }
         self.catalog.set_listed_views(views);

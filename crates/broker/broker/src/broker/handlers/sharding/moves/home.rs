@@ -428,8 +428,7 @@ impl TenantState {
             ops.push(Op::ExpireProducers { log, idle_since_ms: i64::MAX });
             // Enter the present bounds as a report of the new shard, so that the partition does not
             // look empty until that shard reports it.
-            let logs =
-                vec![(log.0, LogReport::new(cx.engine().bounds(log).unwrap_or_default(), 0))];
+            let logs = vec![(log.0, LogReport::of(cx.engine(), log, 0).unwrap_or_default())];
             cx.shared.shards.reports().apply(moving.to, &Report { logs, ..Report::default() });
         }
 

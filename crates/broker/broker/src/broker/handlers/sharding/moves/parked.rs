@@ -7,7 +7,7 @@
 //! A waiting request is called parked. The home is the shard with the tenant's catalog, sessions
 //! and queues. A host is another shard that stores partitions of the tenant.
 
-use broker_api::{ConnId, Request, RequestError, WriteRequest};
+use broker_api::{ConnId, Request, RequestError, WriteRequest, log_client};
 use model::log_throttle::LogThrottle;
 use storage::LogId;
 
@@ -139,7 +139,9 @@ fn fail(cx: &mut RequestContext<'_>, reply_to: ReplyTo, request: &Request) {
     if is_routed_write(request) {
         add(&cx.counters().publishes_rejected, 1);
         if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-            tracing::warn!(
+            log_client!(
+                WARN,
+                cx.client(reply_to.conn),
                 suppressed,
                 "rejected a write that could not wait for the move of its partition"
             );

@@ -1,0 +1,23 @@
+/** The English texts for the marks in charts, and for alarms about silence. */
+export const monitoringEn = {
+  marks: {
+    title: (count: number) => `Events in this range: ${count}`,
+    kinds: { start: "Start", leader_change: "Leader change", alarm: "Alarm" },
+    start: (node: string) => `Node ${node} started`,
+    leaderChange: (node: string, shard: number) => `Node ${node} became the leader of shard ${shard}`,
+    alarm: (node: string, kind: string) => `Node ${node} raised the alarm ${kind}`,
+  },
+  silence: {
+    title: "Alert on silence",
+    nameHint: "The name of the pipeline that does this. Change or delete it under Data integration.",
+    after: "Silent for",
+    afterHint: "The time without a message, such as 90s, 10m or 2h.",
+    topic: "Topic or filter",
+    topicHint: "Only these messages count. The server stores them from now on, also with QoS 0.",
+    watch: "Watch",
+    targets: { topics: "Each topic", clients: "Each device", client: "One device" },
+    to: "Publish a message to",
+    toHint: "Leave this empty to raise an alarm instead.",
+    silent: (count: number, names: string) => `${count} silent: ${names}`,
+  },
+};

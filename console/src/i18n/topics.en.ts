@@ -1,0 +1,46 @@
+/** The English texts about the receivers of a subject, its storage, and the deletion of retained messages. */
+export const topicsEn = {
+  receivers: {
+    kind: "Type",
+    note: "Note",
+    kinds: {
+      subscription: "Subscription",
+      reader: "Stream reader",
+      consumer: "Consumer",
+      stream: "Stream",
+      view: "View",
+      republish: "Republish rule",
+      pipeline: "Pipeline",
+      connector: "Connector",
+    },
+    internal: "HTTP client or service",
+    offline: "Offline",
+    noConsumer: "No consumer",
+    notRunning: "Not running",
+    conditional: "Only if the headers match its binding.",
+    onlyPersistent: "Only persistent messages.",
+    group: (group: string) => `One member of the group ${group} gets each message.`,
+    stream: (stream: string) => `From the stream ${stream}.`,
+    user: (user: string) => `User ${user}.`,
+    nobody:
+      "No client, queue or rule that you can see gets this subject. Check the filters and permissions of your subscribers.",
+    truncated: "Some receivers are missing: one type has over 500, or a shard is unavailable.",
+    hidden: (areas: string) => `Receivers of these areas are missing, because you cannot describe them: ${areas}.`,
+  },
+  liveOnly: {
+    title: "Live messages are not stored.",
+    hint: "Messages with MQTT QoS 0 or from core NATS leave no history here. To store them, create a stream for this subject, or publish with QoS 1.",
+    store: "Store this subject",
+  },
+  retainedDeletion: {
+    title: "Delete by filter",
+    filterHint: "Such as factory/line1/# or sensors/+/state.",
+    preview: "Preview",
+    none: "No retained message matches this filter.",
+    matches: (count: string) => `Matching retained messages: ${count}.`,
+    consequence: "New subscribers will no longer get them. Current subscribers are not told, and stored records stay.",
+    first: (count: number) => `The table shows the first ${count}.`,
+    submit: (count: string) => `Delete ${count}`,
+    done: (count: string) => `Deleted retained messages: ${count}`,
+  },
+};

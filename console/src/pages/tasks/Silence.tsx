@@ -1,0 +1,59 @@
+// Asks for an alarm or a message when a device or a topic is silent. It creates a pipeline.
+
+import { BellPlus } from "lucide-react";
+import { useState } from "react";
+import { api } from "@/api/client";
+import { usePermissions } from "@/api/session";
+import { t } from "@/i18n";
+import { ActionButton } from "@/ui/Button";
+import { type FormValues, SelectField, TextField } from "@/ui/Form";
+import { FormDialog, opens } from "@/ui/FormDialog";
+
+const text = t.silence;
+
+interface Watched {
+  client?: string;
+  topic?: string;
+}
+
+function create(form: FormValues) {
+  const target = form.choice("target", text.targets);
+  const keys = {
+    from: form.text("topic"),
+    silent_after: form.text("after"),
+    group_by: target !== "topics" && "client_id",
+    groups: target === "client" && [form.raw("client")],
+    to: form.text("to"),
+  };
+  const lines = Object.entries(keys).flatMap(([key, value]) => (value ? [`${key} = ${JSON.stringify(value)}`] : []));
+  const body = { definition: lines.join("\n"), create_only: true };
+  return api.put("/pipelines/{name}", { path: { name: form.text("name") }, body });
+}
+
+function SilenceDialog({ client, topic }: Watched) {
+  const [target, setTarget] = useState(client ? "client" : "topics");
+  const words = (client ?? topic)?.match(/[A-Za-z0-9]+/g) ?? [];
+  const name = ["silent", ...words].join("-").slice(0, 48);
+  return (
+    <FormDialog title={text.title} submit={create}>
+      <SelectField
+        name="target"
+        label={text.watch}
+        options={text.targets}
+        value={target}
+        onChange={(event) => setTarget(event.target.value)}
+      />
+      {target === "client" && <TextField name="client" label={t.common.client} defaultValue={client} required />}
+      <TextField name="topic" label={text.topic} hint={text.topicHint} defaultValue={topic} required />
+      <TextField name="after" label={text.after} hint={text.afterHint} defaultValue="10m" required />
+      <TextField name="to" label={text.to} hint={text.toHint} />
+      <TextField name="name" label={t.common.name} hint={text.nameHint} defaultValue={name} required />
+    </FormDialog>
+  );
+}
+
+export const silenceAction = (watched: Watched) => opens(<SilenceDialog {...watched} />, text.title, BellPlus);
+
+export function SilenceButton(watched: Watched) {
+  return usePermissions().canAlter("pipelines") && <ActionButton {...silenceAction(watched)} />;
+}

@@ -1,0 +1,373 @@
+//! What has happened to each named client of a tenant, whether it is connected or not.
+//!
+//! ```text
+//! event -> waiting records, merged by name -> one of 16 logs, by the hash of the name -> compaction
+//! ```
+//!
+//! A fleet is large and rarely examined, so the history has no index in memory. A query for one name
+//! reads one log. A compaction replaces a log that has doubled in size by one record for each name.
+//! One write or compaction runs at a time, and no client waits for it.
+//!
+//! A history that is not persistent never writes. Its records keep waiting, and sweeps remove the oldest.
+
+mod logs;
+pub(crate) mod problems;
+pub(crate) mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use model::budget::MemoryAccount;
+use storage::{Engine, LogId, Op, ReadError};
+
+use self::logs::Entry;
+use self::record::ClientRecord;
+use crate::context::reserved_logs::CLIENT_HISTORY;
+
+/// The percentage of the memory budget for the waiting records, and its upper bound in bytes.
+const WAITING_PERCENT: u64 = 2;
+const WAITING_BYTES_MAX: usize = 128 << 20;
+/// The same for the uncompressed size of a compacted log. A query holds one log in memory.
+const LOG_PERCENT: u64 = 1;
+const LOG_BYTES_MAX: usize = 8 << 20;
+/// A log is compacted after it has grown by at least this fraction of its limit.
+const GROWTH_DIVISOR: usize = 8;
+/// The memory of the waiting records at which they are written without waiting for the next sweep.
+const WRITE_AT_BYTES: usize = 256 << 10;
+/// The memory of the records at which a write is complete.
+const WRITE_BYTES_MAX: usize = 2 << 20;
+/// Sweeps start a write every second until they have started this many. From then on they start one
+/// in [`SWEEPS_PER_WRITE`], so that one faulty device does not wear out a flash disk.
+const WRITE_BURST: u32 = 60;
+const SWEEPS_PER_WRITE: u32 = 10;
+/// The upper bound on the memory that a sweep leaves to a history that is not persistent.
+const UNSTORED_BYTES_MAX: usize = 8 << 20;
+
+/// The events of this component, which worker 0 handles.
+#[derive(Debug)]
+pub(crate) enum ClientHistoryEvent {
+    /// Records are waiting.
+    Write,
+    /// A reader thread has produced the operations that replace a log.
+    Compacted(Vec<Op>),
+    /// The operations of a write or a compaction have completed.
+    Written { is_stored: bool },
+}
+
+/// Records with their names.
+pub(crate) type NamedRecords = Vec<(String, ClientRecord)>;
+
+/// The entries of a write for one log.
+#[derive(Debug)]
+struct LogWrite {
+    /// The end of the log before the write.
+    end: u64,
+    entries: Vec<Entry>,
+}
+
+#[derive(Debug, Default)]
+enum Activity {
+    #[default]
+    Idle,
+    Writing(BTreeMap<LogId, LogWrite>),
+    Compacting,
+}
+
+/// The sizes that decide when a log is compacted, in bytes.
+#[derive(Debug)]
+struct LogSize {
+    compacted: usize,
+    appended: usize,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    waiting: BTreeMap<String, ClientRecord>,
+    waiting_bytes: usize,
+    activity: Activity,
+    /// The logs to which this broker has written.
+    sizes: BTreeMap<LogId, LogSize>,
+    /// Each write of a sweep adds [`SWEEPS_PER_WRITE`], and each sweep subtracts one.
+    write_debt: u32,
+    dropped: usize,
+}
+
+impl State {
+    fn take_waiting(&mut self) -> NamedRecords {
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        while bytes < WRITE_BYTES_MAX
+            && let Some((name, record)) = self.waiting.pop_first()
+        {
+            bytes += name.len() + record.memory();
+            records.push((name, record));
+        }
+        self.waiting_bytes -= bytes;
+        records
+    }
+
+    /// Removes waiting records until `bytes_max` remain: first those that need no login, and then
+    /// the oldest.
+    fn evict(&mut self, bytes_max: usize) {
+        let mut records: NamedRecords = std::mem::take(&mut self.waiting).into_iter().collect();
+        records.sort_by_cached_key(|(_, record)| {
+            (!record.is_only_refused(), record.events.last().map(|event| event.at_ms))
+        });
+
+        for (name, record) in records {
+            if self.waiting_bytes > bytes_max {
+                self.waiting_bytes -= name.len() + record.memory();
+            } else {
+                self.waiting.insert(name, record);
+            }
+        }
+    }
+
+    /// Takes the records of one write, and returns them by log together with their operations.
+    fn plan_write(&mut self, engine: &dyn Engine) -> (BTreeMap<LogId, LogWrite>, Vec<Op>) {
+        let mut writes = BTreeMap::new();
+        for (name, record) in self.take_waiting() {
+            let log = log_of(&name);
+            let empty = || LogWrite { end: logs::offsets(engine, log).end, entries: Vec::new() };
+            writes.entry(log).or_insert_with(empty).entries.push(Entry::new(&name, &record));
+        }
+
+        let mut ops = Vec::new();
+        for (&log, write) in &writes {
+            // An earlier broker may never have compacted what it has written.
+            let stored = engine.bounds(log).map_or(0, |bounds| bounds.bytes as usize);
+            let size = self.sizes.entry(log).or_insert(LogSize { compacted: 0, appended: stored });
+            size.appended += write.entries.iter().map(Entry::size).sum::<usize>();
+            if engine.bounds(log).is_none() {
+                ops.extend(logs::create_ops(log));
+            }
+            ops.extend(logs::append_ops(log, &write.entries));
+        }
+        (writes, ops)
+    }
+}
+
+fn log_of(name: &str) -> LogId {
+    // The lowest bits of this hash depend only on the lowest bits of each byte.
+    let hash = broker_api::partition_hash(name.as_bytes()) >> 8;
+    CLIENT_HISTORY[hash as usize % CLIENT_HISTORY.len()]
+}
+
+/// The history of one tenant. Only the engine's locks are taken under its state.
+#[derive(Debug)]
+pub(crate) struct ClientHistory {
+    state: Mutex<State>,
+    /// Lets one query at a time hold a log in memory.
+    query: Mutex<()>,
+    budget: Arc<MemoryAccount>,
+    is_persistent: bool,
+}
+
+impl ClientHistory {
+    pub(crate) fn new(budget: Arc<MemoryAccount>, is_persistent: bool) -> Self {
+        Self { state: Mutex::default(), query: Mutex::default(), budget, is_persistent }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the limit on the uncompressed size of a compacted log.
+    pub(crate) fn log_bytes_max(&self) -> usize {
+        self.budget.share(LOG_PERCENT, LOG_BYTES_MAX)
+    }
+
+    /// Adds a record, or counts it as dropped. Returns `true` if it has completed a write.
+    pub(crate) fn add(&self, name: &str, record: ClientRecord) -> bool {
+        let limit = self.budget.share(WAITING_PERCENT, WAITING_BYTES_MAX);
+        let limit = if record.is_only_refused() { limit / 2 } else { limit };
+        let state = &mut *self.lock();
+        let bytes_before = state.waiting_bytes;
+        if bytes_before >= limit {
+            state.dropped += record.events.len();
+            return false;
+        }
+
+        if let Some(earlier) = state.waiting.get_mut(name) {
+            state.waiting_bytes -= earlier.memory();
+            earlier.merge(record);
+            state.waiting_bytes += earlier.memory();
+        } else {
+            state.waiting_bytes += name.len() + record.memory();
+            state.waiting.insert(name.to_owned(), record);
+        }
+        bytes_before < WRITE_AT_BYTES && state.waiting_bytes >= WRITE_AT_BYTES
+    }
+
+    /// Returns `true` if enough records wait for a write that does not wait for a sweep.
+    pub(crate) fn has_full_write(&self) -> bool {
+        self.lock().waiting_bytes >= WRITE_AT_BYTES
+    }
+
+    /// Counts a sweep, and returns `true` if it must start a write.
+    pub(crate) fn on_sweep(&self) -> bool {
+        let mut state = self.lock();
+        if !self.is_persistent {
+            // Stay well below the size at which `add` drops new records.
+            let limit = self.budget.share(WAITING_PERCENT, WAITING_BYTES_MAX) / 4;
+            let limit = limit.min(UNSTORED_BYTES_MAX);
+            if state.waiting_bytes > limit {
+                // Remove a quarter more, so that not every sweep has to sort the records.
+                state.evict(limit - limit / 4);
+            }
+            return false;
+        }
+
+        state.write_debt = state.write_debt.saturating_sub(1);
+        let is_due = !state.waiting.is_empty() && state.write_debt < WRITE_BURST * SWEEPS_PER_WRITE;
+        if is_due {
+            state.write_debt += SWEEPS_PER_WRITE;
+        }
+        is_due
+    }
+
+    /// Returns the number of events that were dropped since the last call.
+    pub(crate) fn take_dropped(&self) -> usize {
+        std::mem::take(&mut self.lock().dropped)
+    }
+
+    /// Takes some of the waiting records, for the shard that stores them.
+    pub(crate) fn take_waiting(&self) -> NamedRecords {
+        self.lock().take_waiting()
+    }
+
+    /// Returns the operations of the next write, if one can start. [`Self::end_write`] must follow.
+    pub(crate) fn begin_write(&self, engine: &dyn Engine) -> Option<Vec<Op>> {
+        if !self.is_persistent {
+            return None;
+        }
+
+        let mut state = self.lock();
+        if state.waiting.is_empty() || !matches!(state.activity, Activity::Idle) {
+            return None;
+        }
+        let (writes, ops) = state.plan_write(engine);
+        state.activity = Activity::Writing(writes);
+        Some(ops)
+    }
+
+    /// Returns the operations of a write at shutdown, which cannot wait for an earlier one.
+    pub(crate) fn next_final_write(&self, engine: &dyn Engine) -> Option<Vec<Op>> {
+        if !self.is_persistent {
+            return None;
+        }
+
+        let (_, ops) = self.lock().plan_write(engine);
+        (!ops.is_empty()).then_some(ops)
+    }
+
+    /// Ends a write or a compaction. The records of a failed write wait for the next one.
+    pub(crate) fn end_write(&self, is_stored: bool) {
+        let activity = std::mem::take(&mut self.lock().activity);
+        if let Activity::Writing(writes) = activity
+            && !is_stored
+        {
+            let entries = writes.into_values().flat_map(|write| write.entries).collect();
+            let decoded = logs::merge(entries, &mut |name, record| {
+                self.add(name, record);
+            });
+            debug_assert!(decoded.is_ok(), "this broker has encoded the entries");
+        }
+    }
+
+    /// Returns a log that is due for [`Self::compact`]. [`Self::end_write`] must follow.
+    pub(crate) fn begin_compaction(&self) -> Option<LogId> {
+        let growth_min = self.log_bytes_max() / GROWTH_DIVISOR;
+        let state = &mut *self.lock();
+        debug_assert!(matches!(state.activity, Activity::Idle), "a write has just ended");
+        let mut sizes = state.sizes.iter();
+        let (log, _) = sizes.find(|(_, size)| size.appended > size.compacted.max(growth_min))?;
+        state.activity = Activity::Compacting;
+        Some(*log)
+    }
+
+    /// Reads a log and returns the operations that replace its content. It blocks.
+    pub(crate) fn compact(&self, engine: &dyn Engine, log: LogId) -> Vec<Op> {
+        let bytes_max = self.log_bytes_max();
+        let offsets = logs::offsets(engine, log);
+        let read = logs::read(engine, log, offsets.clone(), &|_| true);
+        let (entries, first) = match read.and_then(|entries| logs::compact(entries, bytes_max)) {
+            Ok(entries) => (entries, offsets.end),
+            Err(error) => {
+                // Try again after further growth, but do not let an unreadable log fill the disk.
+                let is_discarded = engine.bounds(log).is_some_and(|it| it.bytes > bytes_max as u64);
+                tracing::warn!(
+                    %error,
+                    is_discarded,
+                    "failed to compact a part of the client history; check the disk and the object tier"
+                );
+                (Vec::new(), if is_discarded { offsets.end } else { offsets.start })
+            }
+        };
+
+        let compacted = entries.iter().map(Entry::size).sum();
+        self.lock().sizes.insert(log, LogSize { compacted, appended: 0 });
+        logs::append_ops(log, &entries).chain([Op::Trim { log, first }]).collect()
+    }
+
+    /// Returns the record of a name. It blocks.
+    pub(crate) fn find(
+        &self,
+        engine: &dyn Engine,
+        name: &str,
+    ) -> Result<Option<ClientRecord>, ReadError> {
+        let mut found = None;
+        let is_wanted = |other: &[u8]| other == name.as_bytes();
+        self.scan_log(engine, log_of(name), &is_wanted, &mut |_, record| found = Some(record))?;
+        Ok(found)
+    }
+
+    /// Passes the record of each wanted name to `visit`, in no particular order. It blocks.
+    pub(crate) fn scan(
+        &self,
+        engine: &dyn Engine,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        visit: &mut dyn FnMut(&str, ClientRecord),
+    ) -> Result<(), ReadError> {
+        CLIENT_HISTORY.into_iter().try_for_each(|log| self.scan_log(engine, log, is_wanted, visit))
+    }
+
+    fn scan_log(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        visit: &mut dyn FnMut(&str, ClientRecord),
+    ) -> Result<(), ReadError> {
+        let _only_query = self.query.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            let state = self.lock();
+            let mut offsets = logs::offsets(engine, log);
+            let mut unwritten = Vec::new();
+            if let Activity::Writing(writes) = &state.activity
+                && let Some(write) = writes.get(&log)
+            {
+                // The log may already have these entries, which must not be counted twice.
+                offsets.end = write.end;
+                unwritten.clone_from(&write.entries);
+            }
+            let waiting = state.waiting.iter().filter(|(name, _)| log_of(name) == log);
+            unwritten.extend(waiting.map(|(name, record)| Entry::new(name, record)));
+            drop(state);
+
+            let mut entries = logs::read(engine, log, offsets.clone(), is_wanted)?;
+            let was_compacted_meanwhile = logs::offsets(engine, log).start != offsets.start;
+            if !was_compacted_meanwhile {
+                entries.extend(unwritten.into_iter().filter(|entry| is_wanted(entry.name())));
+                return logs::merge(entries, visit);
+            }
+        }
+    }
+
+    /// Estimates the memory of the waiting records in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.lock().waiting_bytes
+    }
+}

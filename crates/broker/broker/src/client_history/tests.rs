@@ -1,0 +1,206 @@
+//! Tests of the merging, the limits and the problems of the client history.
+
+use broker_api::DisconnectReason;
+use model::budget::MemoryBudget;
+
+use super::problems::ClientProblem;
+use super::record::HistoryEventKind::{self, Connected, Denied, Disconnected, Refused};
+use super::record::{ConnectSettings, HistoryEvent, RefusalCause};
+use super::*;
+use crate::context::tables::start_tenant_write;
+
+const WRONG_PASSWORD: HistoryEventKind = Refused(RefusalCause::WrongPassword);
+
+struct Fixture {
+    history: ClientHistory,
+    engine: storage::memory::MemoryEngine,
+    now_ms: i64,
+}
+
+impl Fixture {
+    /// Creates a history whose logs have a limit of 4,000 bytes.
+    fn new() -> Self {
+        let budget = MemoryAccount::new(MemoryBudget::new(400_000).into());
+        Self {
+            history: ClientHistory::new(budget.into(), true),
+            engine: Default::default(),
+            now_ms: 0,
+        }
+    }
+
+    fn add(&mut self, name: &str, user: &str, kind: HistoryEventKind) {
+        self.now_ms += 1_000;
+        self.history.add(name, HistoryEvent::new(kind, self.now_ms, user, "").into());
+    }
+
+    fn submit(&self, ops: Option<Vec<Op>>) {
+        start_tenant_write(&self.engine, ops.expect("records wait")).wait().expect("it is stored");
+    }
+
+    fn store(&mut self, name: &str, user: &str, kind: HistoryEventKind) {
+        self.add(name, user, kind);
+        self.submit(self.history.begin_write(&self.engine));
+        self.history.end_write(true);
+        if let Some(log) = self.history.begin_compaction() {
+            self.submit(Some(self.history.compact(&self.engine, log)));
+            self.history.end_write(true);
+        }
+    }
+
+    fn reconnect(&mut self, name: &str, ids: std::ops::Range<u32>, reason: DisconnectReason) {
+        for id in ids {
+            self.store(name, "fleet", Connected(id));
+            self.store(name, "fleet", Disconnected(id, reason));
+        }
+    }
+
+    fn record(&self, name: &str) -> ClientRecord {
+        self.history.find(&self.engine, name).expect("it is readable").unwrap_or_default()
+    }
+
+    fn problems(&self, name: &str) -> Vec<ClientProblem> {
+        self.record(name).problems(self.now_ms).into_iter().map(|(problem, _)| problem).collect()
+    }
+}
+
+#[test]
+fn history_counts_event_once_in_every_stage_of_its_write() {
+    let mut fixture = Fixture::new();
+    fixture.store("pump", "", Denied);
+    fixture.add("pump", "", Denied);
+    let count = || fixture.record("pump").events[0].count;
+    assert_eq!(count(), 2);
+
+    fixture.history.begin_write(&fixture.engine);
+    assert_eq!(count(), 2);
+    fixture.history.end_write(false);
+    assert_eq!(count(), 2);
+
+    fixture.submit(fixture.history.begin_write(&fixture.engine));
+    assert_eq!(count(), 2);
+    fixture.history.end_write(true);
+    assert_eq!((count(), fixture.history.memory()), (2, 0));
+}
+
+#[test]
+fn history_keeps_quiet_clients_when_others_flood_it() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("pump", 0..2, DisconnectReason::Timeout);
+    fixture.store("valve", "other", Connected(0));
+    fixture.reconnect("flapping", 0..500, DisconnectReason::Normal);
+    for number in 0..4_000 {
+        fixture.store(&format!("stranger-{number}"), "", WRONG_PASSWORD);
+        fixture.store(&format!("random-{number}"), "fleet", Connected(number));
+    }
+    for number in 0..30 {
+        fixture.store("pump", &format!("guess-{number}"), WRONG_PASSWORD);
+    }
+
+    let names = ["pump", "valve", "flapping", "stranger-0", "random-0", "stranger-3999"];
+    assert_eq!(names.map(|name| fixture.record(name).events.len()), [4 + 5, 1, 20, 0, 0, 1]);
+}
+
+#[test]
+fn history_keeps_room_for_accepted_clients_when_nothing_is_written() {
+    let mut fixture = Fixture::new();
+    (0..100).for_each(|number| fixture.add(&format!("stranger-{number}"), "", WRONG_PASSWORD));
+    fixture.add("pump", "", Connected(1));
+    assert!(fixture.history.take_dropped() > 80);
+    assert_eq!(fixture.record("pump").events.len(), 1);
+}
+
+#[test]
+fn sweeps_write_less_often_when_events_never_stop() {
+    let mut fixture = Fixture::new();
+    assert!(!fixture.history.on_sweep());
+    fixture.add("pump", "", Denied);
+    let writes = |sweeps| (0..sweeps).map(|_| u32::from(fixture.history.on_sweep())).sum::<u32>();
+    assert_eq!(writes(60), 60);
+    writes(60);
+    assert_eq!(writes(100), 10);
+}
+
+#[test]
+fn shared_id_needs_second_takeover_and_lasts_one_day() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("pump", 0..1, DisconnectReason::TakenOver);
+    assert_eq!(fixture.problems("pump"), []);
+    fixture.reconnect("pump", 1..9, DisconnectReason::TakenOver);
+    assert_eq!(fixture.problems("pump"), [ClientProblem::SharedId]);
+    fixture.now_ms += 86_400_000;
+    assert_eq!(fixture.problems("pump"), []);
+}
+
+#[test]
+fn reconnects_are_problem_only_when_frequent() {
+    let mut fixture = Fixture::new();
+    for id in 0..9 {
+        fixture.reconnect("pump", id..id + 1, DisconnectReason::Timeout);
+        fixture.now_ms += 900_000;
+    }
+    assert_eq!(fixture.problems("pump"), []);
+    fixture.reconnect("pump", 9..15, DisconnectReason::Timeout);
+    assert_eq!(fixture.problems("pump"), [ClientProblem::Reconnecting]);
+}
+
+#[test]
+fn refusal_ends_with_new_connection_but_not_with_repeated_report() {
+    let mut fixture = Fixture::new();
+    for kind in [Connected(1), WRONG_PASSWORD, Connected(1)] {
+        fixture.store("pump", "", kind);
+    }
+    assert_eq!(fixture.problems("pump"), [ClientProblem::Refused]);
+    fixture.store("pump", "", Connected(2));
+    assert_eq!(fixture.problems("pump"), []);
+}
+
+#[test]
+fn periodic_job_is_no_problem_but_loop_is() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("job", 0..12, DisconnectReason::Normal);
+    assert_eq!(fixture.problems("job"), []);
+
+    for id in 0..10 {
+        fixture.reconnect("loop", id..id + 1, DisconnectReason::Normal);
+        fixture.now_ms -= 900;
+    }
+    assert_eq!(fixture.problems("loop"), [ClientProblem::Reconnecting]);
+}
+
+#[test]
+fn closed_socket_is_loss_only_with_session() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("pump", 0..12, DisconnectReason::SocketClosed);
+    assert_eq!(fixture.problems("pump"), []);
+
+    let session = Some(broker_api::SessionOptions::default());
+    let settings = Some(ConnectSettings { session, ..ConnectSettings::default() });
+    fixture.history.add("pump", ClientRecord { settings, ..ClientRecord::default() });
+    assert_eq!(fixture.problems("pump"), [ClientProblem::Reconnecting]);
+}
+
+#[test]
+fn other_program_with_same_name_does_not_hide_recent_refusal() {
+    let mut fixture = Fixture::new();
+    fixture.store("rdkafka", "billing", WRONG_PASSWORD);
+    fixture.store("rdkafka", "shop", Connected(1));
+    assert_eq!(fixture.problems("rdkafka"), [ClientProblem::Refused]);
+    fixture.now_ms += 600_000;
+    assert_eq!(fixture.problems("rdkafka"), []);
+}
+
+#[test]
+fn history_without_persistence_keeps_latest_clients_and_never_writes() {
+    let mut fixture = Fixture::new();
+    fixture.history.is_persistent = false;
+    for index in 0..100 {
+        fixture.add(&format!("pump-{index}"), "", HistoryEventKind::Rejected);
+        assert!(!fixture.history.on_sweep());
+    }
+
+    assert!(fixture.history.begin_write(&fixture.engine).is_none());
+    assert!(fixture.history.next_final_write(&fixture.engine).is_none());
+    assert_eq!(fixture.problems("pump-99"), [ClientProblem::Rejected]);
+    assert!(fixture.record("pump-0").events.is_empty());
+    assert_eq!(fixture.history.take_dropped(), 0);
+}

@@ -1,0 +1,107 @@
+//! Adds events to the client history, and starts its writes.
+//!
+//! In a cluster, the tenant's home shard stores the history. Other shards send it their refused
+//! logins and their denials.
+
+use std::sync::Arc;
+
+use broker_api::ConnId;
+use storage::{Op, WriteMode};
+
+use super::SharedState;
+use crate::auth::audit::AuditEvent;
+use crate::client_history::ClientHistoryEvent;
+use crate::client_history::record::{ClientRecord, HistoryEvent, HistoryEventKind, shortened};
+use crate::context::metrics::add;
+use crate::event::EventKind;
+use crate::sharding::shards::message::Frame;
+use crate::sharding::shards::shard_channel::ShardChannelKey;
+
+impl SharedState {
+    /// Adds a record to the history of a client, unless that has no name. Any thread can call it,
+    /// also under the broker lock.
+    pub(crate) fn add_client_record(&self, name: &str, record: ClientRecord) {
+        if !name.is_empty() && self.client_history.add(&shortened(name), record) {
+            self.post(0, ClientHistoryEvent::Write);
+        }
+    }
+
+    /// Adds the refusal of a connection that has presented this name.
+    pub(crate) fn add_refusal(&self, conn: ConnId, name: &[u8], event: HistoryEvent) {
+        if !self.is_in_process(conn) {
+            let event = HistoryEvent { address: self.peers.address(conn), ..event };
+            self.add_client_record(&String::from_utf8_lossy(name), event.into());
+        }
+    }
+
+    /// Records a denied request in the history of its client, and in the audit log.
+    pub(crate) fn record_denial(self: &Arc<Self>, denial: AuditEvent) {
+        let AuditEvent { unix_ms, user, client, address, action, .. } = &denial;
+        let event = HistoryEvent::new(HistoryEventKind::Denied, *unix_ms, user, action);
+        self.add_client_record(client, HistoryEvent { address: *address, ..event }.into());
+        self.record_audit(denial);
+    }
+
+    /// Does the work that is due once per second.
+    pub(crate) fn sweep_client_history(&self) {
+        if !self.shards.is_home() {
+            self.forward_client_history();
+        } else if self.client_history.on_sweep() {
+            self.post(0, ClientHistoryEvent::Write);
+        }
+
+        if let dropped @ 1.. = self.client_history.take_dropped() {
+            add(&self.counters.client_events_dropped, dropped);
+            tracing::warn!(
+                tenant = &*self.tenant,
+                dropped,
+                "failed to add events to the client history: too many are waiting for storage; \
+                 check the disk and, in a cluster, the leader of the tenant's home"
+            );
+        }
+    }
+
+    /// Stores or forwards waiting records, if that is possible now.
+    pub(crate) fn write_client_history(&self) {
+        if !self.shards.is_home() {
+            self.forward_client_history();
+        } else if self.resources.storage_error().is_none()
+            && let Some(ops) = self.client_history.begin_write(&*self.engine)
+        {
+            self.submit_client_history(ops);
+        }
+    }
+
+    /// Submits the operations of a write or a compaction.
+    pub(crate) fn submit_client_history(&self, ops: Vec<Op>) {
+        self.submit(ops, WriteMode::Durable, 0, |result| {
+            ClientHistoryEvent::Written { is_stored: result.is_ok() }.into()
+        });
+    }
+
+    /// Submits all waiting records before a shutdown or a handover.
+    pub(crate) fn flush_client_history(&self) {
+        if !self.shards.is_home() {
+            return self.forward_client_history();
+        }
+        while let Some(ops) = self.client_history.next_final_write(&*self.engine) {
+            self.submit(ops, WriteMode::Durable, 0, |_| EventKind::Noop);
+        }
+    }
+
+    /// Sends waiting records to the home. If it is unreachable, they wait for the next sweep.
+    fn forward_client_history(&self) {
+        let records = self.client_history.take_waiting();
+        if records.is_empty() {
+            return;
+        }
+
+        let to_home = ShardChannelKey { peer: self.shards.home(), is_initiator: true };
+        let frame = Frame::ClientHistory(self.shards.tenant(), records.clone());
+        if !self.shards.shard_channels.try_send(to_home, &frame) {
+            for (name, record) in records {
+                self.client_history.add(&name, record);
+            }
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Collects the alarms of all nodes, stores them, and publishes their changes.
+//!
+//! Each node reports to two kernels, and each of them keeps an [`AlarmLog`]. Shard 0 answers the admin
+//! API, and the home of the default tenant publishes. Either can thus report that the other has no
+//! leader. A single node has one kernel for both. No report and no publication waits for the storage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use admin_api::{Alarm, HistoryMark, HistoryMarkKind};
+use broker_api::ShardId;
+use bytes::Bytes;
+use model::budget::{MemoryBudget, MemoryClass};
+use node::monitor::{AlarmLog, NodeReport};
+use service::now_ms;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::{NodeServices, ServerStatus, history_table};
+
+/// The interval at which a node repeats an unchanged report.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without a report after which the alarms of a node end.
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of characters of a reported message.
+const MESSAGE_CHARS_MAX: usize = 1_800;
+
+/// The alarms that one kernel has received.
+#[derive(Debug)]
+pub(crate) struct AlarmCollector {
+    /// Its receivers are notified when its rows change.
+    pub(crate) log: watch::Sender<AlarmLog>,
+    opened_at: Instant,
+    /// The time of the last report of each node that has reported recently.
+    reported_at: Mutex<BTreeMap<String, Instant>>,
+    budget: Arc<MemoryBudget>,
+}
+
+impl Drop for AlarmCollector {
+    fn drop(&mut self) {
+        self.budget.release(MemoryClass::History, self.log.borrow().memory());
+    }
+}
+
+/// Restores the log of a kernel and starts its tasks, if it is one that collects alarms.
+pub(crate) fn start_collector(status: &Arc<ServerStatus>, persists: bool) {
+    let Some(services) = status.services() else { return };
+    let publishes = services.broker.is_home();
+    if !publishes && services.tenants.shard() != ShardId::META {
+        return;
+    }
+
+    let mut log = AlarmLog::default();
+    let mut stored = BTreeSet::new();
+    for kind in AlarmLog::ROW_KINDS {
+        for (key, value) in history_table::open(&services.tenants, kind, persists) {
+            if log.restore(&key, &value).is_none() {
+                tracing::warn!("dropped a past alarm, because its stored form is invalid");
+            }
+            stored.insert(key);
+        }
+    }
+
+    let context = &services.running.context;
+    let restored = log.messages();
+    let appended_ms = restored.last().map(|message| message.time_ms);
+    if publishes {
+        context.alarm_messages().send_replace(restored);
+    }
+    services.budget.add(MemoryClass::History, log.memory());
+    status.alarms.get_or_init(|| AlarmCollector {
+        log: watch::Sender::new(log),
+        opened_at: Instant::now(),
+        reported_at: Mutex::default(),
+        budget: services.budget.clone(),
+    });
+    context.spawn(store_changes(status.clone(), appended_ms, persists.then_some(stored)));
+}
+
+/// Applies the report of a node in a kernel. Returns `None` if the kernel collects no alarms.
+pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<()> {
+    let services = status.services()?;
+    let collector = status.alarms.get()?;
+    let mut reported_at = collector.reported_at.lock().unwrap_or_else(PoisonError::into_inner);
+    reported_at.retain(|_, at| at.elapsed() < NODE_TIMEOUT);
+    reported_at.insert(report.node.clone(), Instant::now());
+    // A single node can have had another name before its restart.
+    let knows_all_nodes = !status.is_cluster_node() || collector.opened_at.elapsed() > NODE_TIMEOUT;
+
+    let has_changed = collector.log.send_if_modified(|log| {
+        let version = log.version();
+        collector.budget.release(MemoryClass::History, log.memory());
+        if knows_all_nodes {
+            log.end_alarms(now_ms(), |alarm| !reported_at.contains_key(&alarm.node));
+        }
+        log.apply(now_ms(), report);
+        collector.budget.add(MemoryClass::History, log.memory());
+        log.version() != version
+    });
+
+    if has_changed && services.broker.is_home() {
+        let messages = collector.log.borrow().messages();
+        let previous = services.running.context.alarm_messages().send_replace(messages.clone());
+        let published_ms = previous.last().map(|message| message.time_ms);
+        for message in messages.iter().filter(|message| Some(message.time_ms) > published_ms) {
+            services.tenants.publish_alarm(&message.json);
+        }
+    }
+    Some(())
+}
+
+/// Appends each change after `appended_ms` to the stream of alarms, and then stores the log. `stored`
+/// has the keys of its stored rows, unless the log stays in memory.
+async fn store_changes(
+    status: Arc<ServerStatus>,
+    mut appended_ms: Option<i64>,
+    mut stored: Option<BTreeSet<Bytes>>,
+) {
+    let Some((services, collector)) = status.services().zip(status.alarms.get()) else { return };
+    let tenants = &services.tenants;
+    let mut log = collector.log.subscribe();
+    log.mark_changed();
+
+    while log.changed().await.is_ok() {
+        let rows = log.borrow().rows();
+        // The context gets its copy of the messages only after the log has woken this task.
+        let mut messages =
+            if services.broker.is_home() { log.borrow().messages() } else { Vec::new() };
+        messages.retain(|message| Some(message.time_ms) > appended_ms);
+        for message in messages {
+            let key = Bytes::from(message.time_ms.to_string());
+            history_table::until_stored(|on_stored| {
+                tenants.append_alarm(message.time_ms, key.clone(), message.json.clone(), on_stored);
+            })
+            .await;
+            appended_ms = Some(message.time_ms);
+        }
+
+        if let Some(stored) = &mut stored {
+            let previous = std::mem::replace(stored, rows.keys().cloned().collect());
+            let mut changes: Vec<_> =
+                previous.difference(stored).map(|key| (key.clone(), None)).collect();
+            for (key, value) in rows {
+                if !previous.contains(&key) {
+                    changes.push((key, Some(value)));
+                }
+            }
+            history_table::write(tenants, changes).await;
+        }
+    }
+}
+
+/// Makes a node report its alarms until its runtime ends. A cluster node must have its front.
+pub fn report_alarms(status: &Arc<ServerStatus>, runtime: &Handle) {
+    runtime.spawn(report_to(status.clone(), ShardId::META));
+    if status.is_cluster_node() {
+        runtime.spawn(report_to(status.clone(), ShardId::DEFAULT_HOME));
+    }
+}
+
+async fn report_to(status: Arc<ServerStatus>, shard: ShardId) {
+    let Some(node) = status.node() else { return };
+    let mut sampled = node.monitor.alarms.subscribe();
+    sampled.mark_changed();
+    let mut last: Option<(NodeReport, Instant)> = None;
+    // These are the numbers of the cleared alarms that need no further report.
+    let mut finished = BTreeSet::new();
+
+    while sampled.changed().await.is_ok() {
+        let mut alarms = node.monitor.alarms.all();
+        let cleared: BTreeSet<u64> =
+            alarms.iter().filter(|it| it.cleared_ms.is_some()).map(|it| it.number).collect();
+        alarms.retain(|alarm| !finished.contains(&alarm.number));
+
+        let report = build_report(&status, node, shard, alarms);
+        if last.as_ref().is_some_and(|(sent, at)| *sent == report && at.elapsed() < REPORT_INTERVAL)
+        {
+            continue;
+        }
+        if send(&status, shard, report.clone()).await {
+            finished = cleared;
+            last = Some((report, Instant::now()));
+        }
+    }
+}
+
+/// Describes this node to the leader of a shard. `alarms` has the newest one first.
+fn build_report(
+    status: &Arc<ServerStatus>,
+    services: &NodeServices,
+    shard: ShardId,
+    mut alarms: Vec<node::monitor::Alarm>,
+) -> NodeReport {
+    let node = services.config.node().name.clone();
+    let mark = |time_ms, kind, shard| HistoryMark {
+        time_ms,
+        kind,
+        node: node.clone(),
+        shard,
+        alarm: None,
+    };
+    let mut marks = vec![mark(status.started_ms, HistoryMarkKind::Start, None)];
+    if status.is_cluster_node() {
+        for kernel in status.kernels() {
+            let led = kernel.services().map(|services| services.tenants.shard().0);
+            marks.push(mark(kernel.other_shards.opened_ms, HistoryMarkKind::LeaderChange, led));
+        }
+    }
+
+    // One node is enough to report what all nodes see.
+    let is_leader = marks.iter().any(|mark| mark.shard == Some(shard.0));
+    alarms.retain(|alarm| is_leader || !alarm.kind.is_about_cluster());
+    let alarms = alarms.into_iter().rev().map(|alarm| Alarm {
+        number: alarm.number,
+        kind: alarm.kind.name().to_owned(),
+        node: node.clone(),
+        message: alarm.message.chars().take(MESSAGE_CHARS_MAX).collect(),
+        raised_ms: alarm.raised_ms,
+        cleared_ms: alarm.cleared_ms,
+    });
+    let alarms = alarms.collect();
+    NodeReport { node, alarms, marks }
+}
+
+/// Returns `true` if the leader of a shard has applied a report.
+async fn send(status: &ServerStatus, shard: ShardId, report: NodeReport) -> bool {
+    #[cfg(feature = "standard")]
+    if let Some(front) = status.cluster.get() {
+        let request = node::cluster::messages::AdminRequest::Report(report);
+        let answer = front.ask::<()>(shard.0, &request).await;
+        if let Err(error) = &answer {
+            tracing::debug!(shard = shard.0, %error, "failed to report the alarms");
+        }
+        return answer.is_ok();
+    }
+    debug_assert_eq!(shard, ShardId::META);
+    receive(status, report).is_some()
+}

@@ -1,0 +1,108 @@
+"""The page of a client shows its settings, its messages and why it has failed, also after a restart."""
+
+import json
+import socket
+from contextlib import closing
+
+import pika
+import pytest
+
+from harness import devices, nats
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.devices import PASSWORD, USER, page, reasons
+from harness.mqtt_packets import packet, text
+from harness.servers import ADMIN_PASSWORD, start_with_admin
+from harness.waiting import wait_until
+
+
+@pytest.fixture
+def admin(tmp_path):
+    with closing(start_with_admin(tmp_path)) as server:
+        api = Api(server, "admin", ADMIN_PASSWORD)
+        api.server = server
+        yield api
+
+
+def test_device_page_survives_restart(admin, tmp_path):
+    devices.create_user(admin)
+    with devices.connect(admin.server.address("mqtt"), "pump") as pump:
+        pump.sendall(packet(0x82, b"\0\1" + text("plant/set") + b"\1"))
+        assert pump.recv(5)[0] == 0x90
+        pump.sendall(devices.publish("plant/temp") + devices.publish("plant/set", b"on"))
+        assert pump.recv(99).endswith(b"on")
+        before = page(admin, "pump")
+        devices.finish(pump, devices.DISCONNECT)
+    with devices.connect(admin.server.address("mqtt"), "panel") as panel:
+        panel.sendall(packet(0x32, text("plant/set") + b"\0\1off"))
+        assert panel.recv(4)[0] == 0x40
+        admin.server.stop()
+    admin.server.start()
+
+    after = page(admin, "pump")
+    assert (before["online"], after["online"], after["session"]["lag"]) == (True, False, 1)
+    for shown in (before, after):
+        assert (shown["protocol_version"], shown["keep_alive_secs"]) == ("3.1.1", 600)
+        assert (shown["will"]["topic"], shown["published"], shown["delivered"]) == ("plant/lost", 2, 1)
+        assert [item["filter"] for item in shown["subscriptions"]] == ["plant/set"]
+        assert [item["topic"] for item in shown["messages"]] == ["plant/set", "plant/set", "plant/temp"]
+    assert reasons(admin, "panel") == ["server_shutdown", "accepted"]
+
+    ctl = Ctl(tmp_path, admin.server)
+    ctl.run("login", "admin", "--password-stdin", text=ADMIN_PASSWORD)
+    assert "The client ended the connection." in ctl.run("client", "show", "pump")
+    assert [item["name"] for item in admin.all("clients", limit=1)] == ["panel", "pump"]
+
+
+def test_problems_stay_in_their_tenant_and_need_permission(admin):
+    assert admin.request("PUT", "tenants/acme")[0] == 200
+    devices.create_user(admin, tenant="acme")
+    devices.finish(devices.connect(admin.server.address("mqtt"), "pump", "wrong"))
+    with nats.RawClient(admin.server.address("nats"), name="billing", user=USER, **{"pass": PASSWORD}).ping() as client:
+        client.send("PUB office.temp 0\r\n\r\n")
+        assert any(b"Permissions Violation" in line for line in iter(client.line, None))
+    assert admin.all("clients") == []
+
+    member = Api(admin.server, USER, PASSWORD)
+    assert [member.request("GET", path)[0] for path in ("clients", "clients/pump", "client-problems")] == [403] * 3
+    devices.create_user(admin, tenant="acme", grants=["allow describe admin connections"])
+    found = {item["name"]: item["problems"][0]["kind"] for item in member.all("client-problems", limit=1)}
+    assert found == {"pump": "refused", "billing": "denied"}
+    assert page(member, "billing")["messages"] is None
+    wait_until(lambda: reasons(member, "billing") == ["tcp_closed", "no_permission", "accepted"], "it has left")
+
+
+def test_unknown_virtual_host_is_explained(admin):
+    devices.create_user(admin)
+    login = pika.PlainCredentials(USER, PASSWORD)
+    address = admin.server.address("amqp")
+    parameters = pika.ConnectionParameters(*address, "typo", login, client_properties={"connection_name": "shop"})
+    with pytest.raises(pika.exceptions.ProbableAccessDeniedError):
+        pika.BlockingConnection(parameters)
+    assert reasons(admin, "shop") == ["unknown_tenant"]
+
+
+def test_page_shows_rejected_messages_and_handshakes(admin):
+    devices.create_user(admin)
+    address = admin.server.address("mqtt")
+    devices.finish(devices.connect(address, "spy"), devices.publish("$SYS/x") + devices.DISCONNECT)
+    wait_until(lambda: "message_rejected" in reasons(admin, "spy"), "the reserved topic is recorded")
+
+    with nats.RawClient(admin.server.address("nats"), user="admin", **{"pass": ADMIN_PASSWORD}).ping() as client:
+        config = json.dumps({"name": "full", "subjects": ["plant.full"], "max_msgs": 1, "discard": "new"})
+        client.send(f"SUB _INBOX.a 1\r\nPUB $JS.API.STREAM.CREATE.full _INBOX.a {len(config)}\r\n{config}\r\n")
+        assert b'"error"' not in next(line for line in iter(client.line, None) if b"stream_create_response" in line)
+    with devices.connect(address, "meter") as meter:
+        meter.sendall(packet(0x32, text("plant/full") + b"\0\1a"))
+        assert meter.recv(4)[0] == 0x40
+        meter.sendall(devices.publish("plant/full"))
+        wait_until(lambda: "message_rejected" in reasons(admin, "meter"), "the full stream is recorded")
+
+    method = b"\x15" + text("unknown")
+    hello = packet(0x10, text("MQTT") + b"\5\2\0\0" + bytes([len(method)]) + method + text("odd"))
+    devices.finish(socket.create_connection(address, 60), hello)
+    wait_until(lambda: reasons(admin, "odd") == ["handshake_rejected"], "the refusal is recorded")
+
+    login = json.dumps({"user": USER, "pass": "wrong"})
+    devices.finish(socket.create_connection(admin.server.address("nats"), 60), f"CONNECT {login}\r\nPING\r\n".encode())
+    wait_until(lambda: reasons(admin, f"user:{USER}") == ["wrong_password"], "the login without a name is recorded")
