@@ -37,7 +37,9 @@ def test_history_is_the_same_through_each_node_and_survives_a_failover(tmp_path)
             (connection,) = admin.all("connections?match=oven")
             for node in cluster.nodes:
                 api = Api(node, "admin", "admin-password")
-                assert total(wait_for_value(api, "streams/plant/history", "records", 8), "appended") == 8
+                history = wait_for_value(api, "streams/plant/history", "records", 8)
+                # After three seconds, the samples before the first records can have been thinned out.
+                assert values(history, "records")[0] + total(history, "appended") == 8
                 wait_for_value(api, f"connections/{connection['id']}/history", "pending_bytes", 0)
                 wait_for_value(api, f"nodes/{follower.name}/history", "connections", 1)
 

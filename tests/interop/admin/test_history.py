@@ -124,11 +124,11 @@ def test_group_history_needs_the_permission_for_all_its_streams(tmp_path):
         wait_for_value(Api(target.server, token=target.tokens["eve"]), path.removeprefix("/api/v1/"), "lag", 1)
 
 
-def test_disabled_history_is_an_error_and_takes_no_memory(tmp_path):
+def test_disabled_history_is_an_error_and_keeps_no_samples(tmp_path):
     with contextlib.closing(Server(tmp_path, more="[history]\nenabled = false\n")) as server:
         status, body = Api(server).request("GET", "overview/history")
         assert status == 409 and "history.enabled" in body["error"]["hint"]
-        assert history_bytes(server) == 0
+        assert history_bytes(server) < 128, "only the mark of the start remains, in the log of alarms"
 
 
 def test_resource_beyond_the_limit_gets_an_error_that_names_the_setting(tmp_path):

@@ -23,6 +23,8 @@ SMALL = {
     # The usage of the machine's disk must not evict anything.
     "tier.max_disk_percent": 100,
     "tier.delete_delay": "1s",
+    # The history of the clients always keeps its local copy, and outlives all streams in the bucket.
+    "history.persist": False,
 }
 
 

@@ -45,6 +45,7 @@ class Site(Server):
     def __init__(self, directory, more=None):
         self.store = directory / "store"
         self.settings = SMALL | {"tier.url": f"file://{self.store}", "backup.url": f"file://{directory}/safe"}
+        self.settings |= {"history.persist": True}
         self.settings |= {"tier.object_bytes": "128KiB", "tier.catalog_interval": "1s"} | (more or {})
         super().__init__(directory, more=to_toml(self.settings))
         self.ctl, self.api = Ctl(directory, self), Api(self, "admin", PASSWORD)
@@ -418,7 +419,7 @@ def test_compaction_continues_past_a_lost_object(site):
 
 @pytest.mark.performance
 def test_lost_delayed_message_does_not_stop_the_others_and_can_come_back(tmp_path):
-    with contextlib.closing(Site(tmp_path)) as site:
+    with contextlib.closing(Site(tmp_path, {"history.persist": False})) as site:
         with Client(site.address("mqtt"), **SESSION) as device:
             device.subscribe("plant/#", 1)
             device.publish("$delayed/86400/plant/temp", value(0), 1)

@@ -28,8 +28,6 @@ from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has an object tier")
 
-# The client history would keep objects in the bucket after the deletion of all streams.
-ONLY_STREAMS = {"history.persist": False}
 COUNT = 256
 KEY, NEW_KEY = "k" * 32, "n" * 32
 # An outage is noticed after this time. The other tests keep the default, because their machine can be busy.
@@ -166,7 +164,7 @@ def test_local_retention_of_a_stream_overrides_the_default(tiered):
 
 
 def test_search_purge_and_deletion_reach_the_bucket(s3, tiered):
-    server = filled(tiered(ONLY_STREAMS))
+    server = filled(tiered())
     _, api = admin(server)
     assert find(api, "events", text=f"{7:012}confidential") == [(0, 7)]
     before = objects(s3, server)
@@ -178,7 +176,7 @@ def test_search_purge_and_deletion_reach_the_bucket(s3, tiered):
 
 
 def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(s3, tiered):
-    server = tiered(ONLY_STREAMS)
+    server = tiered()
     writer = Writer(server, "events")
     for _ in range(4):
         # The paused store keeps the upload in flight, and completes it after the kill.

@@ -228,7 +228,8 @@ def test_changed_filters_repeat_no_records(network):
 @pytest.mark.performance
 def test_copiers_wait_for_unreadable_records(network):
     tier = {"storage.segment_bytes": "1MiB", "tier.url": f"file://{network.directory}/store"}
-    hub = network.hub(to_toml(tier | {"tier.max_disk_percent": 100, "tier.local_max_age": "0s"}))
+    evicts_all = {"tier.max_disk_percent": 100, "tier.local_max_age": "0s", "history.persist": False}
+    hub = network.hub(to_toml(tier | evicts_all))
     leaf = network.leaf()
     Streams(hub).stream("S", messages=20)
     await_eviction(hub)
