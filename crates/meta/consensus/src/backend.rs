@@ -285,8 +285,17 @@ impl<C: Runtime> RaftBackend<C> {
         let is_decided = |metrics: &RaftMetrics<C>| {
             metrics.current_term.number > status.term && metrics.current_leader.is_some()
         };
-        let waiting = self.raft.wait(Some(TRANSFER_TIMEOUT));
-        waiting.metrics(is_decided, "an election").await.map_err(ShardError::failed)?;
+        let waiting = self.raft.wait(Some(OPERATION_TIMEOUT));
+        let mut elected = waiting.metrics(is_decided, "an election").await;
+
+        // Only a handover that is still storing its state gets more time. Without a quorum, the
+        // epoch has ended by now, and a longer wait would only delay a shutdown.
+        if elected.is_err() && self.local.has_epoch() {
+            let waiting = self.raft.wait(Some(TRANSFER_TIMEOUT - OPERATION_TIMEOUT));
+            elected = waiting.metrics(is_decided, "an election").await;
+        }
+        elected.map_err(ShardError::failed)?;
+
         match self.status().leader == Some(id) {
             true => Ok(()),
             false => Err(ShardError::failed("another node has won the election")),
