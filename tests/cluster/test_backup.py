@@ -217,21 +217,22 @@ def test_restore_and_detach_during_moves_lose_nothing(live, store, tmp_path):
             for partition, shard in enumerate(shards("orders")):
                 move("orders", partition, 3 if shard == 2 else 2)
 
-    # The open transaction keeps this move from ending. The others are found at any of their steps.
+    # A home copies 32 MiB per second, so this move outlasts the backup. The others are found at any of their steps.
     create_stream(node, "held")
     values, placed = write(node, "held", "early", 6), shards("held")
     producer = confluent_kafka.Producer(settings(node, **{"transactional.id": "held"}))
     producer.init_transactions(30)
     producer.begin_transaction()
-    producer.produce("held", "open", partition=placed.index(1))
-    assert producer.flush(30) == 0
-    status, body = move("held", placed.index(1), 2)
-    assert status < 300, body
+    for _ in range(640):
+        producer.produce("held", os.urandom(512 * 1024), partition=placed.index(1))
+    assert producer.flush(60) == 0
     is_done = threading.Event()
     with contextlib.closing(Load(live.nodes)) as load, ThreadPoolExecutor(1) as pool:
         mover = pool.submit(keep_moving)
         try:
             load.await_progress()
+            status, body = move("held", placed.index(1), 2)
+            assert status < 300, body
             acknowledged = dict(load.done)
             ctl.run("backup", "create")
         finally:
