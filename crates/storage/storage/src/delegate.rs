@@ -43,10 +43,7 @@ macro_rules! delegate_log_methods {
                 -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
             fn subject_count() -> Result<u64, ReadError>;
             fn note_purged(subject: &Subject, range: Range<Offset>);
-            fn watch_removals(from: Offset);
-            fn forget_removals(below: Offset);
-            fn last_removed(filter: &Filter, range: Range<Offset>) -> Option<Offset>;
-            fn last_stored(filter: &Filter, range: Range<Offset>)
+            fn last_appended(filter: &Filter, range: Range<Offset>)
                 -> Result<Option<Offset>, ReadError>;
             fn is_partly_trimmed(subject: &Subject) -> bool;
             fn appended_since(clock_ms: i64) -> Result<Offset, ReadError>;
@@ -81,7 +78,6 @@ macro_rules! state_queries {
             fn excluded($log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
             fn acked_offsets($log: LogId) -> Option<Vec<Range<Offset>>>;
             fn retention($log: LogId) -> Option<RetentionPolicy>;
-            fn last_removed($log: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset>;
             fn is_partly_trimmed($log: LogId, subject: &Subject) -> bool;
             fn get(table: Table, key: &[u8]) -> Option<Bytes>;
             fn scan(table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
@@ -105,9 +101,7 @@ macro_rules! state_queries {
                 -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
             fn subject_count($log: LogId) -> Result<u64, ReadError>;
             fn note_purged($log: LogId, subject: &Subject, range: Range<Offset>);
-            fn watch_removals($log: LogId, from: Offset);
-            fn forget_removals($log: LogId, below: Offset);
-            fn last_stored($log: LogId, filter: &Filter, range: Range<Offset>)
+            fn last_appended($log: LogId, filter: &Filter, range: Range<Offset>)
                 -> Result<Option<Offset>, ReadError>;
             fn appended_since($log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
         }

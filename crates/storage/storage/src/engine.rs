@@ -316,6 +316,9 @@ pub struct RetentionPolicy {
     /// The time within which a record that is neither visible nor pinned leaves the disk, if that
     /// is shorter than the engine's own limit.
     pub erase_within_ms: Option<u64>,
+    /// If `true`, a recovery image includes the records that are not in the object tier yet, as far as
+    /// it has room. Otherwise it includes them only if its other state depends on them.
+    pub is_in_recovery_image: bool,
 }
 
 impl RetentionPolicy {
@@ -774,25 +777,16 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// ends with one of them. It saves later queries a search, and an engine can ignore it.
     fn note_purged(&self, _log: LogId, _subject: &Subject, _range: Range<Offset>) {}
 
-    /// Starts or renews a watch that remembers the subjects of the records from `from` on when they
-    /// are removed, for [`Engine::last_removed`]. The watch ends with the process, at a memory
-    /// limit, and after a million removals without a renewal.
-    fn watch_removals(&self, log: LogId, from: Offset);
-
-    /// Makes the watch of `log` forget and ignore the records below an offset.
-    fn forget_removals(&self, log: LogId, below: Offset);
-
-    /// Returns the last removed record in `range` that matches `filter`, as far as the watch knows.
-    /// It knows one record of each subject, and in data files only the subject's newest.
-    fn last_removed(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset>;
-
     /// Returns the last committed record in `range` that matches `filter`. It also finds a removed
     /// record, while a batch or a data file of the log still has its subject.
+    ///
+    /// If a [watch](crate::removal_watch) can have missed a trimmed record whose subject is no longer
+    /// stored, the result is the highest offset that this record can have had.
     ///
     /// # Errors
     ///
     /// Returns [`ReadError`] if a data file is unreadable.
-    fn last_stored(
+    fn last_appended(
         &self,
         log: LogId,
         filter: &Filter,

@@ -33,6 +33,7 @@ pub mod memory;
 mod namespace;
 pub mod ranges;
 mod record_memory;
+pub mod removal_watch;
 mod removals;
 mod renamed;
 mod repair_losses;

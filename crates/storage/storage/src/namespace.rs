@@ -56,6 +56,16 @@ pub fn row_in_tenant<'a>(table: &'a str, key: &'a [u8]) -> (&'a str, &'a [u8]) {
     }
 }
 
+/// Returns the key under which its tenant knows a row of the shared engine, if the row is in the
+/// tenant's table `wanted`. It is cheaper than [`row_in_tenant`].
+#[inline]
+pub(crate) fn key_in_table<'a>(wanted: Table, table: &str, key: &'a [u8]) -> Option<&'a [u8]> {
+    if table != ROWS {
+        return (table == wanted).then_some(key);
+    }
+    key.get(size_of::<u32>()..)?.strip_prefix(wanted.as_bytes())?.strip_prefix(&[0])
+}
+
 /// Returns the table and the key in a result of [`shared_key`].
 fn split_shared_key(key: &[u8]) -> Option<(&str, &[u8])> {
     let rest = key.get(size_of::<u32>()..)?;

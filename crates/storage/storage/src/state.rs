@@ -12,7 +12,7 @@
 //! log, log_table   the state of one log, and the table of all logs
 //! batch_index      a log's extents and WAL batches (wal_batches)
 //! subjects         a log's subject table; subject_removal updates it when records are removed
-//! removal_watch    the subjects of recently removed records
+//! removal_watch    notes the last removed records that match a filter
 //! references       queue references and their counts
 //! dropped          releases the state of a dropped log
 //! table, cursors   the rows of a table, and the cursors of all logs
@@ -60,7 +60,7 @@ use self::offset_set::block_of;
 use self::producers::ProducerState;
 use self::references::refs_block;
 pub use self::references::{References, StoredRef};
-use self::removal_watch::RemovalWatches;
+use self::removal_watch::{LogWatches, Removal, is_watch};
 pub use self::subjects::removed_subject;
 use self::table::{RowState, TableRows};
 pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
@@ -68,6 +68,7 @@ use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
     StoredCursor, WriteMode,
 };
+use crate::removal_watch::SEEN_FROM_TABLE;
 use crate::{epochs, ranges, removals, repair_losses, unknown_gaps};
 
 mod batch_index;
@@ -108,8 +109,8 @@ const PRODUCERS_MAX: u64 = 250_000;
 /// The budget of deduplication ids over all logs. Beyond it, the windows shrink.
 const DEDUP_IDS_MAX: u64 = 4 << 20;
 /// The tables in which the engine has a row for a log, with its id as the key.
-const LOG_TABLES: [&str; 4] =
-    [epochs::TABLE, removals::TABLE, repair_losses::TABLE, unknown_gaps::TABLE];
+const LOG_TABLES: [&str; 5] =
+    [epochs::TABLE, removals::TABLE, repair_losses::TABLE, unknown_gaps::TABLE, SEEN_FROM_TABLE];
 
 /// The engine-specific location of a batch's bytes.
 pub trait Location: Clone + Debug + Send + Sync {
@@ -152,7 +153,7 @@ pub struct State<P> {
     held_subjects: HashMap<LogId, u64>,
     /// The logs that have skipped a lease at this start, each with the end of that lease.
     interrupted_logs: Vec<(LogId, Offset)>,
-    watches: RemovalWatches,
+    watches: HashMap<LogId, LogWatches>,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The batches of memory logs.
@@ -210,6 +211,9 @@ impl<P: Location> State<P> {
             Mutation::Cursor { name, log, state } => self.apply_cursor(name, *log, state.as_ref()),
             Mutation::Settle { queue, queue_offsets } => self.apply_settle(*queue, queue_offsets),
             Mutation::UpdateRefs { queue, states } => self.apply_update_refs(*queue, states),
+            Mutation::Row { table, key, value } if is_watch(table, key) => {
+                self.apply_watch(table, key, value.as_ref())
+            }
             Mutation::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
             Mutation::RemoveProducers { log, ids } => self.remove_producers(*log, ids),
             Mutation::Adopt { log, extent, subjects } => self.adopt(*log, *extent, subjects),
@@ -471,7 +475,7 @@ impl<P: Location> State<P> {
     /// records keeps the deleted set from growing forever.
     fn trim(&mut self, id: LogId, first: Offset) {
         let Some(first) = self.logs.get(id).map(|log| log.first_visible(first)) else { return };
-        self.before_removal(id, &(0..first));
+        self.before_removal(id, std::slice::from_ref(&(0..first)), Removal::Trim);
         self.clear_deleted_rows(id, first);
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.mark_log_dirty(id);
@@ -558,9 +562,9 @@ impl<P: Location> State<P> {
 
     /// Marks records as deleted, and frees the batches and extents that are no longer needed.
     fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        self.before_removal(id, ranges, Removal::Delete);
         let mut touched_spans = Vec::new();
         for range in ranges {
-            self.before_removal(id, range);
             let Some(log) = self.logs.get_mut(id) else { return };
             touched_spans.extend(log.delete(range));
             let last = range.end.saturating_sub(1).max(range.start).min(log.row.next);
@@ -744,7 +748,10 @@ impl<P: Location> State<P> {
         self.timed_work.is_erasure_requested |= table == crate::engine::ERASURE_TABLE;
     }
 
-    fn load_table_row(&mut self, table: &str, key: &[u8], value: &[u8]) {
+    fn load_table_row(&mut self, table: &str, key: &[u8], value: &Bytes) {
+        if is_watch(table, key) {
+            self.index_watch(table, key, value);
+        }
         if let Some(old) = self.table_mut(table).put(key, value, RowState::Clean) {
             self.usage.remove_row(table, key, old.bytes);
         }

@@ -187,10 +187,7 @@ impl Engine for TurnTakingEngine {
         fn export(log: LogId, request: &storage::PartRequest) -> Result<storage::LogPart, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
-        fn watch_removals(log: LogId, from: Offset);
-        fn forget_removals(log: LogId, below: Offset);
-        fn last_removed(log: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset>;
-        fn last_stored(log: LogId, filter: &Filter, range: Range<Offset>)
+        fn last_appended(log: LogId, filter: &Filter, range: Range<Offset>)
             -> Result<Option<Offset>, ReadError>;
         fn is_partly_trimmed(log: LogId, subject: &Subject) -> bool;
         fn bounds(log: LogId) -> Option<Bounds>;

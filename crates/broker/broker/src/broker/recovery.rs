@@ -46,7 +46,6 @@ use crate::streams::bookmarks;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
-use crate::streams::view_sweep::ViewSweep;
 
 /// The row of the node table with the limits that the configuration last gave the default stream.
 const DEFAULT_LIMITS_KEY: &[u8] = b"default_stream";
@@ -90,7 +89,6 @@ impl TenantState {
             shared.scopes.add_partitions(&stream.logs);
         }
         self.add_builtin_exchanges(builtins);
-        ViewSweep::restore_watches(&**engine);
 
         let clean_shutdown = CleanShutdown::take(&**engine);
         self.note_sync_gap(shared, clean_shutdown.as_ref());

@@ -84,6 +84,8 @@ tables! {
     COMPACTION = "compaction", None;
     /// The offsets at which views have had records: key = log id, filter.
     VIEW_HISTORIES = "view_histories", None;
+    /// The last removed records of views, which the engine updates: key = that of the history.
+    REMOVAL_WATCHES = storage::removal_watch::TABLE, None;
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
     RELAY = "relay", None;
     /// The logs that a host must drop if a move makes them obsolete: key = log id of the partition.

@@ -21,6 +21,7 @@ const PARTITION_TABLES: &[Table] = &[
     table::CONSUMER_STATE,
     table::RELAY,
     table::VIEW_HISTORIES,
+    table::REMOVAL_WATCHES,
 ];
 /// The tables in which a publish can change rows together with its append.
 const PUBLISH_TABLES: &[Table] = &[table::RETAINED, table::SESSION_STATE, table::WILLS];

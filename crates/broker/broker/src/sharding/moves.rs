@@ -28,13 +28,14 @@ use crate::sharding::shards::move_message::{MoveId, StepResult};
 pub(crate) const RUNNING_MAX: usize = 4;
 
 /// The tables whose rows move with their partition.
-pub(crate) const MOVED_TABLES: [Table; 6] = [
+pub(crate) const MOVED_TABLES: [Table; 7] = [
     table::CONSUMERS,
     table::CONSUMER_STATE,
     table::BOOKMARKS,
     table::COMPACTION,
     table::RELAY,
     table::VIEW_HISTORIES,
+    table::REMOVAL_WATCHES,
 ];
 
 /// The moves of one tenant in one kernel.

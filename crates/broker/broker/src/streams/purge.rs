@@ -295,7 +295,7 @@ impl PendingPurge {
     }
 
     /// Returns the writes that note the last record which `op` removes from each view: from all
-    /// views of a trimmed log, or from the view that is being purged.
+    /// views of a trimmed log, or from the views of a subject that a client purges.
     fn plan_histories(&self, engine: &dyn Engine, op: &Op) -> Vec<Op> {
         let (parts, limit) = if let Op::Trim { log, first } = op {
             (parts_with_history(engine, *log), *first)
@@ -303,7 +303,18 @@ impl PendingPurge {
             && let Some(last) = ranges.last()
             && let AfterPurge::Reply(source) = &self.then
         {
-            (source.view_parts().filter(|part| part.log == *log).collect(), last.end)
+            let mut parts = Vec::new();
+            if let Some(page) = &self.last_page {
+                parts = parts_with_history(engine, *log);
+                parts.retain(|part| part.filter.matches(&page.subject));
+            }
+            // A view that is being purged gets a history if it has none.
+            parts.extend(
+                source
+                    .view_parts()
+                    .filter(|part| part.log == *log && part.stored(engine).is_none()),
+            );
+            (parts, last.end)
         } else {
             return Vec::new();
         };

@@ -197,15 +197,26 @@ impl PartitionSource {
         if first == end {
             return Ok(start);
         }
-        let log = self.log_at(first);
-        let Some(part) = self.view_parts().find(|part| part.log == log) else { return Ok(start) };
 
-        match part.start_offset(engine, self.limit_in(log).min(end)) {
-            Ok(found) => Ok(found.max(start)),
-            // A lower start is safe, and an error would keep consumers from the readable records.
-            Err(ReadError::Unreadable(_)) => Ok(start),
-            Err(error) => Err(error),
+        let mut start = start;
+        for part in self.view_parts() {
+            let until = if part.log == self.log_at(first) {
+                self.limit_in(part.log)
+            } else if part.log == self.log() {
+                // Older records remain, so a deleted record is only a gap. A trimmed one is a loss.
+                part.log_start(engine)
+            } else {
+                continue;
+            };
+
+            match part.start_offset(engine, until.min(end)) {
+                Ok(found) => start = start.max(found),
+                // A lower start is safe, and an error would keep consumers from the readable records.
+                Err(ReadError::Unreadable(_)) => {}
+                Err(error) => return Err(error),
+            }
         }
+        Ok(start)
     }
 
     /// Returns the offset below which the partition reads one of its logs.
@@ -230,14 +241,16 @@ impl PartitionSource {
             if let Self::Promoted { expired_end: Some(end), .. } = self { *end } else { 0 };
         let mut end = start;
         for (mut history, part) in histories {
-            part.add_last_removed(engine, &mut history, log_end);
+            // A trim can have passed `first` meanwhile, or in the newer of two logs.
+            let log_start = part.log_start(engine);
+            let trimmed_end = part.add_watched(engine, &mut history, log_end).max(log_start);
             let until = self.limit_in(part.log);
-            start = history.end_below(first.min(until)).max(start);
+            start = history.end_below(first.max(trimmed_end).min(until)).max(start);
             end = history.end_below(until).max(end);
         }
 
         if first < records_end {
-            Ok(TopicBounds { start, first, end: end.max(records_end) })
+            Ok(TopicBounds { start, first: first.max(start), end: end.max(records_end) })
         } else {
             Ok(TopicBounds { start: end, first: end, end })
         }

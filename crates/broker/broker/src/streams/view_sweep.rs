@@ -4,9 +4,7 @@
 //! tick -> take a page of rows -> update the outdated ones (reader thread) -> write them -> trim by age
 //! ```
 //!
-//! Publishes do no work for a history. The engine watches the records that a history does not list.
-
-use std::collections::BTreeMap;
+//! Publishes do no work for a history.
 
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -19,9 +17,10 @@ use super::StreamEvent;
 use super::retention::{AgeTrim, submit_trims};
 use super::source::{OPTIONAL_READ_WAIT, PartitionSource};
 use super::view_history::{HISTORY_BYTES, ViewPart, has_histories, parts_with_history};
-use crate::context::tables::{TableScanner, table};
+use crate::context::tables::table;
 use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
+use crate::routing::shared_router::SharedRouter;
 
 /// Maximum number of histories that one tick checks.
 const PAGE_ROWS: usize = 512;
@@ -31,23 +30,9 @@ const PAGE_ROWS: usize = 512;
 pub(crate) struct ViewSweep {
     /// The key at which the next page starts. It is empty at the start of a round.
     next_key: Bytes,
-    /// The offset below which all histories of each log are complete, as far as the round has come.
-    examined_ends: BTreeMap<LogId, u64>,
 }
 
 impl ViewSweep {
-    /// Makes the engine watch the records that the stored histories lack. It must run before
-    /// retention, which can remove all of them after a long downtime.
-    pub(crate) fn restore_watches(engine: &dyn Engine) {
-        for (key, _) in TableScanner::new(engine, table::VIEW_HISTORIES).flatten() {
-            if let Some(part) = ViewPart::from_key(&key)
-                && let Some(history) = part.stored(engine)
-            {
-                engine.watch_removals(part.log, history.examined_end);
-            }
-        }
-    }
-
     /// Checks the next page. Returns the sweep, unless [`StreamEvent::ViewsSwept`] will return it.
     ///
     /// It also submits the trims, each after the views of its log have noted their last expired record.
@@ -79,12 +64,13 @@ impl ViewSweep {
             if !cx.serves(part.log) {
                 continue;
             }
-            let has_topic =
-                view_filters.contains(&part.filter) || has_subject_topic(catalog, &part);
-            if has_topic && cx.engine().bounds(part.log).is_some() {
+            // A filter view keeps the partitions of a deleted stream.
+            let has_log = cx.engine().bounds(part.log).is_some();
+            if view_filters.contains(&part.filter) || (has_log && has_subject_topic(catalog, &part))
+            {
                 parts.push(part);
             } else {
-                removals.push(Op::Remove { table: table::VIEW_HISTORIES, key: part.key() });
+                removals.extend(part.remove_ops());
             }
         }
 
@@ -95,45 +81,28 @@ impl ViewSweep {
                 let trimmed = parts_with_history(engine, trim.log);
                 ops.extend(note_last_records(engine, &trimmed, trim.first));
             }
-            ops.extend(self.update_outdated(engine, &parts, &trims));
+            ops.extend(update_outdated(engine, &parts, &trims));
             ops.extend(removals);
             StreamEvent::ViewsSwept(Box::new((self, trims)), ops)
         });
         None
     }
+}
 
-    /// Returns the writes for the outdated histories of a page. It can wait for the disk.
-    fn update_outdated(
-        &mut self,
-        engine: &dyn Engine,
-        parts: &[ViewPart],
-        trims: &[AgeTrim],
-    ) -> Vec<Op> {
-        let mut ops = Vec::new();
-        for part in parts {
-            // The log can have been deleted or moved meanwhile.
-            let Some(history) = part.stored(engine) else { continue };
-            // Only the stored history counts, because the write of the new one can fail.
-            let lowest = self.examined_ends.entry(part.log).or_insert(history.examined_end);
-            *lowest = history.examined_end.min(*lowest);
-
+/// Returns the writes for the outdated histories of a page. It can wait for the disk.
+fn update_outdated(engine: &dyn Engine, parts: &[ViewPart], trims: &[AgeTrim]) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for part in parts {
+        // The log can have been deleted or moved meanwhile.
+        let Some(history) = part.stored(engine) else { continue };
+        if part.is_outdated(engine, &history) {
+            let next_log_start =
+                trims.iter().find(|trim| trim.log == part.log).map(|trim| trim.first);
             // If the log cannot be read, the next round tries again.
-            if part.is_outdated(engine, &history) {
-                let trim = trims.iter().find(|trim| trim.log == part.log);
-                let next_log_start = trim.map(|trim| trim.first);
-                ops.extend(part.update(engine, history, next_log_start).ok());
-            }
+            ops.extend(part.update(engine, history, next_log_start).unwrap_or_default());
         }
-
-        let is_round_complete = self.next_key.is_empty();
-        if is_round_complete {
-            for (log, examined_end) in std::mem::take(&mut self.examined_ends) {
-                engine.watch_removals(log, examined_end);
-                engine.forget_removals(log, examined_end);
-            }
-        }
-        ops
     }
+    ops
 }
 
 /// Returns `true` if a view of one subject, or a stream that was promoted from it, reads the part.
@@ -164,12 +133,45 @@ pub(crate) fn create_histories(
     source: &PartitionSource,
     free_bytes: &mut usize,
 ) {
-    for part in source.view_parts() {
-        let has_history = cx.engine().get(table::VIEW_HISTORIES, &part.key()).is_some();
-        // A filter view keeps the partitions of a deleted stream, which have no log.
-        if has_history || cx.engine().bounds(part.log).is_none() {
-            continue;
+    // A filter view keeps the partitions of a deleted stream, which have no log.
+    let parts = source.view_parts().filter(|part| cx.engine().bounds(part.log).is_some());
+    start_tracking(cx, parts, free_bytes);
+}
+
+/// Makes the tracked views continue in the logs of a stream that has begun to store their records.
+/// Their consumers can be offline, and must learn of a loss there too.
+pub(crate) fn extend_histories(
+    cx: &impl Context,
+    catalog: &Catalog,
+    router: &SharedRouter,
+    stream: &Stream,
+    free_bytes: &mut usize,
+) {
+    let is_tracked = |part: &ViewPart| part.is_tracked(cx.engine());
+    let mut parts = Vec::new();
+    for view in catalog.views_within(&stream.filters) {
+        let source = PartitionSource::of_view(router, view.clone());
+        if source.view_parts().any(|part| is_tracked(&part)) {
+            parts.extend(source.view_parts());
         }
+    }
+    for view in catalog.filter_views().filter(|view| view.logs.contains(&stream.logs[0])) {
+        let part_in = |log: &u64| ViewPart { log: LogId(*log), filter: view.filters[0].clone() };
+        if view.logs.iter().any(|log| is_tracked(&part_in(log))) {
+            parts.extend(view.logs.iter().map(part_in));
+        }
+    }
+
+    parts.retain(|part| stream.logs.contains(&part.log.0) && cx.serves(part.log));
+    start_tracking(cx, parts, free_bytes);
+}
+
+fn start_tracking(
+    cx: &impl Context,
+    parts: impl IntoIterator<Item = ViewPart>,
+    free_bytes: &mut usize,
+) {
+    for part in parts.into_iter().filter(|part| !part.is_tracked(cx.engine())) {
         let Some(rest) = free_bytes.checked_sub(HISTORY_BYTES + part.filter.memory()) else {
             model::reached_limits::report("memory for the start offsets of views");
             return;
@@ -177,9 +179,36 @@ pub(crate) fn create_histories(
         *free_bytes = rest;
 
         let history = part.history(cx.engine());
-        cx.engine().watch_removals(part.log, history.examined_end);
-        write_histories(cx, vec![part.store_op(&history)]);
+        write_histories(cx, part.store_ops(cx.engine(), &history));
     }
+}
+
+/// Returns the changes of the histories in the log of a deleted stream. A filter view keeps that
+/// partition, and its end offset must not go back.
+pub(crate) fn drop_log_ops(engine: &dyn Engine, catalog: &Catalog, log: LogId) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for part in parts_with_history(engine, log) {
+        if has_filter_view(catalog, &part) {
+            ops.extend(part.before_drop(engine));
+        } else {
+            ops.extend(part.remove_ops());
+        }
+    }
+    ops
+}
+
+/// Returns the removal of the histories of a deleted view, which can reappear at once as a new topic.
+pub(crate) fn delete_view_ops(
+    engine: &dyn Engine,
+    catalog: &Catalog,
+    source: &PartitionSource,
+) -> Vec<Op> {
+    let is_unused = |part: &ViewPart| part.is_tracked(engine) && !has_filter_view(catalog, part);
+    source.view_parts().filter(is_unused).flat_map(|part| part.remove_ops()).collect()
+}
+
+fn has_filter_view(catalog: &Catalog, part: &ViewPart) -> bool {
+    catalog.filter_views().any(|view| view.filters.contains(&part.filter))
 }
 
 /// Submits changes of histories. A write that fails leaves an older history, which is still valid.

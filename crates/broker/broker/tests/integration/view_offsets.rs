@@ -57,11 +57,7 @@ fn views_start_after_their_last_removed_record() {
     // With the longer interval, the limit removes records before the sweep has seen them.
     for sweep_interval in [7, 90] {
         let mut broker = with_door(limited());
-        let filter = Filter::mqtt(&"+/door".into()).unwrap();
-        broker.request(
-            conn(9),
-            StreamRequest::DeclareView(ViewDeclaration { name: "doors".into(), filter }),
-        );
+        declare_doors(&mut broker);
         // The partitions of the default stream precede that of `site`.
         let partition = describe(&mut broker, name("doors"), false).partitions - 1;
 
@@ -123,7 +119,8 @@ fn new_view_starts_above_zero_only_when_its_subject_was_trimmed() {
     let mut broker = with_door(limited());
     publish(&mut broker, "site/busy", 50);
     publish(&mut broker, "site/new", 1);
-    for (topic, expected) in [("site.new", [0, 55]), ("site.busy", [35, 54])] {
+    // No client has a position in these views, and their trimmed records are no longer stored.
+    for (topic, expected) in [("site.new", [0, 55]), ("site.busy", [1, 54])] {
         describe(&mut broker, name(topic), false);
         assert_eq!(offsets(&mut broker, topic, 0), expected);
     }
@@ -215,21 +212,81 @@ fn age_limit_of_a_promoted_memory_stream_resets_only_consumers_that_missed_a_rec
 fn only_views_that_were_read_have_a_row_until_their_deletion() {
     for deleted in [DOOR, "site"] {
         let mut broker = with_door(Retention::default());
-        let rows = |broker: &TestBroker| broker.engine.scan("view_histories", &[], 10).len();
+        let rows = |broker: &TestBroker| {
+            ["view_histories", "removal_watches"]
+                .map(|table| broker.engine.scan(table, &[], 10).len())
+        };
         advance_secs(&mut broker, 1);
-        assert_eq!(rows(&broker), 1);
+        assert_eq!(rows(&broker), [1, 1]);
 
         destroy(&mut broker, deleted);
         advance_secs(&mut broker, 1);
-        assert_eq!(rows(&broker), 0, "{deleted}");
+        assert_eq!(rows(&broker), [0, 0], "{deleted}");
     }
 }
 
 #[test]
-fn view_keeps_its_offsets_when_too_many_subjects_were_removed_to_remember_them() {
+fn view_keeps_its_offsets_when_many_subjects_are_removed_before_a_sweep() {
     let mut broker = with_door(limited());
+    publish(&mut broker, "site/door", 1);
     for device in 0..600 {
         publish(&mut broker, &format!("site/{device:04000}"), 1);
     }
-    assert_eq!(offsets(&mut broker, DOOR, 0), [4, 4]);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [5, 5]);
+}
+
+fn declare_doors(broker: &mut TestBroker) {
+    let filter = Filter::mqtt(&"+/door".into()).unwrap();
+    let doors = ViewDeclaration { name: "doors".into(), filter };
+    broker.request(conn(9), StreamRequest::DeclareView(doors));
+}
+
+#[test]
+fn views_report_a_loss_in_a_stream_that_was_created_after_their_last_request() {
+    let mut broker = setup();
+    declare_doors(&mut broker);
+    publish(&mut broker, "site/door", 1);
+    describe(&mut broker, name(DOOR), false);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 1]);
+    offsets(&mut broker, "doors", 0);
+
+    declare(&mut broker, "site", "site/#", limited());
+    let [lost, _] = offsets(&mut broker, "site", 0);
+    publish(&mut broker, "site/door", 1);
+    publish(&mut broker, "site/busy", 50);
+    publish(&mut broker, "site/door", 1);
+
+    let expected = [lost + 1, lost + 52];
+    let partition = describe(&mut broker, name("doors"), false).partitions - 1;
+    assert_eq!(offsets(&mut broker, "doors", partition), expected);
+    assert_eq!(offsets(&mut broker, DOOR, 0), expected);
+    assert_eq!(fetch_error(&mut broker, 1), Some(RequestError::OutOfRange));
+}
+
+#[test]
+fn named_view_keeps_its_end_when_a_stream_is_deleted() {
+    let mut broker = with_door(Retention::default());
+    declare_doors(&mut broker);
+    let partition = describe(&mut broker, name("doors"), false).partitions - 1;
+    assert_eq!(offsets(&mut broker, "doors", partition), [0, 4]);
+    publish(&mut broker, "site/door", 1);
+    publish(&mut broker, "site/busy", 2);
+
+    destroy(&mut broker, "site");
+    advance_secs(&mut broker, 2);
+    let mut broker = broker.restarted();
+    assert_eq!(offsets(&mut broker, "doors", partition), [5, 5]);
+
+    destroy(&mut broker, "doors");
+    advance_secs(&mut broker, 2);
+    assert_eq!(broker.engine.scan("view_histories", &[], 10), []);
+}
+
+#[test]
+fn deleted_view_starts_at_zero_when_it_returns_at_once() {
+    let mut broker = with_door(Retention::default());
+    destroy(&mut broker, DOOR);
+    publish(&mut broker, "site/door", 1);
+    describe(&mut broker, name(DOOR), false);
+    assert_eq!(offsets(&mut broker, DOOR, 0), [0, 5]);
 }

@@ -34,6 +34,8 @@ struct ModelRecord {
     offset: u64,
     subject: usize,
     is_removed: bool,
+    /// The purge of one subject has removed it, which is only a gap in the named view.
+    is_deleted: bool,
 }
 
 /// A broker, and all records that it has ever stored.
@@ -90,7 +92,12 @@ impl Run {
             let [_, offset] = offsets(&mut self.broker, STREAM, 0);
             let reply = self.broker.publish(conn(1), SUBJECTS[subject], "reading", AtLeastOnce);
             assert!(matches!(reply, Reply::Published(_)), "{reply:?}");
-            self.records.push(ModelRecord { offset, subject, is_removed: false });
+            self.records.push(ModelRecord {
+                offset,
+                subject,
+                is_removed: false,
+                is_deleted: false,
+            });
         }
     }
 
@@ -103,6 +110,7 @@ impl Run {
 
     /// Purges a random number of the oldest records of a topic that has these subjects.
     fn purge(&mut self, topic: &str, subjects: &[usize]) {
+        self.note_trims();
         let [start, end] = offsets(&mut self.broker, topic, 0);
         let below = start + self.random.below(end - start + 1);
         let selector = PurgeSelector::Below(Some(below));
@@ -110,8 +118,9 @@ impl Run {
         let reply = self.broker.request(conn(9), WriteRequest::Purge(purge));
         assert!(matches!(reply, Some(Reply::StreamPurged(_))), "{reply:?}");
 
-        for record in &mut self.records {
-            record.is_removed |= record.offset < below && subjects.contains(&record.subject);
+        for record in self.records.iter_mut().filter(|record| !record.is_removed) {
+            record.is_removed = record.offset < below && subjects.contains(&record.subject);
+            record.is_deleted = record.is_removed && topic != STREAM;
         }
     }
 
@@ -146,11 +155,15 @@ impl Run {
         self.broker.request(conn(9), ReadRequest::Batches(read))
     }
 
-    fn check(&mut self, precision: Precision) {
+    fn note_trims(&mut self) {
         let [log_start, _] = offsets(&mut self.broker, STREAM, 0);
         for record in &mut self.records {
             record.is_removed |= record.offset < log_start;
         }
+    }
+
+    fn check(&mut self, precision: Precision) {
+        self.note_trims();
         for (view, subjects) in VIEWS {
             self.check_view(view, subjects, precision);
         }
@@ -162,6 +175,9 @@ impl Run {
         let own = self.records.iter().filter(|record| subjects.contains(&record.subject));
         let last_removed = own.clone().take_while(|record| record.is_removed).last();
         let true_start = last_removed.map_or(0, |record| record.offset + 1);
+        let is_gap = |record: &ModelRecord| record.is_deleted && subjects.len() > 1;
+        let last_lost = own.clone().rfind(|record| record.is_removed && !is_gap(record));
+        let lost_end = last_lost.map_or(0, |record| record.offset + 1);
         let true_end = own.clone().next_back().map_or(0, |record| record.offset + 1);
         let first_remaining =
             own.clone().find(|record| !record.is_removed).map(|record| record.offset);
@@ -169,13 +185,16 @@ impl Run {
         // In a named view, the partitions of the default stream come first.
         let partition = describe(&mut self.broker, name(view), false).partitions - 1;
         let [start, end] = offsets(&mut self.broker, view, partition);
-        match precision {
-            Precision::Exact => assert_eq!([start, end], [true_start, true_end], "{context}"),
-            Precision::NeverTooHigh => assert!(start <= true_start, "{context}: {start}"),
-        }
+        let allowed_starts = match (precision, first_remaining) {
+            (Precision::NoHiddenLoss, Some(first)) if last_lost.is_some() => lost_end..=first,
+            (Precision::NoHiddenLoss, Some(_)) => 0..=true_start,
+            (Precision::NoHiddenLoss, None) | (Precision::Exact, _) => true_start..=true_start,
+        };
+        assert!(allowed_starts.contains(&start), "{context}: {start} is not in {allowed_starts:?}");
+        assert_eq!(end, true_end, "{context}");
 
-        // A consumer that has missed nothing gets the next record, and so does one after a reset.
-        for position in [true_start, start] {
+        // A consumer that is in range gets the next record, and so does one after a reset.
+        for position in [true_start.max(start), start] {
             let fetched = records(self.fetch(view, partition, position));
             assert_eq!(fetched.first().map(|(offset, _)| *offset), first_remaining, "{context}");
         }
@@ -191,7 +210,8 @@ impl Run {
 #[derive(Clone, Copy)]
 enum Precision {
     Exact,
-    NeverTooHigh,
+    /// A view that has lost some records but not all can start as late as its first remaining one.
+    NoHiddenLoss,
 }
 
 #[test]
@@ -212,12 +232,14 @@ fn offsets_are_exact_through_retention_purges_and_crashes() {
 }
 
 #[test]
-fn consumer_that_missed_nothing_is_not_reset_when_removals_overtake_the_sweep() {
+fn no_loss_is_hidden_when_removals_of_data_files_overtake_the_sweep() {
     for seed in 0..4 {
         let mut run = Run::new(seed);
         for _ in 0..20 {
-            let max_records = Some(4 << run.random.below(10));
-            run.set_retention(Retention { max_records, ..Retention::default() });
+            let records = 4 << run.random.below(10);
+            let by_count = Retention { max_records: Some(records), ..Retention::default() };
+            let by_size = Retention { max_bytes: Some(40 * records), ..Retention::default() };
+            run.set_retention(if seed % 2 == 0 { by_count } else { by_size });
             run.step(400);
             // This deletes records in the middle of the named view.
             if run.random.chance(20) {
@@ -226,7 +248,7 @@ fn consumer_that_missed_nothing_is_not_reset_when_removals_overtake_the_sweep() 
             if run.random.chance(30) {
                 run.sweep();
             }
-            run.check(Precision::NeverTooHigh);
+            run.check(Precision::NoHiddenLoss);
         }
     }
 }
@@ -254,4 +276,62 @@ fn lower_limit_is_exact_for_a_frequent_subject_in_a_data_file() {
     run.publish(1);
     run.crash(0);
     run.check(Precision::Exact);
+}
+
+#[test]
+fn offsets_are_exact_without_a_sweep_when_a_small_limit_removes_records_before_crashes() {
+    let mut run = Run::new(1);
+    run.set_retention(Retention { max_bytes: Some(1_000), ..Retention::default() });
+    for round in 0..20 {
+        run.publish(150);
+        // With a flush, the removals are in a checkpoint. Without one, they are replayed.
+        if round % 2 == 0 {
+            while run.engine.maintain() {}
+        }
+        run.crash(0);
+        run.check(Precision::Exact);
+    }
+}
+
+#[test]
+fn loss_is_reported_when_a_limit_removes_whole_data_files_before_a_sweep() {
+    let mut run = Run::new(1);
+    run.publish(1_000);
+    while run.engine.maintain() {}
+
+    // The merge removes the subjects of the trimmed records, and the other records stay flushed.
+    run.set_retention(Retention { max_records: Some(100), ..Retention::default() });
+    for _ in 0..10 {
+        run.publish(10);
+        run.crash(3_600_000);
+        while run.engine.maintain() {}
+        run.check(Precision::NoHiddenLoss);
+    }
+}
+
+#[test]
+fn loss_in_a_data_file_is_reported_while_the_log_before_a_capture_has_records() {
+    let mut run = Run::new(1);
+    let publish = |run: &mut Run, subject: &str, count: u64| {
+        for _ in 0..count {
+            run.broker.publish(conn(1), subject, "reading", AtLeastOnce);
+        }
+    };
+    publish(&mut run, "yard/gate", 1);
+    describe(&mut run.broker, name("yard.gate"), false);
+    assert_eq!(offsets(&mut run.broker, "yard.gate", 0), [0, 1]);
+
+    let retention = Retention { max_records: Some(1_000), ..Retention::default() };
+    declare(&mut run.broker, "yard", "yard/#", retention);
+    let [lost, _] = offsets(&mut run.broker, "yard", 0);
+    for subject in ["yard/gate", "yard/lamp", "yard/gate"] {
+        publish(&mut run, subject, 1);
+        publish(&mut run, "yard/camera", 400);
+        while run.engine.maintain() {}
+    }
+
+    let fetched = run.fetch("yard.gate", 0, 1);
+    let Some(Reply::Read(outcomes)) = fetched else { panic!("{fetched:?}") };
+    assert_eq!(outcomes[0].error, Some(RequestError::OutOfRange));
+    assert!(offsets(&mut run.broker, "yard.gate", 0)[0] > lost);
 }

@@ -263,9 +263,12 @@ fn redact_row(
 ) -> Option<Bytes> {
     match table {
         // Copiers need the epochs and the losses of the logs after a recovery (ADRs 111 and 122).
-        cluster::SHARD_TABLE | "log_epochs" | "log_losses" | "log_gaps" | "log_purges" => {
-            Some(value)
-        }
+        cluster::SHARD_TABLE
+        | "log_epochs"
+        | "log_losses"
+        | "log_gaps"
+        | "log_purges"
+        | "log_watches" => Some(value),
         // These rows describe the lost disk, so an operator has nothing to set again.
         "erasure" => None,
         "node" if key == b"server/directory-id" => None,

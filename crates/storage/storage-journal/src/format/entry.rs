@@ -418,6 +418,8 @@ const INDEXES_CURSORS: u8 = 1;
 const LOCAL_LIMITS: u8 = 2;
 /// The flag of a policy that ends with `[erasure limit: u64]`.
 const ERASURE_LIMIT: u8 = 4;
+/// The flag of a policy with `is_in_recovery_image`.
+const IN_RECOVERY_IMAGE: u8 = 8;
 
 pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
@@ -436,6 +438,9 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     }
     if policy.erase_within_ms.is_some() {
         flags |= ERASURE_LIMIT;
+    }
+    if policy.is_in_recovery_image {
+        flags |= IN_RECOVERY_IMAGE;
     }
     out.put_u8(flags);
     out.put_u64_le(policy.dedup_window_ms);
@@ -465,6 +470,7 @@ pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryE
         max_per_subject,
         discard,
         indexes_cursors: flags & INDEXES_CURSORS != 0,
+        is_in_recovery_image: flags & IN_RECOVERY_IMAGE != 0,
         dedup_window_ms: fields.u64()?,
         local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
         local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
@@ -698,6 +704,7 @@ mod tests {
             local_max_age_ms: None,
             local_max_bytes: Some(0),
             erase_within_ms: Some(7),
+            is_in_recovery_image: true,
         };
         let released = RefState { queue_offset: 4, deliveries: 2, expires_ms: 8 };
         let written = [

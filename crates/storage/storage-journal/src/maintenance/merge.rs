@@ -125,6 +125,17 @@ pub(crate) fn needed_records(
     Ok((needed, total))
 }
 
+/// Returns `true` if most bytes of a data file are in extents that have left it, as evicted ones have.
+pub(crate) fn is_mostly_unused(read_state: &ReadState, data_file: &FileInfo) -> bool {
+    // The caller has just read the directory, and reports a failure of that.
+    let Ok(directory) = directory(read_state, data_file.id) else { return false };
+    let is_unused = |meta: &&ExtentMeta| {
+        read_state.state().extent_in(meta.log, data_file.id.0, meta.base).is_none()
+    };
+    let unused_bytes: u64 = directory.iter().filter(is_unused).map(|meta| meta.bytes).sum();
+    unused_bytes * 2 > data_file.bytes
+}
+
 /// Adjacent extents of one log that become one extent.
 #[derive(Debug)]
 pub(crate) struct MergeSource {

@@ -42,7 +42,7 @@ impl Maintenance {
         live.map(|(id, meta)| FileInfo { id: *id, kind: meta.kind, bytes: meta.bytes }).collect()
     }
 
-    /// Returns a data file whose records are mostly dead.
+    /// Returns a data file whose records are mostly dead, or whose bytes are mostly evicted.
     pub(super) fn sparse_file(&mut self) -> Option<FileInfo> {
         let data_files = self.live_files();
         // A full disk cannot wait for consumers to empty a file.
@@ -64,7 +64,12 @@ impl Maintenance {
                     // A merged file still spans the offsets that the merge has left out, so compare
                     // with the number of records that it has kept.
                     let stored = self.live_records_after_merge.get(&id).copied().unwrap_or(total);
-                    let is_sparse = needed * 100 < stored * NEEDED_PERCENT_MIN;
+                    let is_mostly_dead = needed * 100 < stored * NEEDED_PERCENT_MIN;
+                    // Many small records that stay local must not keep a few large evicted ones.
+                    let is_mostly_evicted = self.read_state.tier().is_some()
+                        && merge::is_mostly_unused(&self.read_state, data_file);
+                    let is_sparse = is_mostly_dead || is_mostly_evicted;
+
                     // Wait while consumers are emptying the file, which can save the copy.
                     if is_sparse && !self.draining.postpones(id, needed, interval, Instant::now()) {
                         return Some(*data_file);

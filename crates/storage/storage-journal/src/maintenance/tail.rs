@@ -41,6 +41,8 @@ enum Need {
     Checkpoints,
     /// The oldest records are deleted, possibly because new ones have replaced them.
     Trimmed,
+    /// The retention policy of the log asks for it.
+    Requested,
 }
 
 /// The tails for one recovery image.
@@ -78,7 +80,10 @@ fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
     if state.scan(table, &prefix, 1).iter().any(|(key, _)| key.starts_with(&prefix)) {
         return Some(Need::Checkpoints);
     }
-    (row.first > 0).then_some(Need::Trimmed)
+    if row.first > 0 {
+        return Some(Need::Trimmed);
+    }
+    state.retention(log)?.is_in_recovery_image.then_some(Need::Requested)
 }
 
 /// A tail that a recovery image needs.

@@ -1,10 +1,11 @@
 //! A hash of the logical state, which is equal on all replicas at the same applied index.
 //!
-//! It leaves out what depends on the layout of the files: sizes in bytes, and the expired records
-//! that remain readable only because they share a batch or an extent with others.
+//! It leaves out what depends on the layout of the files: sizes in bytes, the removal watches, and the
+//! expired records that remain readable only because they share a batch or an extent with others.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use storage::removal_watch::is_row_of_watches;
 use storage::{LogId, Offset, ReadLimits, StoredBatch, batch};
 
 use crate::raft_log::rows;
@@ -32,9 +33,11 @@ pub(super) fn digest(read_state: &ReadState) -> Result<(Option<u64>, u64), Strin
 
 fn hash_state(read_state: &ReadState, hasher: &mut DefaultHasher) -> Result<(), String> {
     let state = read_state.state();
-    for (table, row_count) in &state.tables() {
-        if !rows::is_local(table) && *row_count > 0 {
-            (table, state.scan(table, &[], usize::MAX)).hash(hasher);
+    for (table, _) in state.tables().iter().filter(|(table, _)| !rows::is_local(table)) {
+        let mut rows = state.scan(table, &[], usize::MAX);
+        rows.retain(|(key, _)| !is_row_of_watches(table, key));
+        if !rows.is_empty() {
+            (table, rows).hash(hasher);
         }
     }
     let cursors = state.cursors(&[], usize::MAX).into_iter();

@@ -4,12 +4,15 @@ use super::log::Log;
 use super::memory_usage::EntryKind;
 use super::{Location, RowKey, State};
 use crate::engine::{LogId, Offset};
+use crate::removal_watch::SEEN_FROM_TABLE;
 
 impl<P: Location> State<P> {
     /// Releases all data of a dropped log except the records that queues pin.
     pub(super) fn drop_log(&mut self, id: LogId) {
         self.remove_all_cursors(id);
-        self.watches.end(id);
+        if self.get(SEEN_FROM_TABLE, &id.0.to_be_bytes()).is_some() {
+            self.apply_row(SEEN_FROM_TABLE, &id.0.to_be_bytes(), None);
+        }
         self.clear_sizes(id);
         self.change_histories(id, |log| drop(log.subjects.clear_histories()));
         self.clear_deleted_rows(id, Offset::MAX);

@@ -35,6 +35,8 @@ pub(super) enum EntryKind {
     DedupId,
     /// A byte of the index of record sizes.
     Size,
+    /// A byte of the index of removal watches.
+    Watch,
 }
 
 /// The entries of one tenant, or of all tenants.
@@ -43,16 +45,16 @@ struct EntryCounts {
     /// The estimated memory of the table rows.
     row_bytes: u64,
     /// The number of entries of each [`EntryKind`].
-    entries: [u64; 6],
+    entries: [u64; 7],
 }
 
 impl EntryCounts {
     fn memory(&self) -> IndexMemory {
-        let [cursors, refs, subjects, producers, dedup_ids, sizes] = self.entries;
+        let [cursors, refs, subjects, producers, dedup_ids, sizes, watches] = self.entries;
         IndexMemory {
             rows: self.row_bytes + cursors * CURSOR,
             subjects: subjects * SUBJECT,
-            other: refs + sizes + producers * PRODUCER + dedup_ids * DEDUP_ID,
+            other: refs + sizes + watches + producers * PRODUCER + dedup_ids * DEDUP_ID,
             volatile: 0,
         }
     }
@@ -171,6 +173,9 @@ impl<P: Location> State<P> {
 
         for StoredCursor { log, .. } in self.cursors.scan(&[]) {
             usage.adjust(log, EntryKind::Cursor, 0, 1);
+        }
+        for (log, watches) in &self.watches {
+            usage.adjust(*log, EntryKind::Watch, 0, watches.memory());
         }
 
         for (id, log) in self.logs.ids().filter_map(|id| Some((id, self.logs.get(id)?))) {

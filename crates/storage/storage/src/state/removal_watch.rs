@@ -1,172 +1,235 @@
-//! Remembers the subjects of removed records until the broker has accounted for them (ADR 156).
-//!
-//! The broker examines the records of views in the background, normally long before they expire. A
-//! purge or a small limit can remove them earlier. A watch exists only in the memory of one replica,
-//! and costs nothing for the records below its start. It can miss a removed record, but never
-//! reports another offset.
+//! Updates the [watches](crate::removal_watch) of a log when its records are removed (ADR 156).
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use hashbrown::HashMap;
 use model::filter::Filter;
+use model::index::FilterIndex;
 use model::subject::Subject;
 
 use super::log::Log;
+use super::memory_usage::EntryKind;
+use super::subjects::Column;
 use super::{Location, State};
 use crate::engine::{LogId, Offset};
+use crate::namespace::{ROWS, key_in_table, tenant_of_log};
+use crate::removal_watch::{RemovalWatch, SEEN_FROM_TABLE, TABLE};
 
-/// Maximum memory of the subjects of all watches in bytes. Beyond it, the largest watch ends.
-const BYTES_MAX: usize = 2 << 20;
-/// The memory of a subject without its name, in bytes.
-const SUBJECT_BYTES: usize = 64;
-/// The number of records and subjects that a watch visits before it ends, unless it is renewed.
-const STEPS_MAX: usize = 1 << 20;
-
-/// The watches of all logs.
+/// The watches of one log.
 #[derive(Debug, Default)]
-pub(super) struct RemovalWatches {
-    logs: HashMap<LogId, Watch>,
-    /// The sum of [`Watch::bytes`].
-    bytes: usize,
+pub(super) struct LogWatches {
+    /// The keys of their rows in the shared engine, by filter.
+    keys: FilterIndex<Bytes>,
+    key_bytes: usize,
 }
 
-#[derive(Debug, Default)]
-struct Watch {
-    /// The watch ignores the records below this offset.
-    from: Offset,
-    /// The last removed record of each subject.
-    subjects: HashMap<Box<[u8]>, Offset>,
-    bytes: usize,
-    /// The steps since the last renewal.
-    steps: usize,
+impl LogWatches {
+    /// Estimates the memory without the rows, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        if self.keys.is_empty() {
+            return 0;
+        }
+        size_of::<Self>() + self.keys.memory() + self.key_bytes
+    }
 }
 
-/// A watch has reached [`BYTES_MAX`] or [`STEPS_MAX`].
-struct Exhausted;
+/// The mutation that removes records.
+#[derive(Clone, Copy)]
+pub(super) enum Removal {
+    Trim,
+    Delete,
+}
 
-impl Watch {
-    /// Adds the subjects of the records in `range`, which are about to be removed.
-    fn add_records<P: Location>(
-        &mut self,
-        log: &Log<P>,
-        range: &Range<Offset>,
-    ) -> Result<(), Exhausted> {
-        let start = range.start.max(self.from).max(log.row.first);
+/// The part of a removal that is known without a read of the disk.
+#[derive(Default)]
+struct RemovedRecords {
+    /// The last removed record of each subject, by its slot in the subject table.
+    last_by_slot: HashMap<u32, Offset>,
+    /// The end of the removed offsets that are in data files, if there are any.
+    flushed_end: Option<Offset>,
+}
+
+impl RemovedRecords {
+    /// Adds the records in `range`, which are about to be removed.
+    fn add_range<P: Location>(&mut self, log: &Log<P>, range: &Range<Offset>) {
+        let start = range.start.max(log.row.first);
         // The records of an open transaction can still be aborted.
         let end = range.end.min(log.stable_limit().unwrap_or(Offset::MAX));
         if start >= end {
-            return Ok(());
+            return;
         }
 
-        // Of the records in data files, only the last one of each subject is known in memory.
-        let flushed_end = log.index.last_extent().map_or(0, |extent| extent.last + 1);
-        if start < flushed_end {
-            for (_, slot) in log.subjects.ending_in(start..flushed_end.min(end)) {
-                if let Some(last) = slot.last
-                    && !log.is_removed(last)
-                {
-                    self.add(slot.name, last)?;
-                }
+        // Outside the WAL, only the newest record of each subject is known.
+        if let Some(extent) = log.index.extent_below(end)
+            && extent.last >= start
+        {
+            self.flushed_end = self.flushed_end.max(Some(end.min(extent.last + 1)));
+        }
+        for (slot, subject) in log.subjects.ending_in(start..end) {
+            if let Some(last) = subject.last
+                && !log.is_removed(last)
+            {
+                self.add(slot, last);
             }
         }
 
         for batch in log.index.from(start).take_while(|batch| batch.base < end) {
-            for offset in batch.base.max(start)..end.min(batch.last + 1) {
-                if !log.is_removed(offset)
-                    && let Some(slot) = log.subjects.get(batch.column.of(batch.index(offset)))
-                {
-                    self.add(slot.name, offset)?;
+            let offsets = batch.base.max(start)..end.min(batch.last + 1);
+            for offset in offsets.rev().filter(|offset| !log.is_removed(*offset)) {
+                self.add(batch.column.of(batch.index(offset)), offset);
+                if matches!(*batch.column, Column::One(_)) {
+                    // The earlier records have the same subject.
+                    break;
                 }
             }
         }
-        Ok(())
     }
 
-    fn add(&mut self, subject: &[u8], offset: Offset) -> Result<(), Exhausted> {
-        self.steps += 1;
-        if self.steps > STEPS_MAX || self.bytes > BYTES_MAX {
-            return Err(Exhausted);
-        }
-
-        if let Some(last) = self.subjects.get_mut(subject) {
-            *last = offset.max(*last);
-        } else {
-            self.bytes += SUBJECT_BYTES + subject.len();
-            self.subjects.insert(subject.into(), offset);
-        }
-        Ok(())
+    fn add(&mut self, slot: u32, offset: Offset) {
+        let last = self.last_by_slot.entry(slot).or_insert(offset);
+        *last = offset.max(*last);
     }
 }
 
-impl RemovalWatches {
-    /// Ends the watch of a log, if it has one.
-    pub(super) fn end(&mut self, log: LogId) {
-        if let Some(watch) = self.logs.remove(&log) {
-            self.bytes -= watch.bytes;
+/// Returns `true` if a row of the shared engine is a [`RemovalWatch`].
+#[inline]
+pub(super) fn is_watch(table: &str, key: &[u8]) -> bool {
+    key_in_table(TABLE, table, key).is_some()
+}
+
+/// Returns the log and the filter of a watch, or `None` if its row is malformed.
+fn parse_watch(table: &str, key: &[u8], value: &Bytes) -> Option<(LogId, Filter)> {
+    let filter = key_in_table(TABLE, table, key)?.get(size_of::<u64>()..)?;
+    let filter = Filter::from_bytes(&Bytes::copy_from_slice(filter)).ok()?;
+    let watch: RemovalWatch = wire::decode(value).ok()?;
+    Some((watch.log, filter))
+}
+
+impl<P: Location> State<P> {
+    /// Applies a caller's put or removal of a watch.
+    #[cold]
+    pub(super) fn apply_watch(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
+        match (self.get(table, key), value) {
+            (None, Some(new)) => self.index_watch(table, key, new),
+            (Some(old), None) => self.unindex_watch(table, key, &old),
+            // A second put must not discard the removals since the first one.
+            (Some(_), Some(_)) | (None, None) => return,
+        }
+        self.apply_row(table, key, value);
+    }
+
+    /// Makes the removals in a log update the row of a watch.
+    pub(super) fn index_watch(&mut self, table: &str, key: &[u8], value: &Bytes) {
+        let Some((log, filter)) = parse_watch(table, key, value) else { return };
+        self.change_watches(log, |watches| {
+            if watches.keys.insert(&filter, Bytes::copy_from_slice(key)) {
+                watches.key_bytes += key.len();
+            }
+        });
+    }
+
+    fn unindex_watch(&mut self, table: &str, key: &[u8], value: &Bytes) {
+        let Some((log, filter)) = parse_watch(table, key, value) else { return };
+        self.change_watches(log, |watches| {
+            if watches.keys.remove(&filter, &Bytes::copy_from_slice(key)) {
+                watches.key_bytes -= key.len();
+            }
+        });
+    }
+
+    fn change_watches(&mut self, log: LogId, change: impl FnOnce(&mut LogWatches)) {
+        let watches = self.watches.entry(log).or_default();
+        let before = watches.memory();
+        change(watches);
+        self.usage.adjust(log, EntryKind::Watch, before, watches.memory());
+
+        if watches.keys.is_empty() {
+            self.watches.remove(&log);
+        }
+    }
+
+    /// Shows the records in `ranges` to the watches of their log. It must precede their removal.
+    #[inline]
+    pub(super) fn before_removal(&mut self, id: LogId, ranges: &[Range<Offset>], by: Removal) {
+        if !self.watches.is_empty() {
+            self.update_watches(id, ranges, by);
         }
     }
 
     #[cold]
-    fn add_records<P: Location>(&mut self, log: &Log<P>, range: &Range<Offset>) {
-        let id = log.row.log;
-        let Some(watch) = self.logs.get_mut(&id) else { return };
-        let bytes_before = watch.bytes;
-        let added = watch.add_records(log, range);
-        self.bytes += watch.bytes - bytes_before;
-
-        if added.is_err() {
-            self.end(id);
-        }
-        while self.bytes > BYTES_MAX {
-            let largest = self.logs.iter().map(|(id, watch)| (watch.bytes, *id)).max();
-            let (_, id) = largest.expect("the bytes belong to a watch");
-            self.end(id);
-        }
-    }
-}
-
-impl<P: Location> State<P> {
-    /// Shows the records in `range` to the watch of their log. It must precede their removal.
-    #[inline]
-    pub(super) fn before_removal(&mut self, id: LogId, range: &Range<Offset>) {
-        if !self.watches.logs.is_empty()
-            && let Some(log) = self.logs.get(id)
-        {
-            self.watches.add_records(log, range);
-        }
-    }
-
-    /// See [`Engine::watch_removals`](crate::Engine::watch_removals).
-    pub(super) fn watch_removals(&mut self, id: LogId, from: Offset) {
+    fn update_watches(&mut self, id: LogId, ranges: &[Range<Offset>], by: Removal) {
+        let Some(watches) = self.watches.get(&id) else { return };
+        // The watches of a dropped log remain until the caller removes them.
         let Some(log) = self.existing(id) else { return };
-        let from = from.max(log.row.first);
-        let watch = self.watches.logs.entry(id).or_insert(Watch { from, ..Watch::default() });
-        watch.from = watch.from.min(from);
-        watch.steps = 0;
-    }
-
-    /// See [`Engine::forget_removals`](crate::Engine::forget_removals).
-    pub(super) fn forget_removals(&mut self, id: LogId, below: Offset) {
-        let watch = self.watches.logs.get_mut(&id);
-        let Some(watch) = watch.filter(|watch| watch.from < below) else { return };
-        watch.from = below;
-
-        let forgotten = watch.subjects.extract_if(|_, last| *last < below);
-        let bytes: usize = forgotten.map(|(name, _)| SUBJECT_BYTES + name.len()).sum();
-        watch.subjects.shrink_to_fit();
-        watch.bytes -= bytes;
-        self.watches.bytes -= bytes;
-    }
-
-    /// See [`Engine::last_removed`](crate::Engine::last_removed).
-    pub fn last_removed(&self, id: LogId, filter: &Filter, range: Range<Offset>) -> Option<Offset> {
-        let subjects = &self.watches.logs.get(&id)?.subjects;
-        if let Some(subject) = filter.as_literal() {
-            return subjects.get(subject.as_bytes()).copied().filter(|last| range.contains(last));
+        let mut removed = RemovedRecords::default();
+        for range in ranges {
+            removed.add_range(log, range);
         }
 
-        let in_range = subjects.iter().filter(|(_, last)| range.contains(*last));
-        in_range.filter(|(name, _)| filter.matches_canonical(name)).map(|(_, last)| *last).max()
+        let mut last_by_key = BTreeMap::new();
+        for (slot, offset) in removed.last_by_slot {
+            // A batch can have lost the subject of a dead record.
+            let Some(slot) = log.subjects.get(slot) else { continue };
+            watches.keys.matches(&slot.subject(), |key| {
+                let last = last_by_key.entry(key.clone()).or_insert(offset);
+                *last = offset.max(*last);
+            });
+        }
+
+        for (key, offset) in last_by_key {
+            self.update_watch(id, &key, offset, by);
+        }
+        if let Some(end) = removed.flushed_end
+            && end > self.seen_from(id)
+        {
+            self.apply_row(SEEN_FROM_TABLE, &id.0.to_be_bytes(), Some(&wire::encode(&end)));
+        }
+    }
+
+    fn update_watch(&mut self, id: LogId, key: &[u8], offset: Offset, by: Removal) {
+        let table = if tenant_of_log(id) == 0 { TABLE } else { ROWS };
+        let stored = self.get(table, key).and_then(|row| wire::decode::<RemovalWatch>(&row).ok());
+        let Some(mut watch) = stored else {
+            debug_assert!(false, "an indexed watch has a valid row in the tenant of its log");
+            return;
+        };
+
+        let last = match by {
+            Removal::Trim => &mut watch.last_trimmed,
+            Removal::Delete => &mut watch.last_deleted,
+        };
+        if *last < Some(offset) {
+            *last = Some(offset);
+            self.apply_row(table, key, Some(&wire::encode(&watch)));
+        }
+    }
+
+    /// Returns the offset from which the watches of a log have seen all removed records.
+    fn seen_from(&self, id: LogId) -> Offset {
+        let row = self.get(SEEN_FROM_TABLE, &id.0.to_be_bytes());
+        row.and_then(|row| wire::decode(&row).ok()).unwrap_or(0)
+    }
+
+    /// Returns the part of `range` in which a watch of `filter` can have missed its last trimmed
+    /// record, if there is one.
+    pub(super) fn unseen_offsets(
+        &self,
+        id: LogId,
+        filter: &Filter,
+        range: Range<Offset>,
+    ) -> Option<Range<Offset>> {
+        let log = self.existing(id)?;
+        let unseen = range.start..range.end.min(log.row.first).min(self.seen_from(id));
+        if unseen.is_empty() {
+            return None;
+        }
+
+        // A watch sees the newest record of every subject. It can therefore have missed only that of
+        // a subject which began before the end of the range, and still has a record.
+        let mut subjects = log.subjects.matching(filter, None);
+        subjects.any(|(_, slot)| slot.last.is_some() && slot.first < unseen.end).then_some(unseen)
     }
 
     /// See [`Engine::is_partly_trimmed`](crate::Engine::is_partly_trimmed).

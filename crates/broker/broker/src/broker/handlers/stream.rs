@@ -20,7 +20,6 @@ pub(crate) mod list_subjects;
 pub(crate) mod rules;
 pub(crate) mod tail;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
@@ -29,8 +28,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::memory::{options_memory, stream_memory, view_memory};
-use catalog::{Catalog, PredecessorLog};
-use catalog::{Stream, StreamRow, View};
+use catalog::{Catalog, Stream, StreamRow, View};
 use hashbrown::HashSet;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -43,7 +41,9 @@ use storage::{LogId, Op, WriteMode};
 use self::alter::{check_processing, check_uploaded, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
-use super::capture::{register_capture, renew_capture_lease};
+use super::capture::{
+    predecessor_log, register_capture, renew_capture_lease, track_captured_views,
+};
 use super::sharding::catalog_copy::tombstone;
 use crate::auth::audit::details;
 use crate::auth::permissions::describe_permission;
@@ -67,7 +67,6 @@ use crate::routing::router::index_memory;
 use crate::routing::target::{is_private, is_service_filter};
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::HAS_SHARDS;
-use crate::shared::SharedState;
 use crate::streams::compaction::remove_cleaner_state_op;
 use crate::streams::gate::{Access, matched_bytes};
 use crate::streams::purge::{PendingPurge, PurgedStream};
@@ -77,11 +76,9 @@ use crate::streams::registry::{
 };
 use crate::streams::source::PartitionSource;
 use crate::streams::view_history::remove_histories_ops;
+use crate::streams::view_sweep::{delete_view_ops, drop_log_ops};
 use crate::streams::{StreamEvent, sources, views};
 
-/// The offset gap that a promoted stream leaves for writes to its predecessor log that are still in
-/// flight. Backpressure stops reading sockets long before this many writes are pending.
-const IN_FLIGHT_OFFSETS_MAX: u64 = 1 << 18;
 /// Maximum number of operations in the write that creates streams. Further session cursors are
 /// written by the next flush.
 const CURSORS_MAX: usize = 10_000;
@@ -466,7 +463,7 @@ impl StreamHandler<'_> {
 
         // The predecessor is the log from which views have read the stream's subjects so far. The
         // stream's offsets continue after its end.
-        let predecessor = self.predecessor_log(cx.shared, &filters);
+        let predecessor = predecessor_log(self.catalog, cx.shared, &filters);
         let inherited_log = predecessor.map(|promoted| promoted.log);
         // On an edge site, the upload buffer must still be able to copy each record once.
         check_uploaded(
@@ -524,6 +521,7 @@ impl StreamHandler<'_> {
         // streams.
         let stream = self.catalog.stream(&stream.name).expect("the stream was just added").clone();
         self.activate_stream(cx, &stream);
+        track_captured_views(cx, self.catalog, &stream);
         Ok(stream)
     }
 
@@ -613,28 +611,6 @@ impl StreamHandler<'_> {
         self.sessions.overlapping(filters)
     }
 
-    /// Returns the predecessor log of a new stream: the log that has stored its subjects so far,
-    /// and a first offset that no existing reader has reached.
-    fn predecessor_log(&self, shared: &SharedState, filters: &[Filter]) -> Option<PredecessorLog> {
-        let mut logs: BTreeSet<LogId> =
-            self.catalog.views_within(filters).into_iter().map(|view| LogId(view.log)).collect();
-        if let [filter] = filters
-            && !is_private(filter)
-            && let Some(subject) = filter.as_literal()
-        {
-            let log = shared.default_stream.log(&subject, None, None);
-            if views::has_records(&*shared.engine, log, &subject) {
-                logs.insert(log);
-            }
-        }
-
-        let promoted = logs.into_iter().map(|log| {
-            let end = shared.engine.bounds(log).map_or(0, |bounds| bounds.end);
-            PredecessorLog { log: log.0, end_offset: end + IN_FLIGHT_OFFSETS_MAX }
-        });
-        promoted.max_by_key(|promoted| promoted.end_offset)
-    }
-
     /// Starts deleting a stream or view, including its records in other logs.
     pub(crate) fn delete_stream(
         &mut self,
@@ -709,8 +685,12 @@ impl StreamHandler<'_> {
         }
         ops.extend(catalog_ops(changes));
 
-        if let StreamOrView::Stream(stream) = found {
-            self.remove_stream_state(cx, stream, ops);
+        match found {
+            StreamOrView::Stream(stream) => self.remove_stream_state(cx, stream, ops),
+            StreamOrView::View(view) => {
+                let source = PartitionSource::of_view(&cx.shared.router, view.clone());
+                ops.extend(delete_view_ops(cx.engine(), self.catalog, &source));
+            }
         }
         names
     }
@@ -746,7 +726,12 @@ impl StreamHandler<'_> {
         }
         for log in &stream.logs {
             self.bookmarks.remove_log(cx.engine(), LogId(*log), ops);
-            ops.extend(remove_histories_ops(cx.engine(), LogId(*log)));
+            // Only the home answers for the partition of a deleted stream.
+            if cx.shared.shards.is_home() {
+                ops.extend(drop_log_ops(cx.engine(), self.catalog, LogId(*log)));
+            } else {
+                ops.extend(remove_histories_ops(cx.engine(), LogId(*log)));
+            }
             // Commits can still be in flight, so `commits` forgets logs only once they are gone.
             self.commits.on_log_deleted(|known_log| cx.engine().bounds(known_log).is_some());
             self.compactor.forget_log(LogId(*log));
@@ -782,6 +767,9 @@ impl StreamHandler<'_> {
             self.record_rule_creators(cx, &stream.name, &old.options, &stream.options, &mut ops);
             self.open_added_cursors(cx, &old, &stream, &mut ops);
             self.activate_stream(cx, &stream);
+            if stream.filters != old.filters {
+                track_captured_views(cx, self.catalog, &stream);
+            }
             if stream.name == cx.shared.default_stream.name {
                 let discards_new = stream.retention.discard_new;
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);

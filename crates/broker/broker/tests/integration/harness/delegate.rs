@@ -110,30 +110,13 @@ macro_rules! delegate_lookups {
             self.inner.subject_count(log)
         }
 
-        fn watch_removals(&self, log: storage::LogId, from: storage::Offset) {
-            self.inner.watch_removals(log, from);
-        }
-
-        fn forget_removals(&self, log: storage::LogId, below: storage::Offset) {
-            self.inner.forget_removals(log, below);
-        }
-
-        fn last_removed(
-            &self,
-            log: storage::LogId,
-            filter: &model::filter::Filter,
-            range: std::ops::Range<storage::Offset>,
-        ) -> Option<storage::Offset> {
-            self.inner.last_removed(log, filter, range)
-        }
-
-        fn last_stored(
+        fn last_appended(
             &self,
             log: storage::LogId,
             filter: &model::filter::Filter,
             range: std::ops::Range<storage::Offset>,
         ) -> Result<Option<storage::Offset>, storage::ReadError> {
-            self.inner.last_stored(log, filter, range)
+            self.inner.last_appended(log, filter, range)
         }
 
         fn is_partly_trimmed(

@@ -106,6 +106,16 @@ fn empty_view_keeps_its_offsets_when_its_partition_moves() {
         cluster.advance_seconds(2);
         assert_eq!(offsets(&mut cluster.kernels[to], "t.door", 0), [1, 1]);
     }
+
+    // No sweep precedes these moves, so only the watch knows the removed record.
+    for (to, end) in [(OLD, 8), (NEW, 10)] {
+        let door = Request::Publish(message("t/door", "closed", ExactlyOnce));
+        cluster.request(HOME, conn(2), door);
+        publish(&mut cluster, "other");
+        cluster.request(HOME, conn(4), move_to(to));
+        assert_eq!(offsets(&mut cluster.kernels[to], "t.door", 0), [end, end]);
+        cluster.advance_seconds(2);
+    }
 }
 
 #[test]

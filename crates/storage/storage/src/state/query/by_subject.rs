@@ -10,10 +10,10 @@ use hashbrown::HashMap;
 use model::filter::{Filter, FilterToken, WildcardScope};
 use model::subject::Subject;
 
-use super::{ATTEMPTS, BatchSource, FetchError, Query, failed};
+use super::{ATTEMPTS, BatchSource, FetchError, Query, Search, failed};
 use crate::engine::{LogId, Offset, ReadError, SubjectSpan};
-use crate::state::Location;
 use crate::state::log::{DeletedOffsets, Extent, Log};
+use crate::state::{Location, removed_subject};
 
 /// The bounds on the number of subjects that are examined to narrow a search.
 const EXAMINED_MIN: usize = 4;
@@ -244,12 +244,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(count as u64)
     }
 
-    /// See [`Engine::last_stored`](crate::Engine::last_stored).
+    /// See [`Engine::last_appended`](crate::Engine::last_appended).
     ///
     /// # Errors
     ///
     /// Returns the same errors as the engine method.
-    pub fn last_stored(
+    pub fn last_appended(
         &self,
         log: LogId,
         filter: &Filter,
@@ -258,17 +258,58 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         if range.is_empty() {
             return Ok(None);
         }
-        self.last_within(log, filter, range, Log::uncommitted)
+        let found = self.last_within(log, filter, range.clone(), Log::uncommitted);
+        let after_found = match found {
+            Ok(Some(offset)) => offset + 1,
+            Ok(None) | Err(ReadError::Unreadable(_)) => range.start,
+            Err(error) => return Err(error),
+        };
+
+        // This follows the search, so that it notices a file which is removed meanwhile.
+        let unseen = self.state().unseen_offsets(log, filter, after_found..range.end);
+        let Some(unseen) = unseen else { return found };
+        match found {
+            Ok(found) => Ok(self.last_without_subject(log, unseen)?.or(found)),
+            // An error would keep the caller from the records that remain.
+            Err(_) => Ok(Some(unseen.end - 1)),
+        }
     }
 
-    /// See [`Engine::watch_removals`](crate::Engine::watch_removals).
-    pub fn watch_removals(&self, log: LogId, from: Offset) {
-        self.state_mut().watch_removals(log, from);
+    /// Returns an upper bound on the offsets in `range` whose subject is in no data file, or `None` if
+    /// the files have all subjects.
+    fn last_without_subject(
+        &self,
+        log: LogId,
+        mut range: Range<Offset>,
+    ) -> Result<Option<Offset>, ReadError> {
+        while !range.is_empty() {
+            let last = range.end - 1;
+            let extent =
+                self.state().existing(log).and_then(|log| log.index.extent_below(range.end));
+            let Some(extent) = extent.filter(|extent| extent.last >= last) else {
+                return Ok(Some(last));
+            };
+
+            let part = extent.base.max(range.start)..range.end;
+            match self.has_all_subjects(&extent, &part).map_err(failed) {
+                Ok(true) => range.end = part.start,
+                Ok(false) | Err(ReadError::Unreadable(_)) => return Ok(Some(last)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
-    /// See [`Engine::forget_removals`](crate::Engine::forget_removals).
-    pub fn forget_removals(&self, log: LogId, below: Offset) {
-        self.state_mut().forget_removals(log, below);
+    /// Returns `true` if an extent has the subject of each offset in `range`. A rewrite omits the
+    /// dead batches, and replaces the subjects of other dead records.
+    fn has_all_subjects(&self, extent: &Extent, range: &Range<Offset>) -> Result<bool, FetchError> {
+        let count = |filter: &Filter| {
+            let search = Search { filter, range: range.clone(), limit: usize::MAX };
+            self.source.count(extent, &search, &DeletedOffsets::default())
+        };
+        let stored = count(&Filter::everything(WildcardScope::All))?;
+        let replaced = count(&Filter::literal(&removed_subject()))?;
+        Ok(stored == range.end - range.start && replaced == 0)
     }
 
     /// See [`Engine::note_purged`](crate::Engine::note_purged).

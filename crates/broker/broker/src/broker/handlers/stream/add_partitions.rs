@@ -14,6 +14,7 @@ use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
+use crate::broker::handlers::capture::track_captured_views;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops, write_error};
@@ -165,6 +166,7 @@ impl StreamHandler<'_> {
         // records.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
+        track_captured_views(cx, self.catalog, &stream);
         self.announce_partitions(cx, &stream.logs);
         self.admission().account_memory(cx);
     }

@@ -684,7 +684,7 @@ fn read_item(
     // Add to the sum of the logs' ends, by which the fetch later notices that a log has grown.
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
-    let TopicBounds { start, mut first, end: stable_end } = match source.topic_bounds(engine) {
+    let TopicBounds { start, first, end: stable_end } = match source.topic_bounds(engine) {
         Ok(bounds) => bounds,
         Err(error) => {
             outcome.error = Some(read_error(&error));
@@ -706,23 +706,45 @@ fn read_item(
         outcome.end = stable_end.max(item.offset.min(log_end));
     }
 
-    let is_view = !matches!(source, PartitionSource::Log(_));
-    if is_view && can_have_missed_records(broker, item, source, first, &outcome) {
-        match source.start_offset(engine) {
-            Ok(start) => outcome.start = start,
-            Err(ReadError::NotResident) => return (outcome, false),
-            Err(error) => {
-                outcome.error = Some(read_error(&error));
-                return (outcome, true);
-            }
-        }
-        first = first.max(outcome.start);
-    }
-
     let starts_reply = result.bytes == 0;
-    let is_resident =
+    let mut is_resident =
         read_within_bounds(broker, item, source, first, max_len, starts_reply, &mut outcome);
+
+    // This follows the read, which skips the records of a view that are removed meanwhile.
+    let is_view = !matches!(source, PartitionSource::Log(_));
+    if is_view && is_resident && can_have_missed_records(broker, item, source, first, &outcome) {
+        is_resident = check_start_of_view(engine, item, source, &mut outcome);
+    }
     (outcome, is_resident)
+}
+
+/// Replaces the batches of an outcome by an error if the view has lost a record that the reader has
+/// not got. Returns `false` if that check needs the disk.
+fn check_start_of_view(
+    engine: &dyn Engine,
+    item: &ReadItem,
+    source: &PartitionSource,
+    outcome: &mut ReadOutcome,
+) -> bool {
+    match source.start_offset(engine) {
+        Ok(start) => {
+            outcome.start = start.min(outcome.end);
+            if item.offset < start {
+                outcome.batches.clear();
+                outcome.error = Some(RequestError::OutOfRange);
+            }
+            true
+        }
+        Err(ReadError::NotResident) => {
+            outcome.batches.clear();
+            false
+        }
+        Err(error) => {
+            outcome.batches.clear();
+            outcome.error = Some(read_error(&error));
+            true
+        }
+    }
 }
 
 /// Returns `true` if the reader of a view is within the bounds of `outcome`, but the log has removed
@@ -739,8 +761,12 @@ fn can_have_missed_records(
     }
 
     let log = source.log_at(item.offset);
+    let engine = &*broker.shared.engine;
+    let starts_later = |log| engine.bounds(log).is_some_and(|now| item.offset < now.first);
     let has_removals = item.offset < first
-        || !broker.shared.engine.deleted(log, item.offset..outcome.end, 1).is_empty();
+        || !engine.deleted(log, item.offset..outcome.end, 1).is_empty()
+        || starts_later(log)
+        || starts_later(source.log());
     has_removals && !is_compacted(&broker.lock().catalog, &item.stream, source)
 }
 

@@ -7,6 +7,7 @@
 use broker_api::RequestError;
 use bytes::Bytes;
 use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
+use storage::removal_watch::RemovalWatch;
 use storage::{Engine, LogId, Op, PartRequest, ReadError, RetentionPolicy};
 
 use super::{stream_by_id, submit};
@@ -207,7 +208,7 @@ impl TenantState {
         ops.extend(catalog_ops(self.catalog.reserve_log_id(id.copy)));
 
         if is_complete {
-            self.replace_partition_rows(cx, log, rows, &mut ops)?;
+            self.replace_partition_rows(cx, log, copy, rows, &mut ops)?;
             if is_from_home {
                 ops.push(position_op(log, end));
             }
@@ -223,12 +224,20 @@ impl TenantState {
         &mut self,
         cx: &RequestContext<'_>,
         log: LogId,
+        copy: LogId,
         rows: Vec<MovedRow>,
         ops: &mut Vec<Op>,
     ) -> Result<(), RequestError> {
         self.remove_partition_rows(cx, log, ops);
-        for (table_index, key, value) in rows {
+        for (table_index, key, mut value) in rows {
             let table = MOVED_TABLES.get(table_index).copied().ok_or(RequestError::Corrupt)?;
+            if table == table::REMOVAL_WATCHES {
+                // A watch names the id under which the engine stores its log.
+                let mut watch: RemovalWatch =
+                    wire::decode(&value).map_err(|_| RequestError::Corrupt)?;
+                watch.log = cx.engine().shared_log(copy);
+                value = wire::encode(&watch);
+            }
             ops.push(row_op(table, &key, Some(&value)));
         }
         self.consumers.renumber(ops).ok_or(RequestError::Corrupt)?;
