@@ -2,12 +2,14 @@
 
 import hashlib
 import json
+import os
 import random
+import subprocess
 
 import pytest
 
 from harness.populated import PopulatedServer, uses_other_engine
-from harness.server import Server, run_cli
+from harness.server import Server, binary, plain_environment, run_cli
 
 
 @pytest.fixture(scope="module")
@@ -37,6 +39,14 @@ def storage(populated, verb, *arguments, status=0):
     assert done.returncode == status, (done.returncode, done.stdout[-2000:], done.stderr)
     assert "panicked" not in done.stderr
     return done
+
+
+def status_with_closed_pipe(populated, verb):
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as pipe:
+        command = [binary(), "storage", verb, "--data-dir", populated.data]
+        return subprocess.run(command, stdout=pipe, env=plain_environment(), timeout=60).returncode
 
 
 def objects(done):
@@ -113,8 +123,14 @@ def test_verify_names_missing_file(populated):
         done = storage(populated, "verify", status=1)
         assert path.name in done.stdout and "missing" in done.stdout
         assert path.name not in storage(populated, "inspect").stderr
+        assert status_with_closed_pipe(populated, "verify") == 1
     finally:
         moved.rename(path)
+
+
+@pytest.mark.parametrize("verb", ["verify", "dump"])
+def test_closed_pipe_is_no_failure(populated, verb):
+    assert status_with_closed_pipe(populated, verb) == 0
 
 
 def test_dump_prints_stream_records_in_order(populated, unchanged):

@@ -21,7 +21,7 @@ use storage::LogId;
 use storage_journal::inspect::{Contents, Corruption, DataDir, FileRole, VerifyReport};
 use storage_journal::vfs::RealFs;
 
-use super::{ConfigArgs, one_line, print_error};
+use super::{ConfigArgs, one_line, print, print_error};
 use config::ProtocolSection;
 
 /// Exit status when corruption was found.
@@ -89,7 +89,8 @@ impl From<storage_journal::inspect::InspectError> for CommandError {
 
 /// Runs a storage subcommand and returns its exit status.
 pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCode {
-    let mut out = BufWriter::new(io::stdout().lock());
+    // A report is printed after its command has ended, so that a closed pipe cannot hide the result.
+    let mut out = Vec::new();
     let result = match verb {
         StorageCommand::Inspect(DataDirArgs { config, format }) => open(config, sections)
             .and_then(|(_, data_dir)| inspect::run(&data_dir, format, &mut out)),
@@ -101,21 +102,17 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
         StorageCommand::Detach(config) => repair::detach(config, sections, &mut out),
         StorageCommand::Dump(args) => {
             let (config, args) = args.split();
-            open(config, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
+            // A dump can be larger than the memory.
+            let mut stdout = BufWriter::new(io::stdout().lock());
+            open(config, sections)
+                .and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut stdout))
         }
     };
 
-    let is_intact = result.and_then(|is_intact| {
-        out.flush()?;
-        Ok(is_intact)
-    });
-    match is_intact {
+    let printed = print(&String::from_utf8_lossy(&out)).map_err(CommandError::Failed);
+    match printed.and(result) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_CORRUPT),
-        // A reader such as `head` can close the pipe early, which is no failure.
-        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-            ExitCode::SUCCESS
-        }
         Err(CommandError::Output(error)) => {
             print_error(&one_line(error));
             ExitCode::from(EXIT_FAILED)

@@ -76,13 +76,20 @@ pub(in crate::cli) fn run(
     let mut dump =
         Dump { selector, owners, remaining, intact: contents.corruptions().is_empty(), out };
 
-    match selector.table.as_deref() {
-        None => dump.records(&contents, &logs)?,
-        Some(CURSORS) => dump.cursors(&contents, &logs)?,
-        Some(REFERENCES) => dump.references(&contents, &logs)?,
-        Some(table) => dump.rows(&contents, table)?,
+    let printed = match selector.table.as_deref() {
+        None => dump.records(&contents, &logs),
+        Some(CURSORS) => dump.cursors(&contents, &logs),
+        Some(REFERENCES) => dump.references(&contents, &logs),
+        Some(table) => dump.rows(&contents, table),
+    };
+    match printed.and_then(|()| dump.out.flush().map_err(CommandError::Output)) {
+        Ok(()) => Ok(dump.intact),
+        // A reader such as `head` can close the pipe early. The result then covers what was read.
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Ok(dump.intact)
+        }
+        Err(error) => Err(error),
     }
-    Ok(dump.intact)
 }
 
 /// Returns the logs that `--log` selects, or all logs without it.
