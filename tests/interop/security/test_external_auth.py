@@ -702,3 +702,11 @@ def test_changed_line_of_the_password_file_disconnects_its_user(tmp_path):
             other.ended.get(timeout=TIMEOUT)
         kept.publish("a", b"x", qos=1)
         assert kept.ended.empty()
+
+
+@pytest.mark.filterwarnings("ignore:The HMAC key")
+def test_short_jwt_secret_works_with_a_warning(tmp_path):
+    with running(tmp_path, JWT + 'secret = "sesame"\n') as server:
+        claims = {"sub": "ada", "iss": "test", "aud": "mq", "exp": int(time.time()) + 600}
+        client(server, "ada", jwt.encode(claims, "sesame")).disconnect()
+        assert "jwt.secret is shorter than 32 bytes" in server.log()

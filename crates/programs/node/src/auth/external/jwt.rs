@@ -22,6 +22,8 @@ use config::JwtConfig;
 
 /// Maximum length of a token in bytes.
 const TOKEN_MAX: usize = 16 << 10;
+/// The length in bytes that RFC 7518, section 3.2, requires of a secret for HS256.
+const SECRET_BYTES_MIN: usize = 32;
 /// Minimum interval between two fetches of the key set.
 const REFETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// How long a token with a known key waits for a refresh.
@@ -104,6 +106,14 @@ impl JwtAuthenticator {
             }
         }
 
+        // A short secret is accepted, because devices can hold tokens that were signed with it.
+        if secret.as_ref().is_some_and(|secret| secret.len() < SECRET_BYTES_MIN) {
+            tracing::warn!(
+                "jwt.secret is shorter than {SECRET_BYTES_MIN} bytes, so anyone with a token can try to \
+                 guess it and then forge tokens; replace it here and at the issuer with the output of \
+                 `openssl rand -hex 32`"
+            );
+        }
         let secret = secret.map(|secret| DecodingKey::from_secret(&secret)).transpose();
         let secret =
             secret.map_err(|reason| AuthConfigError::new("jwt.secret", &reason.to_string()))?;
