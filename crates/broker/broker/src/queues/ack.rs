@@ -52,7 +52,7 @@ impl Queues {
                     && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
                 let reason =
                     if is_expired { DeadLetterReason::Expired } else { DeadLetterReason::Rejected };
-                self.dead_letter(cx, timers, id, entry, reason);
+                self.dead_letter(cx, timers, id, entry, reason, None);
             }
             Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
                 // This attempt does not count towards the delivery limit.
@@ -72,7 +72,7 @@ impl Queues {
                 let limit = queue.declaration.options().delivery_limit;
                 if limit.is_some_and(|limit| entry.deliveries > limit) {
                     let reason = DeadLetterReason::DeliveryLimit;
-                    self.dead_letter_from(cx, timers, id, entry, reason, consumer);
+                    self.dead_letter(cx, timers, id, entry, reason, consumer);
                 } else {
                     queue.backlog.put_back(entry);
                 }
@@ -114,7 +114,7 @@ impl Queues {
         }
 
         if outcome == Settlement::Reject {
-            self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected, None);
         } else {
             self.count_event(cx, id, MessageEvent::Ack, 1);
             self.acknowledge(id, &entry);

@@ -358,20 +358,8 @@ impl Queues {
     }
 
     /// Removes an unconsumed message from its queue, and dead-letters it if the queue has a
-    /// dead-letter destination.
+    /// dead-letter destination. The log names the `consumer` that has returned it too often.
     pub(crate) fn dead_letter(
-        &mut self,
-        cx: &mut impl EventContext<QueueEvent>,
-        timers: &mut Timers<impl From<QueueTimer>>,
-        id: QueueId,
-        entry: QueueEntry,
-        reason: DeadLetterReason,
-    ) {
-        self.dead_letter_from(cx, timers, id, entry, reason, None);
-    }
-
-    /// Like [`Self::dead_letter`]. The log names the `consumer` that has returned the message.
-    pub(super) fn dead_letter_from(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
@@ -462,7 +450,7 @@ impl Queues {
             self.record_state(id, &entry);
             timers.flush_soon(cx);
         }
-        self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+        self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength, None);
     }
 
     /// Dead-letters the messages that full queues had rejected before the restart.
@@ -472,7 +460,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
     ) {
         for (id, entry) in std::mem::take(&mut self.restored_overflow) {
-            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength, None);
         }
     }
 

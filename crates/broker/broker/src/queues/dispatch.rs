@@ -577,7 +577,7 @@ impl Queues {
 
             queue.complete_entry(&mut entry, &message);
             match queue.undeliverable_reason(cx, &entry, head) {
-                Some(reason) => self.dead_letter(cx, timers, id, entry, reason),
+                Some(reason) => self.dead_letter(cx, timers, id, entry, reason, None),
                 None => return Some((entry, message)),
             }
             // Only the first message can have just arrived.

@@ -93,7 +93,7 @@ impl Queues {
             && queue.must_drop_head()
             && let Some(entry) = queue.backlog.take()
         {
-            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength, None);
         }
         self.resume_selection(cx, id);
 
@@ -144,7 +144,9 @@ impl Queues {
                 queue.read_head_expiries(cx, &mut self.loads, id);
             }
             match queue.backlog.take_expired(clock) {
-                Some(entry) => self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired),
+                Some(entry) => {
+                    self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired, None)
+                }
                 None => return ExpiryProgress::Complete,
             }
         }

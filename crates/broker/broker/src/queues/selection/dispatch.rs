@@ -382,7 +382,7 @@ impl Queues {
                 }
                 Step::Undeliverable(entry, reason) => {
                     queue.remove_original(&entry);
-                    self.dead_letter(cx, timers, id, entry, reason);
+                    self.dead_letter(cx, timers, id, entry, reason, None);
                 }
 
                 Step::Denied(rank) => {

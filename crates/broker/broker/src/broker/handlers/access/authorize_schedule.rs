@@ -12,7 +12,7 @@ use crate::auth::denies;
 use crate::auth::permissions::{can_receive, describe_permission};
 use crate::auth::principal::Principal;
 use crate::broker::handle::TenantHandle;
-use crate::broker::handlers::publish::delayed::drop_due;
+use crate::broker::handlers::publish::delayed::count_dropped_due;
 use crate::request_context::RequestContext;
 use crate::streams::schedules::{ScheduleRun, parse_schedule};
 
@@ -78,14 +78,8 @@ impl TenantHandle {
         });
         let Err(denied_action) = checked else { return true };
         cx.deny_principal(&principal, None, denied_action);
-        drop_due(
-            cx,
-            principal.as_deref(),
-            None,
-            &run.message.to,
-            None,
-            &RequestError::PermissionDenied,
-        );
+        let reason = RequestError::PermissionDenied;
+        count_dropped_due(cx, principal.as_deref(), None, &run.message.to, &reason);
         false
     }
 }

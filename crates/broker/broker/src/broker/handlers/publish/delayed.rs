@@ -114,14 +114,15 @@ impl TenantHandle {
             Err(error) if row.is_some() && is_storage_failure(&error) => {
                 self.broker.lock().sessions.put_back_will(will);
             }
-            Err(error) => drop_due(
-                cx,
-                will.principal.as_deref(),
-                will.client.as_deref(),
-                &will.publish.to,
-                row.map(DueSource::Will),
-                &error,
-            ),
+            Err(error) => {
+                let options = PublishOptions {
+                    due: row.map(DueSource::Will),
+                    principal: will.principal,
+                    will_client: will.client,
+                    ..PublishOptions::default()
+                };
+                drop_due(cx, &options, &will.publish.to, &error);
+            }
         }
     }
 
@@ -147,14 +148,7 @@ impl TenantHandle {
         // Only a message with a stored source (`due`) can be retried.
         let retried = if can_wait { options.due.take() } else { None };
         let Some(source) = retried else {
-            drop_due(
-                cx,
-                options.principal.as_deref(),
-                options.will_client.as_deref(),
-                &message.address,
-                options.due,
-                rejection,
-            );
+            drop_due(cx, &options, &message.address, rejection);
             return;
         };
 
@@ -251,12 +245,28 @@ fn is_storage_failure(error: &RequestError) -> bool {
 }
 
 /// Counts and logs a message that is given up, and removes its stored form.
-pub(crate) fn drop_due(
+pub(super) fn drop_due(
+    cx: &RequestContext<'_>,
+    options: &PublishOptions,
+    to: &Address,
+    reason: &dyn Display,
+) {
+    count_dropped_due(cx, options.principal.as_deref(), options.will_client.as_deref(), to, reason);
+    match &options.due {
+        Some(DueSource::Scheduler(due)) => scheduler::submit(cx, vec![due.entry.remove_op()]),
+        Some(row @ DueSource::Will(_)) => {
+            cx.submit_detached(vec![row.remove_op()], WriteMode::Memory)
+        }
+        None => {}
+    }
+}
+
+/// Counts and logs a delayed message, a run of a schedule or a will that a receiver does not get.
+pub(crate) fn count_dropped_due(
     cx: &RequestContext<'_>,
     publisher: Option<&Principal>,
     will_client: Option<&WillClient>,
     to: &Address,
-    source: Option<DueSource>,
     reason: &dyn Display,
 ) {
     static THROTTLE: LogThrottle = LogThrottle::new(10);
@@ -275,13 +285,6 @@ pub(crate) fn drop_due(
             suppressed,
             "dropped a delayed message, a run of a schedule or a will for {to}: {reason}"
         );
-    }
-    match source {
-        Some(DueSource::Scheduler(due)) => scheduler::submit(cx, vec![due.entry.remove_op()]),
-        Some(row @ DueSource::Will(_)) => {
-            cx.submit_detached(vec![row.remove_op()], WriteMode::Memory)
-        }
-        None => {}
     }
 }
 

@@ -6,7 +6,7 @@ use broker_api::{Limit, Message, Publish, RequestError};
 use model::record::Address;
 use security::CheckCost;
 
-use super::delayed::drop_due;
+use super::delayed::{count_dropped_due, drop_due};
 use super::route::{RouteOutcome, RoutedPublish, admit};
 use crate::auth::authorizer::PublisherAuthCache;
 use crate::auth::permissions::{address_steps, check_publish_address};
@@ -137,28 +137,14 @@ impl TenantHandle {
             self.authorize_due(cx, &options.principal, &publish, kind, publishers)
         {
             cx.deny_principal(&options.principal, None, denied_action);
-            drop_due(
-                cx,
-                options.principal.as_deref(),
-                options.will_client.as_deref(),
-                &publish.to,
-                options.due,
-                &RequestError::PermissionDenied,
-            );
+            drop_due(cx, &options, &publish.to, &RequestError::PermissionDenied);
             return;
         }
         // Only a will needs admission here. A delayed message was admitted before it was stored.
         if kind == DueKind::Will
             && let Err(rejection) = admit(cx, &mut publish)
         {
-            drop_due(
-                cx,
-                options.principal.as_deref(),
-                options.will_client.as_deref(),
-                &publish.to,
-                options.due,
-                &rejection,
-            );
+            drop_due(cx, &options, &publish.to, &rejection);
             return;
         }
 
@@ -193,30 +179,18 @@ impl TenantHandle {
                 self.reject_due(cx, &routed.message, options, &rejection);
             } else {
                 let reason = "it alone exceeds the length limits of its queues";
-                drop_due(
-                    cx,
-                    options.principal.as_deref(),
-                    options.will_client.as_deref(),
-                    &routed.message.address,
-                    options.due,
-                    &reason,
-                );
+                drop_due(cx, &options, &routed.message.address, &reason);
             }
             return;
         }
 
         // Count the loss for a full queue and do not retry, because the other receivers would get
-        // the message twice. Without a source, `drop_due` only counts and logs.
+        // the message twice.
         if routed.targets.rejected {
             let reason = "one of its queues is full; its other receivers get it";
-            drop_due(
-                cx,
-                options.principal.as_deref(),
-                options.will_client.as_deref(),
-                &routed.message.address,
-                None,
-                &reason,
-            );
+            let publisher = options.principal.as_deref();
+            let will_client = options.will_client.as_deref();
+            count_dropped_due(cx, publisher, will_client, &routed.message.address, &reason);
         }
         self.persist(cx, routed, options);
     }

@@ -145,14 +145,8 @@ impl TenantHandle {
 
         if is_will {
             let reason = "the sync buffer is full; its local receivers get it";
-            drop_due(
-                cx,
-                options.principal.as_deref(),
-                options.will_client.as_deref(),
-                &pending.message.address,
-                options.due.take(),
-                &reason,
-            );
+            drop_due(cx, options, &pending.message.address, &reason);
+            options.due = None;
             return true;
         }
         if reports_success && let Some(reply_to) = pending.reply_to {
