@@ -25,3 +25,11 @@ test("a phone shows the state of a row without scrolling", async ({ page, server
   await expect(row(page, client).locator(".badge")).toBeInViewport({ ratio: 1 });
   expect(await layoutFaults(page)).toEqual([]);
 });
+
+test("a phone shows the whole diagram of the overview", async ({ page }) => {
+  await page.goto("/");
+  await page.locator(".flow").evaluate((flow) => flow.scrollIntoView({ block: "center" }));
+  await expect(page.locator(".flow")).toBeInViewport({ ratio: 1 });
+  await expect(page.locator(".flow > svg:visible")).toHaveCount(2);
+  expect(await layoutFaults(page)).toEqual([]);
+});

@@ -10,6 +10,7 @@ from harness.api import Api
 from harness.cluster import Cluster
 from harness.ctl import Ctl
 from harness.history import FREQUENT, total, values, wait_for_value
+from harness.tasks import send, stream, table, wait_for_status
 from harness.waiting import let_time_pass, wait_until
 from harness.webhook import Receiver
 
@@ -73,3 +74,20 @@ def test_alarms_of_all_nodes_reach_a_webhook_and_survive_a_failover(tmp_path):
         assert [mark["node"] for mark in marks if mark.get("shard") == 1][-2] == failed.name
         assert [mark["node"] for mark in marks if mark["kind"] == "start"].count(follower.name) == 2
         assert follower.name in [alarm["node"] for alarm in api.all("alarms?match=slow_syncs")]
+
+
+@pytest.mark.slow
+def test_alarm_moves_with_its_leader_and_is_not_cleared(tmp_path):
+    watch = stream("plant") + table("pipeline", name="watch", from_="plant/+", silent_after="100ms")
+    with Receiver() as hook, contextlib.closing(Cluster(tmp_path, more=watch + hook.alarm_sink())) as cluster:
+        leader = cluster.found().settle()
+        wait_for_status(leader, "pipelines/watch", state="running")
+        send(leader, [("plant/oven", "on")])
+        assert hook.next_alarm("silence")["state"] == "raised"
+
+        for end_leadership in lambda node: cluster.hand_over(cluster.others(node)[0]), lambda node: node.kill():
+            old = cluster.shard_leader(1)
+            end_leadership(old)
+            while ((change := hook.next_alarm("silence"))["state"], change["node"]) != ("moved", old.name):
+                assert change["state"] != "cleared", change
+            assert "plant/oven" in change["text"]

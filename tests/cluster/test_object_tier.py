@@ -37,7 +37,7 @@ def cluster_in(directory, settings):
 def await_eviction(cluster):
     def is_evicted(node):
         evicted = node.metric("robust_storage_tier_evicted_bytes_total")
-        return evicted > 0 and node.metric("robust_storage_data_file_bytes") == 0
+        return evicted > 0 and tier.has_no_record(node.metric("robust_storage_data_file_bytes"))
 
     wait_until(lambda: all(map(is_evicted, cluster.running())), "every replica has evicted its data files", 40)
 
@@ -75,7 +75,7 @@ def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_
         ctl.run("setup", "--password-stdin", text="admin-password\n")
         ctl.run("backup", "create")
         assert Api(follower, "admin", "admin-password").request("DELETE", "streams/events")[0] == 204
-        wait_until(lambda: not s3.packs(f"{prefix}/tier"), "the leader has deleted all objects", 40)
+        wait_until(lambda: not tier.packs_with_records(s3, prefix), "the leader has deleted all objects", 40)
 
     with cluster_in(tmp_path / "restored", settings) as cluster:
         nodes = [cluster.add() for _ in range(3)]

@@ -328,7 +328,7 @@ def test_moved_replica_copies_only_hot_data_and_a_backup_restores_the_tier(tmp_p
 
             def is_evicted(node):
                 evicted = node.metric("robust_storage_tier_evicted_bytes_total")
-                return evicted > 0 and node.metric("robust_storage_data_file_bytes") == 0
+                return evicted > 0 and tier.has_no_record(node.metric("robust_storage_data_file_bytes"))
 
             wait_until(lambda: all(map(is_evicted, cluster.nodes)), "every replica has evicted its data files", 40)
             assert len({key.rsplit("/", 1)[0] for key in s3.packs(f"{prefix}/tier")}) == 2, "one directory per shard"

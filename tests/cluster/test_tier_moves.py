@@ -89,7 +89,7 @@ def test_objects_outlive_their_shard_until_their_stream_is_deleted(site):
     writer.sent = COUNT
     writer.write(COUNT)
     wait_until(lambda: site.node.metric("robust_storage_tier_evicted_bytes_total") >= 2 * BYTES, "all is evicted", 40)
-    shared = site.packs()
+    shared = tier.packs_with_records(site.s3, site.prefix)
     site.ctl.run("cluster", "remove-shard", 3, "--yes")
     wait_until(lambda: not (site.node.data / "shards" / "3").exists(), "the replica is deleted")
     assert "only other shard" in str(site.node.request("DELETE", "/shards/2"))

@@ -33,6 +33,8 @@ class Recovery:
         self.root, self.clock_offset = Path(directory), 0
         self.tier, self.backups, self.recovered = (self.root / name for name in ("tier", "backups", "recovered"))
         settings = tier.SMALL | {
+            # The fixture must have no data file, but the client history keeps its local copy.
+            "history.persist": False,
             "storage.preallocated_segments": 1,
             "tier.url": f"file://{self.tier}",
             "tier.catalog_interval": "1s",

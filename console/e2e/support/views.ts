@@ -154,7 +154,7 @@ export async function setTheme(page: Page, theme: "light" | "dark") {
 export function layoutFaults(page: Page) {
   return page.evaluate(() => {
     const faults: string[] = [];
-    for (const element of document.querySelectorAll("html, .top-bar, .top-bar > button, .table, dialog")) {
+    for (const element of document.querySelectorAll("html, .top-bar, .top-bar > button, .table, .flow, dialog")) {
       if (element.scrollWidth > element.clientWidth + 1)
         faults.push(`${element.className || element.tagName} is too wide`);
     }

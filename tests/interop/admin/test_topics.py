@@ -105,6 +105,10 @@ def test_receivers_cover_all_protocols(server, admin, ctl):
         assert "connections" in reader.get("receivers?subject=plant/oven/temp")["hidden"]
         assert reader.request("GET", "receivers?subject=plant/oven/door")[0] == 403
 
+        assert found["stream", "copy"]["stream"] == "plant"
+        reader = create_user(server, "reader", ["allow consume subject plant/oven/temp", "allow describe stream copy"])
+        assert receivers(reader, "plant/oven/temp")["stream", "copy"]["stream"] is None
+
 
 def test_audit_subject_has_only_the_receivers_that_name_it(server, admin):
     client = mqtt.Client(server.address("mqtt"), client_id="auditor")

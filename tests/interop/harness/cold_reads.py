@@ -11,6 +11,8 @@ from .waiting import let_time_pass, wait_until
 RECEIVED = 'object_store_bytes_total{store="tier",direction="received"}'
 # The objects have their default size, which determines the extents that are merged.
 SETTINGS = tier.SMALL | {"tier.object_bytes": "16MiB", "tier.cache_bytes": "16MiB", "tier.delete_delay": "1h"}
+# A measurement begins when no data file is left, but the client history keeps its local copy.
+SETTINGS |= {"history.persist": False}
 
 
 def value(partition, offset, size):

@@ -54,7 +54,7 @@ def make_mistakes(address):
     finish(connect(address, "wrong/topic"), publish("office/temp") * 3 + DISCONNECT)
     finish(connect(address, "camera"), b"\x30" + number(200_000_000) + text("plant/image"))
 
-    *replaced, last = [connect(address, "ESP32Client") for _ in range(3)]
+    *replaced, last = [connect(address, "ESP32Client") for _ in range(5)]
     finish(last, DISCONNECT)
     for sock in (*replaced, sleepy):
         finish(sock)

@@ -14,7 +14,7 @@ from .waiting import wait_until
 RECORD_BYTES = 32 << 10
 NOISE = random.Random(1).randbytes(2 * RECORD_BYTES)
 MARKER = b"confidential"
-# With these settings, a few megabytes make several flushes and objects, and nothing uploaded stays on the disk.
+# With these settings, a few megabytes make several flushes and objects, and no uploaded record stays on the disk.
 SMALL = {
     "storage.segment_bytes": "1MiB",
     "storage.flush_threshold_segments": 2,
@@ -23,8 +23,6 @@ SMALL = {
     # The usage of the machine's disk must not evict anything.
     "tier.max_disk_percent": 100,
     "tier.delete_delay": "1s",
-    # The history of the clients always keeps its local copy, and outlives all streams in the bucket.
-    "history.persist": False,
 }
 
 
@@ -47,10 +45,20 @@ def requests(server, operation):
     return metric(server, f'object_store_requests_total{{store="tier",operation="{operation}"}}')
 
 
+def has_no_record(size):
+    """Returns whether files of this total size can hold only the client history, which is never evicted or deleted."""
+    return size < RECORD_BYTES
+
+
+def packs_with_records(s3, prefix):
+    # A listed object can be deleted before it is read, which gives a short error body.
+    return {key for key in s3.packs(f"{prefix}/tier") if not has_no_record(len(s3.request("GET", key)[1]))}
+
+
 def await_eviction(server, seconds=30):
-    """Waits until all data files have been uploaded and deleted."""
+    """Waits until all data files with records have been uploaded and deleted."""
     wait_until(
-        lambda: stored(server, "object") > 0 and metric(server, "storage_data_file_bytes") == 0,
+        lambda: stored(server, "object") > 0 and has_no_record(metric(server, "storage_data_file_bytes")),
         "all data files are evicted",
         seconds,
     )

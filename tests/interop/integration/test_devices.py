@@ -7,7 +7,7 @@ from contextlib import closing
 import pika
 import pytest
 
-from harness import devices, nats
+from harness import amqp, devices, nats, rocketmq
 from harness.api import Api
 from harness.ctl import Ctl
 from harness.devices import PASSWORD, USER, page, reasons
@@ -70,6 +70,96 @@ def test_problems_stay_in_their_tenant_and_need_permission(admin):
     assert found == {"pump": "refused", "billing": "denied"}
     assert page(member, "billing")["messages"] is None
     wait_until(lambda: reasons(member, "billing") == ["tcp_closed", "no_permission", "accepted"], "it has left")
+    devices.create_user(admin, tenant="acme", grants=[], roles=["admin"])
+    assert [message["topic"] for message in page(member, "billing")["messages"]] == ["office/temp"]
+
+
+def denials(api):
+    """Returns the missing permission of each client that is listed as denied."""
+    return {item["name"]: item["problems"][0]["cause"]["detail"] for item in api.all("client-problems?kind=denied")}
+
+
+def test_denial_is_a_problem_until_its_permission_is_granted(admin):
+    devices.create_user(admin)
+    address = admin.server.address("mqtt")
+    subscribe = packet(0x82, b"\0\1" + text("office/#") + b"\0")
+    office = devices.publish("office/temp")
+    for name, packets in {"pump": office, "meter": devices.publish("lab/temp") + office, "panel": subscribe}.items():
+        devices.finish(devices.connect(address, name), packets + devices.DISCONNECT)
+    wait_until(lambda: len(denials(admin)) == 3, "all are denied")
+
+    devices.create_user(admin, grants=["allow all subject plant/**", "allow all subject office/**"])
+    remaining = {"meter": "publish subject lab/temp", "panel": "consume subject office/#"}
+    wait_until(lambda: denials(admin) == remaining, "the pump has all that it needs")
+    assert page(admin, "pump")["problems"] == [] and "no_permission" in reasons(admin, "pump")
+
+    devices.finish(devices.connect(address, "panel"), subscribe + devices.DISCONNECT)
+    wait_until(lambda: list(denials(admin)) == ["meter"], "the panel has subscribed again")
+
+
+def test_denials_of_a_will_a_mailbox_and_a_new_stream_end_with_their_repair(admin):
+    devices.create_user(admin)
+    login = {"user": USER, "pass": PASSWORD}
+    inbox = "_INBOX.abcdefghijklmnopqrstu"
+    requests = {
+        "agent": ("$mq9.AI.MAILBOX.CREATE", '{"name": "box1", "ttl": 600}'),
+        "job": ("$JS.API.STREAM.CREATE.fresh", '{"name": "fresh", "subjects": ["fresh.>"]}'),
+    }
+    with devices.connect(admin.server.address("mqtt"), "pump"):
+        devices.create_user(admin, grants=[])
+    for name, (subject, body) in requests.items():
+        with nats.RawClient(admin.server.address("nats"), name=name, **login).ping() as client:
+            client.send(f"SUB {inbox} 1\r\nPUB {subject} {inbox} {len(body)}\r\n{body}\r\n")
+            assert b"permission denied" in client.message()[-1]
+    denied = {"pump": "publish subject plant/lost", "agent": "create mailbox box1", "job": "create stream fresh"}
+    wait_until(lambda: denials(admin) == denied, "all are denied")
+
+    devices.create_user(admin, grants=["allow all subject plant/**", "allow all mailbox **"])
+    assert admin.request("PUT", "streams/fresh", {})[0] < 300
+    wait_until(lambda: not denials(admin), "all are repaired")
+
+
+def test_denial_of_a_narrow_token_is_not_ended_by_the_grants_of_its_user(admin):
+    assert admin.request("PUT", "roles/narrow", {"grants": []})[0] < 300
+    devices.create_user(admin, roles=["narrow"])
+    token = Api(admin.server, USER, PASSWORD).request("POST", "tokens", {"name": "pump", "roles": ["narrow"]})[1]
+    with nats.RawClient(admin.server.address("nats"), name="pump", auth_token=token["token"]).ping() as client:
+        client.send("PUB plant.temp 0\r\n\r\n")
+        wait_until(lambda: denials(admin) == {"pump": "publish subject plant/temp"}, "the token lacks the grant")
+        assert admin.request("PUT", "roles/narrow", {"grants": ["allow publish subject plant/**"]})[0] < 300
+        wait_until(lambda: not denials(admin), "the connection has the grant")
+
+
+def test_offline_amqp_publisher_shows_its_settings_and_its_missing_exchange(admin):
+    options = {"heartbeat": 45, "client_properties": {"connection_name": "shop"}}
+    with amqp.connect(admin.server.address("amqp"), "admin", ADMIN_PASSWORD, **options) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.basic_publish("", "gone", b"")
+        with pytest.raises(pika.exceptions.ChannelClosedByBroker):
+            channel.basic_publish("typo", "key", b"")
+    wait_until(lambda: not page(admin, "shop")["online"], "it has left")
+
+    shown = page(admin, "shop")
+    assert (shown["protocol_version"], shown["keep_alive_secs"]) == ("0-9-1", 45)
+    assert "no exchange 'typo'" in shown["problems"][0]["cause"]["detail"]
+    assert "queue gone does not exist" in [event["detail"] for event in shown["events"]]
+
+    devices.finish(devices.connect(admin.server.address("mqtt"), "stranger", "a guess"))
+    wait_until(lambda: [item["name"] for item in admin.all("client-problems")] == ["shop", "stranger"], "it comes last")
+
+
+def test_classic_rocketmq_client_shows_its_messages_and_its_wrong_secret(admin):
+    assert admin.request("PUT", "streams/orders", {})[0] < 300
+    key = admin.request("POST", "users/admin/access-keys")[1]
+    heartbeat = {"clientID": "shop", "producerDataSet": [{"groupName": "shops"}], "consumerDataSet": []}
+    for secret in (key["secret_key"], "wrong"):
+        with rocketmq.RemotingClient(admin.server.address("rocketmq_remoting"), key["access_key"], secret) as client:
+            client.request(34, heartbeat)
+            client.send("orders", b"one")
+
+    wait_until(lambda: reasons(admin, "user:admin") == ["wrong_password"], "the refusal names the user")
+    wait_until(lambda: page(admin, "shop").get("published") == 1, "the message is counted")
 
 
 def test_unknown_virtual_host_is_explained(admin):

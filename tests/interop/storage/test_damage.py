@@ -59,8 +59,9 @@ def flip(server, pattern, text):
 
 
 def alarm(api, kind):
-    """Returns the message of an active alarm, or None."""
-    return next((one["message"] for one in api.all("alarms?raised=true") if one["kind"] == kind), None)
+    """Returns the message of an active alarm that the running process has found, or None."""
+    messages = [one["message"] for one in api.all(f"alarms?raised=true&match={kind}")]
+    return next((message for message in messages if "(unconfirmed" not in message), None)
 
 
 def administrator(server):

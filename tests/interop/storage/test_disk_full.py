@@ -464,7 +464,8 @@ def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
 
 
 @pytest.mark.performance
-def test_alarm_reaches_a_webhook_while_nothing_can_be_stored(small_disk):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_alarm_reaches_a_webhook_while_nothing_can_be_stored(small_disk, restarts):
     server, ballast = small_disk, small_disk.directory / "ballast"
     with Receiver() as hook:
         server.stop()
@@ -473,8 +474,15 @@ def test_alarm_reaches_a_webhook_while_nothing_can_be_stored(small_disk):
         server.start()
         ballast.write_bytes(bytes(shutil.disk_usage(server.directory).free - (1 << 20)))
         filler = Filler(server.address("mqtt"), "fill")
-        assert hook.next_alarm("disk_space")["state"] == "raised"
+        raised = hook.next_alarm("disk_space")
+        assert raised["state"] == "raised"
         wait_until(lambda: is_full(server), "the disk is still full")
         filler.stop()
+
+        if restarts:
+            server.stop()
         ballast.unlink()
+        if restarts:
+            server.start()
+            assert hook.next_alarm("disk_space") == raised, "the full disk has refused the position of the webhook"
         assert hook.next_alarm("disk_space")["state"] == "cleared"

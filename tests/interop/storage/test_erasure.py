@@ -17,6 +17,7 @@ def tiered(configured, tmp_path_factory):
     store = tmp_path_factory.mktemp("store")
     limits = {"storage.erase_within": "2s", "tier.upload_within": "2s", "tier.erase_within": "2s"}
     tier = {"tier.url": f"file://{store}", "tier.delete_delay": "500ms", "tier.max_disk_percent": 100}
+    # Otherwise even an idle server writes the samples of its charts.
     server = configured(to_toml(limits | tier | {"history.persist": False}))
     write_and_delete(server)
     return server.directory / "data", store

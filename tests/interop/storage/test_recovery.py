@@ -24,7 +24,7 @@ from harness.populated import uses_other_engine
 from harness.s3 import to_toml
 from harness.server import Server, run_cli, shifted_clock
 from harness.tasks import table
-from harness.tier import MARKER, SMALL, metric, value, with_jetstream
+from harness.tier import MARKER, SMALL, has_no_record, metric, value, with_jetstream
 from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has an object tier")
@@ -45,7 +45,6 @@ class Site(Server):
     def __init__(self, directory, more=None):
         self.store = directory / "store"
         self.settings = SMALL | {"tier.url": f"file://{self.store}", "backup.url": f"file://{directory}/safe"}
-        self.settings |= {"history.persist": True}
         self.settings |= {"tier.object_bytes": "128KiB", "tier.catalog_interval": "1s"} | (more or {})
         super().__init__(directory, more=to_toml(self.settings))
         self.ctl, self.api = Ctl(directory, self), Api(self, "admin", PASSWORD)
@@ -419,11 +418,12 @@ def test_compaction_continues_past_a_lost_object(site):
 
 @pytest.mark.performance
 def test_lost_delayed_message_does_not_stop_the_others_and_can_come_back(tmp_path):
-    with contextlib.closing(Site(tmp_path, {"history.persist": False})) as site:
+    with contextlib.closing(Site(tmp_path)) as site:
         with Client(site.address("mqtt"), **SESSION) as device:
             device.subscribe("plant/#", 1)
             device.publish("$delayed/86400/plant/temp", value(0), 1)
-        wait_until(lambda: has_object(site, 0) and not metric(site, "storage_data_file_bytes"), "its eviction", 30)
+        wait_until(lambda: has_object(site, 0), "its upload", 30)
+        wait_until(lambda: has_no_record(metric(site, "storage_data_file_bytes")), "its eviction", 30)
         site.stop()
         saved = {path: path.read_bytes() for path in site.store.rglob("*.pack")}
         for path in saved:

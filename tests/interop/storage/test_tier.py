@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from nats.js.api import ConsumerConfig
 
-from harness import cold_reads, kafka, librdkafka, tier
+from harness import cold_reads, devices, kafka, librdkafka, tier
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.config import render
@@ -163,6 +163,20 @@ def test_local_retention_of_a_stream_overrides_the_default(tiered):
     assert metric(server, cold_reads.RECEIVED) > limit
 
 
+def test_client_history_does_not_keep_evicted_records_on_the_disk(tiered):
+    server = tiered({"tier.upload_within": "4s"})
+    writer = Writer(server, "events")
+    writer.write(1)
+    await_eviction(server)
+
+    # One data file gets a record in each log of the history, and fewer records of the stream.
+    devices.visit(server.address("mqtt"), 64)
+    writer.write(8)
+    wait_until(lambda: stored(server, "object") > 9 * tier.RECORD_BYTES, "the records are uploaded", 30)
+    await_eviction(server)
+    assert devices.reasons(Api(server), "sensor-0") == ["normal", "accepted"]
+
+
 def test_search_purge_and_deletion_reach_the_bucket(s3, tiered):
     server = filled(tiered())
     _, api = admin(server)
@@ -172,7 +186,7 @@ def test_search_purge_and_deletion_reach_the_bucket(s3, tiered):
     wait_until(lambda: before[0] not in objects(s3, server), "the first object is deleted", 30)
     assert before[-1] in objects(s3, server)
     assert api.request("DELETE", "streams/events")[0] == 204
-    wait_until(lambda: not objects(s3, server), "all objects are deleted", 30)
+    wait_until(lambda: not tier.packs_with_records(s3, server.prefix), "all objects are deleted", 30)
 
 
 def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(s3, tiered):
@@ -195,7 +209,7 @@ def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(s3, tiered):
     check_kafka(server, "events", writer.sent)
     _, api = admin(server)
     assert all(api.request("DELETE", f"streams/{name}")[0] == 204 for name in ("events", "other"))
-    wait_until(lambda: not objects(s3, server), "no object remains", 30)
+    wait_until(lambda: not tier.packs_with_records(s3, server.prefix), "no object remains", 30)
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(60, marks=pytest.mark.performance)])
@@ -428,7 +442,7 @@ def test_backup_under_load_restores_every_acknowledged_message(s3, tiered, tmp_p
 
     # The backups must not depend on the objects of the live server.
     assert api.request("DELETE", "streams/events")[0] == 204
-    wait_until(lambda: not objects(s3, server), "the live objects are deleted", 30)
+    wait_until(lambda: not tier.packs_with_records(s3, server.prefix), "the live objects are deleted", 30)
     with restored(tmp_path / "first", server.settings, first) as copy:
         check_kafka(copy, "events", acknowledged)
     with restored(tmp_path / "newest", server.settings) as copy:

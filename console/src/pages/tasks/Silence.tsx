@@ -1,8 +1,8 @@
 // Asks for an alarm or a message when a device or a topic is silent. It creates a pipeline.
 
-import { BellPlus } from "lucide-react";
+import { BellOff, BellPlus } from "lucide-react";
 import { useState } from "react";
-import { api } from "@/api/client";
+import { api, type Schema } from "@/api/client";
 import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { ActionButton } from "@/ui/Button";
@@ -39,6 +39,7 @@ function SilenceDialog({ client, topic }: Watched) {
       <SelectField
         name="target"
         label={text.watch}
+        hint={target === "topics" ? undefined : text.clientHint}
         options={text.targets}
         value={target}
         onChange={(event) => setTarget(event.target.value)}
@@ -56,4 +57,17 @@ export const silenceAction = (watched: Watched) => opens(<SilenceDialog {...watc
 
 export function SilenceButton(watched: Watched) {
   return usePermissions().canAlter("pipelines") && <ActionButton {...silenceAction(watched)} />;
+}
+
+/** Returns the action that makes a pipeline forget a retired device or topic, if any is silent. */
+export function forgetActions({ name, silent_groups = [] }: Schema<"StreamTaskStatus">) {
+  if (silent_groups.length === 0) return [];
+  const forget = (form: FormValues) =>
+    api.delete("/pipelines/{name}/groups/{group}", { path: { name, group: form.raw("group") } });
+  const dialog = (
+    <FormDialog title={text.forget} submit={forget}>
+      <TextField name="group" label={text.group} hint={text.forgetHint} defaultValue={silent_groups.at(-1)} required />
+    </FormDialog>
+  );
+  return [opens(dialog, text.forget, BellOff)];
 }

@@ -8,7 +8,7 @@ import { Link } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 import { EditRuleDialog, RuleDialog } from "./RuleDialog";
-import { SilenceButton } from "./Silence";
+import { forgetActions, SilenceButton } from "./Silence";
 import type { RuleKind } from "./templates";
 
 type Task = Schema<"StreamTaskStatus">;
@@ -110,7 +110,7 @@ export function Pipelines() {
       text={t.pipelines}
       columns={pipelineColumns}
       rowKey={({ name }) => name}
-      actions={(task) => [...pauseActions("pipeline", task), ...editActions("pipeline", task)]}
+      actions={(task) => [...forgetActions(task), ...pauseActions("pipeline", task), ...editActions("pipeline", task)]}
       create={create("pipeline")}
       tools={<SilenceButton />}
     />

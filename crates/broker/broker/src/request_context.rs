@@ -153,7 +153,10 @@ impl RequestContext<'_> {
 
     /// Records a denied request in the audit log and in the history of its client.
     pub(crate) fn deny(&self, conn: ConnId, action: String) {
-        self.shared.record_denial(self.audit_event_of(conn, AuditKind::Denial, action));
+        let principal = self.shared.authorizer.principal(conn);
+        let permissions = self.shared.authorizer.permissions(conn);
+        let event = self.audit_event_of(conn, AuditKind::Denial, action);
+        self.shared.record_denial(principal.as_deref(), &permissions, event);
     }
 
     /// Calls [`Self::deny`] or [`Self::deny_attach`], as the request requires.
@@ -235,7 +238,8 @@ impl RequestContext<'_> {
         action: String,
     ) {
         let event = self.audit_event(AuditKind::Denial, principal.as_deref(), address, action);
-        self.shared.record_denial(event);
+        let permissions = self.shared.authorizer.permissions_of(principal);
+        self.shared.record_denial(principal.as_deref(), &permissions, event);
     }
 
     /// Records in the audit log that a client changes the object `name`. Call it before the change is

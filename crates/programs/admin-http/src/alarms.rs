@@ -21,10 +21,14 @@ use crate::{NodeServices, ServerStatus, history_table};
 
 /// The interval at which a node repeats an unchanged report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The time without a report after which the alarms of a node end.
+/// The time without a report after which the alarms of a node are unconfirmed.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of characters of a reported message.
 const MESSAGE_CHARS_MAX: usize = 1_800;
+/// Maximum number of writes that use the reserve while a disk stays full.
+const RESERVE_WRITES_MAX: usize = 8;
+/// The key of the row with the time of the last change that was appended to the stream of alarms.
+const APPENDED_ROW: u8 = b'p';
 
 /// The alarms that one kernel has received.
 #[derive(Debug)]
@@ -63,10 +67,8 @@ pub(crate) fn start_collector(status: &Arc<ServerStatus>, persists: bool) {
     }
 
     let context = &services.running.context;
-    let restored = log.messages();
-    let appended_ms = restored.last().map(|message| message.time_ms);
     if publishes {
-        context.alarm_messages().send_replace(restored);
+        context.alarm_messages().send_replace(log.messages());
     }
     services.budget.add(MemoryClass::History, log.memory());
     status.alarms.get_or_init(|| AlarmCollector {
@@ -75,7 +77,16 @@ pub(crate) fn start_collector(status: &Arc<ServerStatus>, persists: bool) {
         reported_at: Mutex::default(),
         budget: services.budget.clone(),
     });
-    context.spawn(store_changes(status.clone(), appended_ms, persists.then_some(stored)));
+
+    // These are separate tasks, because a full disk takes the rows, but no record of the stream.
+    if persists {
+        context.spawn(store_rows(status.clone(), stored));
+    }
+    if publishes {
+        let row = history_table::open(&services.tenants, APPENDED_ROW, persists).pop();
+        let appended_ms = row.and_then(|(_, value)| serde_json::from_slice(&value).ok());
+        context.spawn(append_changes(status.clone(), appended_ms, persists));
+    }
 }
 
 /// Applies the report of a node in a kernel. Returns `None` if the kernel collects no alarms.
@@ -92,7 +103,7 @@ pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<()> {
         let version = log.version();
         collector.budget.release(MemoryClass::History, log.memory());
         if knows_all_nodes {
-            log.end_alarms(now_ms(), |alarm| !reported_at.contains_key(&alarm.node));
+            log.note_absent_nodes(now_ms(), |node| !reported_at.contains_key(node));
         }
         log.apply(now_ms(), report);
         collector.budget.add(MemoryClass::History, log.memory());
@@ -110,42 +121,70 @@ pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<()> {
     Some(())
 }
 
-/// Appends each change after `appended_ms` to the stream of alarms, and then stores the log. `stored`
-/// has the keys of its stored rows, unless the log stays in memory.
-async fn store_changes(
-    status: Arc<ServerStatus>,
-    mut appended_ms: Option<i64>,
-    mut stored: Option<BTreeSet<Bytes>>,
-) {
+/// Appends each change after `appended_ms` to the stream of alarms.
+async fn append_changes(status: Arc<ServerStatus>, mut appended_ms: Option<i64>, persists: bool) {
     let Some((services, collector)) = status.services().zip(status.alarms.get()) else { return };
     let tenants = &services.tenants;
     let mut log = collector.log.subscribe();
     log.mark_changed();
 
     while log.changed().await.is_ok() {
-        let rows = log.borrow().rows();
         // The context gets its copy of the messages only after the log has woken this task.
-        let mut messages =
-            if services.broker.is_home() { log.borrow().messages() } else { Vec::new() };
+        let mut messages = log.borrow().messages();
         messages.retain(|message| Some(message.time_ms) > appended_ms);
         for message in messages {
-            let key = Bytes::from(message.time_ms.to_string());
+            let time = Bytes::from(message.time_ms.to_string());
             history_table::until_stored(|on_stored| {
-                tenants.append_alarm(message.time_ms, key.clone(), message.json.clone(), on_stored);
+                tenants.append_alarm(
+                    message.time_ms,
+                    time.clone(),
+                    message.json.clone(),
+                    on_stored,
+                );
             })
             .await;
+
             appended_ms = Some(message.time_ms);
+            if persists {
+                let row = (Bytes::from_static(&[APPENDED_ROW]), Some(time));
+                history_table::write(tenants, vec![row]).await;
+            }
+        }
+    }
+}
+
+/// Stores the log whenever it changes. `stored` has the keys of its stored rows.
+async fn store_rows(status: Arc<ServerStatus>, mut stored: BTreeSet<Bytes>) {
+    let Some((services, collector)) = status.services().zip(status.alarms.get()) else { return };
+    let tenants = &services.tenants;
+    let mut log = collector.log.subscribe();
+    log.mark_changed();
+    let mut reserve_writes = 0;
+
+    while log.changed().await.is_ok() {
+        let rows = log.borrow().rows();
+        let previous = std::mem::replace(&mut stored, rows.keys().cloned().collect());
+        let mut changes: Vec<_> =
+            previous.difference(&stored).map(|key| (key.clone(), None)).collect();
+        for (key, value) in rows {
+            if !previous.contains(&key) {
+                changes.push((key, Some(value)));
+            }
+        }
+        if changes.is_empty() {
+            continue;
         }
 
-        if let Some(stored) = &mut stored {
-            let previous = std::mem::replace(stored, rows.keys().cloned().collect());
-            let mut changes: Vec<_> =
-                previous.difference(stored).map(|key| (key.clone(), None)).collect();
-            for (key, value) in rows {
-                if !previous.contains(&key) {
-                    changes.push((key, Some(value)));
-                }
-            }
+        if history_table::try_store(|done| tenants.write_history(changes.clone(), done)).await {
+            reserve_writes = 0;
+        } else if reserve_writes < RESERVE_WRITES_MAX {
+            // The repair of a full disk often includes a restart, after which its alarm must be cleared.
+            reserve_writes += 1;
+            history_table::until_stored(|done| {
+                tenants.write_history_to_reserve(changes.clone(), done)
+            })
+            .await;
+        } else {
             history_table::write(tenants, changes).await;
         }
     }

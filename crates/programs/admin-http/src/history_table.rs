@@ -8,16 +8,18 @@ use tokio::sync::oneshot;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Submits a write once. Returns `true` if it has called its argument.
+pub(crate) async fn try_store(submit: impl FnOnce(Box<dyn FnOnce() + Send>)) -> bool {
+    let (sender, stored) = oneshot::channel();
+    submit(Box::new(move || {
+        let _ = sender.send(());
+    }));
+    stored.await.is_ok()
+}
+
 /// Repeats a write until it calls its argument. A storage that refuses writes has alarms of its own.
 pub(crate) async fn until_stored(submit: impl Fn(Box<dyn FnOnce() + Send>)) {
-    loop {
-        let (sender, stored) = oneshot::channel();
-        submit(Box::new(move || {
-            let _ = sender.send(());
-        }));
-        if stored.await.is_ok() {
-            return;
-        }
+    while !try_store(&submit).await {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -151,6 +151,7 @@ fn add_silence(definition: &mut Definition, table: &Table<PipelineConfig>, after
     if !table.is_set("key_expiry") {
         definition.key_expiry_ms = SILENT_GROUP_EXPIRY_MS;
     }
+    definition.input.only_with_sender = keys.group_by == "client_id";
 
     // Subjects without wildcards are known before their first records.
     let filters = &definition.input.filter;
@@ -195,6 +196,7 @@ fn input<T: TableKeys>(
             .map_err(|message| table.invalid("from", message))?,
         stream: (!stream.is_empty()).then(|| stream.to_owned()),
         start: start(table, start_text)?,
+        only_with_sender: false,
     })
 }
 

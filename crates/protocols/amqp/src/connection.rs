@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use amqp_codec::{Method, Properties, ShortStr, basic, channel, connection, queue};
 use broker_api::{
-    Binding, Consume, ExchangeDeclaration, Node, QueueDeclaration, QueueRequest, Request,
-    RequestId, SessionRequest, Settlement,
+    Binding, ClientReport, Consume, ExchangeDeclaration, Node, QueueDeclaration, QueueRequest,
+    Request, RequestId, SessionRequest, Settlement,
 };
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -440,6 +440,8 @@ impl OpenConnection {
         error: AmqpError,
     ) -> Result<(), Termination> {
         let error = error.with_method(method).in_vhost(self.client.vhost.as_deref());
+        // The history of the client has its own events for these two causes.
+        let is_recorded = error.is_denied() || cx.out.oversized.is_some();
         let error = error.with_user(&self.client.user);
         if channel == 0 || error.code.is_hard() {
             return Err(Termination::Error(error));
@@ -451,6 +453,10 @@ impl OpenConnection {
         }
         self.release_channel(cx, channel);
         self.channels.insert(channel, ChannelSlot::Closing);
+
+        if error.method == (basic::CLASS_ID, basic::Publish::METHOD_ID) && !is_recorded {
+            cx.out.send_oneway(SessionRequest::Report(ClientReport::Rejected(error.text.clone())));
+        }
 
         let (class_id, method_id) = error.method;
         let reply_code = error.code.number();

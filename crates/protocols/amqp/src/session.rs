@@ -595,7 +595,7 @@ impl Session for AmqpSession {
     }
 
     fn client(&self) -> Option<broker_api::ClientDescription> {
-        self.stats().map(|stats| broker_api::ClientDescription::named(stats.name))
+        self.stats().map(broker_api::ClientDescription::from)
     }
 
     fn close_reason(&self) -> Option<Close> {

@@ -489,6 +489,6 @@ impl Session for Lifecycle {
     }
 
     fn client(&self) -> Option<ClientDescription> {
-        self.stats().map(|stats| ClientDescription::named(stats.name))
+        self.stats().map(ClientDescription::from)
     }
 }

@@ -13,8 +13,8 @@ use amqp10_codec::types::definitions::{
 };
 use amqp10_codec::types::performatives::{Attach, Detach, Performative};
 use broker_api::{
-    Call, Calls, ClientLabel, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Request,
-    RequestError, Settlement,
+    Call, Calls, ClientLabel, ClientReport, Declare, Delete, Node, Now, QueueDeclaration,
+    QueueRequest, Request, RequestError, SessionRequest, Settlement,
 };
 use bytes::Bytes;
 use model::budget::heap_bytes;
@@ -307,6 +307,7 @@ impl Connection {
     ) {
         let Attaching { number, mut link, attach, .. } = attaching;
         let is_settled = attach.snd_settle_mode == SenderSettleMode::Settled;
+        let is_publisher = attach.role == Role::Sender;
         let initial_count = attach.initial_delivery_count;
         let max_bytes = attach.max_message_size;
         let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
@@ -331,6 +332,11 @@ impl Connection {
                 self.consumers.insert(number, Consumer::new(link, source, is_settled, max_bytes));
             }
             Err(refusal) => {
+                // The broker has already added a denial to the history of the client.
+                if is_publisher && !refusal.is_denied() {
+                    let report = ClientReport::Rejected(refusal.text.clone());
+                    cx.out.send_oneway(SessionRequest::Report(report));
+                }
                 self.delete_temporary_queue(cx, &link);
                 send_error(cx, &link, self.client.error(refusal));
                 return;

@@ -802,7 +802,7 @@ impl broker_api::Session for Session {
 
     fn client(&self) -> Option<ClientDescription> {
         let State::Connected(connected) = &self.state else { return None };
-        Some(ClientDescription { name: String::new(), session: Some(connected.options()) })
+        Some(ClientDescription { session: Some(connected.options()), ..Default::default() })
     }
 
     fn stats(&self) -> Option<SessionStats> {

@@ -85,8 +85,14 @@ pub struct SilenceDefinition {
 
 impl Definition {
     /// Returns `true` if the pipeline raises an alarm instead of publishing results.
-    pub(crate) fn raises_alarm(&self) -> bool {
+    pub fn raises_alarm(&self) -> bool {
         self.silence.as_ref().is_some_and(|silence| silence.raises_alarm)
+    }
+
+    /// Returns `true` if the pipeline needs the records of all partitions in the order of their
+    /// timestamps.
+    pub fn reads_by_time(&self) -> bool {
+        self.window.is_some() || self.silence.is_some()
     }
 
     /// Returns `true` if the results of a pipeline can cause results of this one. They have no client

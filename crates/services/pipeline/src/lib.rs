@@ -12,6 +12,7 @@
 //! state       the groups, batches and births, and their entries in the bookmark
 //! processor   turns input records into output records, without I/O or clocks
 //! sample      runs a processor on sample records
+//! retirement  requests to forget a group that is watched for silence
 //! task        reads the input, and commits position, state and output together
 //! ```
 
@@ -25,6 +26,7 @@ mod functions;
 mod output_check;
 mod plan;
 mod processor;
+mod retirement;
 mod sample;
 mod sparkplug;
 mod state;
@@ -38,6 +40,7 @@ pub use definition::{
     BatchDefinition, Definition, DefinitionError, SilenceDefinition, WindowDefinition,
 };
 pub use plan::{Plan, find_cycle};
+pub use retirement::ForgetGroupError;
 pub use sample::run_samples;
 pub use task::Pipeline;
 

@@ -108,6 +108,8 @@ pub(crate) struct Processor {
     timers: BTreeSet<(i64, Timer)>,
     /// The silent groups, each with the input clock at its last record.
     silent: BTreeSet<(i64, String)>,
+    /// `true` if `silent` has changed since the last [`Self::take_changes`].
+    has_silence_changes: bool,
     /// The input clock before which no group becomes silent.
     earliest_silence_ms: i64,
     state_bytes: usize,
@@ -124,6 +126,7 @@ impl Processor {
             state,
             timers: BTreeSet::new(),
             silent: BTreeSet::new(),
+            has_silence_changes: false,
             earliest_silence_ms: 0,
             state_bytes: 0,
             changes,
@@ -186,8 +189,14 @@ impl Processor {
         self.changes.bytes > 0
     }
 
+    /// Returns `true` if the next commit stores the start or the end of a silence.
+    pub(crate) fn has_silence_changes(&self) -> bool {
+        self.has_silence_changes
+    }
+
     /// Returns the parts of the state that the next commit must store.
     pub(crate) fn take_changes(&mut self) -> serde_json::Result<(InputClock, Entries)> {
+        self.has_silence_changes = false;
         Ok((self.state.clock, std::mem::take(&mut self.changes).encode(&self.state)?))
     }
 
@@ -599,6 +608,7 @@ impl Processor {
 
     /// Publishes the start or the end of a silence that began at the input clock `since_ms`.
     fn emit_silence(&mut self, group: &str, state: &str, since_ms: i64, output: &mut Output) {
+        self.has_silence_changes = true;
         if self.plan.definition.raises_alarm() {
             return;
         }
@@ -738,10 +748,20 @@ impl Processor {
             self.emit_silence(name, "silent", since_ms, output);
             self.on_group_changed(name);
         } else {
-            self.silent.remove(&(group.seen_ms, name.to_owned()));
-            self.state_bytes -= self.state.groups.remove(name).map_or(0, |group| group.bytes);
-            self.changes.note(GROUP, name, entry_bytes(name));
+            self.remove_group(name);
         }
+    }
+
+    /// Forgets a group. Returns `false` if it does not exist.
+    pub(crate) fn remove_group(&mut self, name: &str) -> bool {
+        let Some(group) = self.state.groups.remove(name) else { return false };
+        if let Some(timer_ms) = group.timer_ms {
+            self.timers.remove(&(timer_ms, Timer::Group(name.to_owned())));
+        }
+        self.has_silence_changes |= self.silent.remove(&(group.seen_ms, name.to_owned()));
+        self.state_bytes -= group.bytes;
+        self.changes.note(GROUP, name, entry_bytes(name));
+        true
     }
 
     fn emit_window(

@@ -23,12 +23,14 @@ use service::task::{
     default_partition, encode_position, set_retained,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::Plan;
 use crate::failed_items::FailedItems;
 use crate::output_check::{OutputCheck, refusal};
 use crate::processor::{Outcome, Output, Processor};
+use crate::retirement::{ForgetGroupError, RetirementReply, Retirements};
 use crate::sparkplug::birth_subject;
 use crate::state::{BIRTH, Entries, GROUP, InputClock};
 
@@ -38,6 +40,8 @@ const LARGE_ENTRY_BYTES: usize = 2 << 10;
 const BOOKMARK_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
 /// Maximum number of silent groups that the status names.
 const SILENT_NAMED_MAX: usize = 100;
+/// Maximum time for [`Pipeline::forget_group`], which is below the timeout of `robust-ctl`.
+const FORGET_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time until progress is committed.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for which a pipeline runs before it lets other tasks run.
@@ -54,6 +58,7 @@ pub struct Pipeline {
     pub monitor: Arc<TaskMonitor>,
     /// The key of the bookmark.
     key: Arc<str>,
+    retirements: Arc<Retirements>,
 }
 
 impl Pipeline {
@@ -81,7 +86,12 @@ impl Pipeline {
         let needs_sender = plan.needs_sender() || definition.silence.is_some();
         // Make the broker store every message of the input, even those with QoS 0.
         monitor.capture(&definition.input, needs_sender);
-        let pipeline = Self { plan, monitor, key: format!("pipeline/{state_name}").into() };
+        let pipeline = Self {
+            plan,
+            monitor,
+            key: format!("pipeline/{state_name}").into(),
+            retirements: Arc::default(),
+        };
 
         // The monitor runs this again after each failure, pause and resume. A paused attempt opens
         // its input only to report its position.
@@ -104,6 +114,26 @@ impl Pipeline {
         };
         pipeline.monitor.spawn(pipeline.monitor.clone().supervise(attempt));
         pipeline
+    }
+
+    /// Stops watching a group for silence until its next record, and waits until that is stored.
+    ///
+    /// # Errors
+    ///
+    /// See [`ForgetGroupError`].
+    pub async fn forget_group(&self, group: &str) -> Result<(), ForgetGroupError> {
+        let silence = self.plan.definition.silence.as_ref().ok_or(ForgetGroupError::NotWatched)?;
+        if silence.groups.contains(group) {
+            return Err(ForgetGroupError::Named);
+        }
+
+        let (reply, result) = oneshot::channel();
+        self.retirements.push(group, reply);
+        self.monitor.replays().wake();
+        match tokio::time::timeout(FORGET_WAIT, result).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => Err(ForgetGroupError::NotRunning),
+        }
     }
 
     /// Deletes the bookmark of a stopped pipeline. A `successor` with the same `state_name` gets it
@@ -178,6 +208,9 @@ struct Attempt {
     look_ahead_until: Option<Instant>,
     /// The dead letters that the next commit replays.
     replay: Option<ReplayBatch>,
+    retirements: Arc<Retirements>,
+    /// The request whose group the next commit removes.
+    retirement: Option<RetirementReply>,
 }
 
 /// The results of one commit, with the position and the state after them.
@@ -195,7 +228,7 @@ impl Attempt {
     /// Finds the output stream, restores the state and the position from the bookmark in it, and
     /// opens the input at that position.
     async fn open(
-        Pipeline { plan, monitor, key }: Pipeline,
+        Pipeline { plan, monitor, key, retirements }: Pipeline,
         client: Arc<LocalClient>,
         memory: Option<MemoryCharge>,
     ) -> Result<Self, TaskError> {
@@ -219,12 +252,17 @@ impl Attempt {
             Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
         let watched = processor.watch_silence(now_ms());
         watched.map_err(|reason| TaskError::failed("watch the names in `groups`", reason))?;
+        // A stored silence continues even if the input cannot be opened.
+        report_silence(&monitor, &processor);
 
         let input = definition.input.clone();
-        // Windows and silence need the records of all partitions in the order of their timestamps.
-        let by_time = plan.window.is_some() || definition.silence.is_some();
-        let reader =
+        let by_time = definition.reads_by_time();
+        let mut reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
+        if let Some(silence) = &definition.silence {
+            // A group would seem silent while its records go to a stream that is not read yet.
+            reader.find_new_streams_within(Duration::from_millis(silence.after_ms / 4));
+        }
         let dead_letter_partition = find_partition(&system, &definition.dead_letter).await?;
 
         Ok(Self {
@@ -242,6 +280,8 @@ impl Attempt {
             refusals: Refusals::new(&monitor),
             look_ahead_until: None,
             replay: None,
+            retirements,
+            retirement: None,
             plan,
             monitor,
             client,
@@ -279,6 +319,10 @@ impl Attempt {
                 return Ok(());
             }
 
+            if self.retire_group() {
+                return Ok(());
+            }
+
             if self.has_buffered && !self.process_buffered().await {
                 return Ok(());
             }
@@ -293,7 +337,6 @@ impl Attempt {
                     return Ok(());
                 }
             }
-            self.report_silence();
             if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
                 return Ok(());
             }
@@ -307,18 +350,22 @@ impl Attempt {
         }
     }
 
-    /// Shows the silent groups in the status, from which the alarm is derived.
-    fn report_silence(&self) {
-        if self.plan.definition.silence.is_none() {
-            return;
+    /// Removes the next group that is to be forgotten. Returns `true` if that needs a commit.
+    fn retire_group(&mut self) -> bool {
+        // While the output is refused, the next commit is that of an earlier state.
+        if self.plan.definition.silence.is_none() || self.look_ahead_until.is_some() {
+            return false;
         }
-        let named = || self.processor.silent_groups().take(SILENT_NAMED_MAX);
-        self.monitor.update(|status| {
-            status.silent = Some(self.processor.silent_groups().len() as u64);
-            if !named().eq(&status.silent_groups) {
-                status.silent_groups = named().cloned().collect();
+
+        while let Some((group, reply)) = self.retirements.pop() {
+            if self.processor.remove_group(&group) {
+                self.retirement = Some(reply);
+                return true;
             }
-        });
+            // The caller can have stopped waiting.
+            let _ = reply.send(Err(ForgetGroupError::NotWatched));
+        }
+        false
     }
 
     /// Takes a requested replay, unless earlier output must be committed first.
@@ -480,7 +527,7 @@ impl Attempt {
         if self.look_ahead_until.is_some() {
             return self.look_ahead_until;
         }
-        if !self.output.is_empty() {
+        if !self.output.is_empty() || self.processor.has_silence_changes() {
             return Some(self.commit_began + self.commit_delay);
         }
         let has_moved = self.committed.as_ref() != Some(&self.reader.position());
@@ -561,6 +608,11 @@ impl Attempt {
         self.reader.report_position();
         if let Some(replay) = self.replay.take() {
             replay.finish();
+        }
+        report_silence(&self.monitor, &self.processor);
+        if let Some(reply) = self.retirement.take() {
+            // The caller can have stopped waiting.
+            let _ = reply.send(Ok(()));
         }
         self.dead_letters.count(output.rejected.len());
         self.monitor.update(|status| status.sent += output.records.len() as u64);
@@ -696,6 +748,20 @@ impl CopyTask for Attempt {
         }
         Ok(())
     }
+}
+
+/// Shows the silent groups in the status, from which the alarm is derived. They must be stored first,
+/// because a restart would otherwise clear the alarm while it waits for the devices to return.
+fn report_silence(monitor: &TaskMonitor, processor: &Processor) {
+    let named = || processor.silent_groups().take(SILENT_NAMED_MAX);
+    monitor.update(|status| {
+        // Only a pipeline that watches for silence has this number.
+        let Some(count) = &mut status.silent else { return };
+        *count = processor.silent_groups().len() as u64;
+        if !named().eq(&status.silent_groups) {
+            status.silent_groups = named().cloned().collect();
+        }
+    });
 }
 
 /// Returns the delay of the next commit that limits the rate at which large entries of the state

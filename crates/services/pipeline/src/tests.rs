@@ -31,6 +31,7 @@ fn definition(from: &'static str, to: &str) -> Definition {
             filter: Filter::mqtt(&from.into()).unwrap().into(),
             stream: None,
             start: Start::First,
+            only_with_sender: false,
         },
         to: SubjectTemplate::new(&subject(to)).unwrap(),
         retain: false,
@@ -490,4 +491,25 @@ fn silence_survives_a_restart_but_the_downtime_makes_no_group_silent() {
     second.advance(5_100, &mut output);
     assert_eq!(Vec::from_iter(second.silent_groups()), ["in/alive", "in/never"]);
     assert_eq!(output.records.len(), 2);
+}
+
+#[test]
+fn start_and_end_of_a_silence_need_a_commit_even_without_output() {
+    let mut definition = watching(&["in/a"]);
+    definition.silence.as_mut().unwrap().raises_alarm = true;
+    let plan = Arc::new(Plan::compile(definition).unwrap());
+    let mut output = Output::default();
+    let mut processor = Processor::new(plan, InputClock::default(), None);
+    processor.watch_silence(0).unwrap();
+    processor.advance(99, &mut output);
+    assert!(!processor.has_silence_changes());
+
+    processor.advance(100, &mut output);
+    assert!(processor.has_silence_changes());
+    processor.take_changes().unwrap();
+    assert!(!processor.has_silence_changes());
+
+    processor.push(record("a", 100, &1), 100, &mut output);
+    assert!(processor.has_silence_changes());
+    assert!(output.is_empty());
 }

@@ -52,7 +52,7 @@ pub use filter_set::FilterSet;
 pub use gap_alarm::{GapAlarm, is_recent, log_lost_position, log_origin_gap};
 pub use gaps::Gaps;
 pub use health::TaskAlarm;
-pub use input::{Input, InputRecord, Start, find_streams, origin_id};
+pub use input::{Input, InputRecord, Start, check_merged_partitions, find_streams, origin_id};
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, History, Span};
 pub use reader::{ReadPosition, RecordLocation, StreamReader};

@@ -46,7 +46,8 @@ pub struct ClientDetails {
     pub connections: Vec<Connection>,
     /// The first 100 subscriptions.
     pub subscriptions: Vec<Subscription>,
-    /// The last messages, newest first; `null` without the permission `describe admin trace`.
+    /// The last messages, newest first; `null` without the permission `describe admin trace`, or for
+    /// the user of a tenant `alter admin users`.
     pub messages: Option<Vec<ClientMessage>>,
     /// The recent events, newest first.
     pub events: Vec<ClientEvent>,
@@ -115,13 +116,13 @@ pub struct ClientProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientProblemKind {
-    /// The session was taken over twice in ten minutes, or another user has asked for it.
+    /// Connections keep taking the session from each other, or another user has asked for it.
     SharedId,
     /// The client keeps losing its connection, or reconnects without a pause.
     Reconnecting,
     /// The client was refused, and has not connected since.
     Refused,
-    /// A request was denied.
+    /// A request was denied, and its permission has not been granted since.
     Denied,
     /// A message exceeded a size limit.
     TooLarge,

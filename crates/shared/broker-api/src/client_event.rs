@@ -74,13 +74,34 @@ pub struct ClientDescription {
     pub name: String,
     /// The options of a connection that is attached to a session.
     pub session: Option<SessionOptions>,
+    /// The options of a connection without a session, if its protocol negotiates them.
+    pub negotiated: Option<Box<NegotiatedOptions>>,
 }
 
 impl ClientDescription {
     /// Describes a client without a session.
     pub fn named(name: impl Into<String>) -> Self {
-        Self { name: name.into(), session: None }
+        Self { name: name.into(), session: None, negotiated: None }
     }
+}
+
+impl From<crate::SessionStats> for ClientDescription {
+    fn from(stats: crate::SessionStats) -> Self {
+        let negotiated = stats.channels.map(|details| NegotiatedOptions {
+            version: details.protocol_version,
+            heartbeat_secs: details.heartbeat_secs,
+        });
+        Self { name: stats.name, session: None, negotiated: negotiated.map(Box::new) }
+    }
+}
+
+/// The result of a handshake in a protocol without sessions.
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+pub struct NegotiatedOptions {
+    /// The version of the protocol, such as `0-9-1`.
+    pub version: String,
+    /// The heartbeat interval, or 0 for none.
+    pub heartbeat_secs: u16,
 }
 
 /// The options with which a client has attached to its session.

@@ -75,8 +75,8 @@ pub use call::{Call, ConsumerCounts, ReplyReader};
 pub use channel_stats::{ChannelDetails, ChannelStats, ChannelTotals, ConsumerStats};
 pub use client_event::{
     ClientChange, ClientDescription, ClientEvent, ClientEventKind, ClientReport, CloseReport,
-    ConnectionReport, DisconnectReason, KnownClient, RefusalReport, SessionOptions,
-    SubscriptionDetails,
+    ConnectionReport, DisconnectReason, KnownClient, NegotiatedOptions, RefusalReport,
+    SessionOptions, SubscriptionDetails,
 };
 pub use client_label::{ClientLabel, LoggedClient};
 pub use client_traffic::{ClientTraffic, MessageDirection, MessageSummary};

@@ -14,7 +14,7 @@ from harness.librdkafka import abort, add_partitions, commit, transactional_prod
 from harness.s3 import to_toml
 from harness.sync import Network
 from harness.tasks import send, stream, table
-from harness.tier import await_eviction, with_jetstream
+from harness.tier import stored, with_jetstream
 from harness.waiting import wait_until
 
 
@@ -228,11 +228,11 @@ def test_changed_filters_repeat_no_records(network):
 @pytest.mark.performance
 def test_copiers_wait_for_unreadable_records(network):
     tier = {"storage.segment_bytes": "1MiB", "tier.url": f"file://{network.directory}/store"}
-    evicts_all = {"tier.max_disk_percent": 100, "tier.local_max_age": "0s", "history.persist": False}
+    evicts_all = {"tier.max_disk_percent": 100, "tier.local_max_age": "0s"}
     hub = network.hub(to_toml(tier | evicts_all))
     leaf = network.leaf()
     Streams(hub).stream("S", messages=20)
-    await_eviction(hub)
+    wait_until(lambda: stored(hub, "object") and not stored(hub, "local"), "the records are evicted", 30)
     hub.stop()
     objects = {path: path.read_bytes() for path in network.directory.glob("store/**/*.pack")}
     for path in objects:

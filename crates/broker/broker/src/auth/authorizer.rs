@@ -463,7 +463,17 @@ impl Authorizer {
 
     /// Compiles the permissions of an identity that uses the client id `client`.
     pub(crate) fn compile(&self, identity: &Identity, client: &[u8]) -> Permissions {
-        self.read(|state| state.captures.compile(&state.policy, identity, client, None))
+        self.compile_from(identity, client, None)
+    }
+
+    /// Like [`Self::compile`], for a client at an address.
+    pub(crate) fn compile_from(
+        &self,
+        identity: &Identity,
+        client: &[u8],
+        address: Option<IpAddr>,
+    ) -> Permissions {
+        self.read(|state| state.captures.compile(&state.policy, identity, client, address))
     }
 
     /// Returns `true` if an address is in an inbox whose owner is not this principal's user.

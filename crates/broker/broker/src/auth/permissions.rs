@@ -5,11 +5,11 @@ use std::borrow::Cow;
 pub(crate) use broker_api::can_receive;
 use broker_api::{Limit, RequestError};
 use bytes::Bytes;
-use model::filter::{Filter, FilterToken};
+use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
 use model::subject::{INBOX, Subject};
-use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
+use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
 
 use super::denies::{check_queue, check_subscription};
 use crate::routing::bindings::EXCHANGE_PREFIX;
@@ -146,6 +146,69 @@ pub(crate) fn describe_permission(action: Action, kind: ResourceKind, name: &[u8
     format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(&name))
 }
 
+/// Parses the result of [`describe_permission`]. Returns `None` for another text.
+pub(crate) fn parse_permission(text: &str) -> Option<(Action, ResourceKind, &[u8])> {
+    let (action, rest) = text.split_once(' ')?;
+    let (kind, name) = rest.split_once(' ')?;
+    Some((action.parse().ok()?, kind.parse().ok()?, name.as_bytes()))
+}
+
+/// Returns `true` if a grant gives a [described](describe_permission) permission. It serves only for
+/// reports, because the authorization of a request has further rules.
+pub(crate) fn has_grant_for(permissions: &Permissions, described: &str) -> bool {
+    let Some((action, kind, name)) = parse_permission(described) else { return false };
+    match (action, kind) {
+        (_, ResourceKind::Stream) => has_stream_grant(permissions, action, name),
+        (Action::Consume, ResourceKind::Subject) => has_subscription_grant(permissions, name),
+        (
+            Action::Describe,
+            ResourceKind::Queue
+            | ResourceKind::Exchange
+            | ResourceKind::Group
+            | ResourceKind::TransactionalId,
+        ) => can_describe(permissions, kind, name),
+        _ => permissions.allows(action, kind, name),
+    }
+}
+
+/// Returns `true` if the grants allow a subscription to the filter with this text.
+fn has_subscription_grant(permissions: &Permissions, text: &[u8]) -> bool {
+    // Only the stored form can express the filters of all protocols. Grants ignore its scope.
+    let stored = Bytes::from([&[WildcardScope::All as u8], text].concat());
+    let Ok(filter) = Filter::from_bytes(&stored) else { return false };
+    permissions.can_subscribe(&Exchange::SHARED, &filter, DeniedSubjects::Skip)
+}
+
+fn has_stream_grant(permissions: &Permissions, action: Action, name: &[u8]) -> bool {
+    let kind = ResourceKind::Stream;
+    if permissions.denies(action, kind, name) {
+        return false;
+    }
+
+    // A grant for a subject also covers the stream of that name, and each action implies `describe`.
+    let subject = render::stream_name::parse(name).ok();
+    let allows = |action| {
+        let allows_subject = |subject: &Subject| {
+            permissions.allows(action, ResourceKind::Subject, subject.as_bytes())
+        };
+        permissions.allows(action, kind, name) || subject.as_ref().is_some_and(allows_subject)
+    };
+    allows(action) || (action == Action::Describe && STREAM_ACTIONS.into_iter().any(allows))
+}
+
+/// Returns `true` if the resource with this [name](grant_name) can be described. The permission to use or
+/// to create it implies that, unless describing is denied explicitly.
+pub(crate) fn can_describe(permissions: &Permissions, kind: ResourceKind, name: &[u8]) -> bool {
+    let others = [Action::Consume, Action::Publish, Action::Create];
+    match permissions.decide(Action::Describe, kind, name) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => {
+            others.into_iter().any(|action| permissions.allows(action, kind, name))
+        }
+    }
+}
+
 /// Returns `true` if a queue can be consumed. For the queue of a shared subscription, permission
 /// for all subjects of its filter is enough.
 pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
@@ -243,4 +306,32 @@ pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> 
 pub(crate) fn inbox_named(name: &[u8]) -> Option<Subject> {
     let has_prefix = name.strip_prefix(INBOX)?.starts_with(b".");
     if has_prefix { render::queue_name::parse(name).ok() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use security::{AccessPolicy, Identity};
+
+    use super::*;
+
+    #[test]
+    fn described_permission_is_compared_with_grants_like_its_request() {
+        let cases = [
+            ("allow consume subject barn/+", "consume subject barn/#", false),
+            ("allow consume subject barn/+", "consume subject barn/door", true),
+            ("allow consume subject barn/#", "consume subject barn/#", true),
+            ("allow consume subject barn/#", "consume subject barn/+/#", true),
+            ("allow consume queue jobs", "describe queue jobs", true),
+            ("allow consume queue jobs", "describe queue mail", false),
+        ];
+        for (grant, described, expected) in cases {
+            let identity = Identity {
+                builtin: false,
+                grants: vec![grant.parse().expect("a grant")].into(),
+                ..Identity::builtin("ada")
+            };
+            let permissions = AccessPolicy::default().permissions(&identity, b"pump");
+            assert_eq!(has_grant_for(&permissions, described), expected, "{grant}: {described}");
+        }
+    }
 }

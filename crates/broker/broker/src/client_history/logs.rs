@@ -43,18 +43,16 @@ pub(super) fn create_ops(log: LogId) -> [Op; 2] {
     /// A limit that is never reached.
     const UNLIMITED: u64 = 1 << 62;
 
-    // A recovery image includes the newest records of a log that starts above offset 0, as a compacted
-    // one does. Without them, a recovery would report lost data whenever a client had just connected.
-    let create = Op::CreateLog { log, mode: WriteMode::Durable, first: 1 };
-
-    // Keep the local copy after an upload. Each query reads a whole log, which is spread over many
-    // objects, and the copy replaces an object that is lost.
     let policy = RetentionPolicy {
+        // Otherwise a recovery would report lost data whenever a client had just connected.
+        is_in_recovery_image: true,
+        // Keep the local copy after an upload. Each query reads a whole log, which is spread over many
+        // objects, and the copy replaces an object that is lost.
         local_max_age_ms: Some(UNLIMITED),
         local_max_bytes: Some(UNLIMITED),
         ..RetentionPolicy::default()
     };
-    [create, Op::SetRetention { log, policy }]
+    [Op::CreateLog { log, mode: WriteMode::Durable, first: 0 }, Op::SetRetention { log, policy }]
 }
 
 /// Returns the operations that append entries to an existing log.

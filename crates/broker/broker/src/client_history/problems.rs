@@ -1,16 +1,23 @@
 //! Finds the problems of a client in its events.
 
+use std::collections::BTreeSet;
+
 use broker_api::DisconnectReason;
 
-use super::record::{ClientRecord, HistoryEvent, HistoryEventKind, RefusalCause};
+use super::record::{ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, RefusalCause};
 
 /// The time for which a problem is reported after its last event.
 const PROBLEM_MS: i64 = 24 * 3_600_000;
-/// The time within which takeovers and reconnects are counted.
+/// So many takeovers within [`QUICK_WINDOW_MS`] indicate a shared id. A device also takes over from
+/// itself when it returns before the server has noticed its absence, but only once for each failure of
+/// its link. Devices with one id do so after each of their reconnect delays, and never stop.
+const QUICK_TAKEOVERS_MIN: usize = 4;
+const QUICK_WINDOW_MS: i64 = 2 * 60_000;
+/// The same for devices with a long reconnect delay.
+const SLOW_TAKEOVERS_MIN: usize = 8;
+const SLOW_WINDOW_MS: i64 = 20 * 60_000;
+/// The time within which reconnects are counted.
 const WINDOW_MS: i64 = 10 * 60_000;
-/// The number of takeovers that indicate a shared id. A device causes a single one itself when it
-/// returns before the server has noticed its absence.
-const TAKEOVERS_MIN: usize = 2;
 /// The number of reconnects after a lost connection that are a problem.
 const RECONNECTS_MIN: usize = 5;
 /// So many reconnects within [`LOOP_WINDOW_MS`] are a problem even if the client ends each connection
@@ -27,7 +34,7 @@ pub enum ClientProblem {
     Reconnecting,
     /// The client was refused, and has not connected since.
     Refused,
-    /// A request was denied.
+    /// A request was denied, and its permission has not been granted since.
     Denied,
     /// A message was too large.
     TooLarge,
@@ -40,14 +47,15 @@ impl ClientRecord {
     pub fn problems(&self, now_ms: i64) -> Vec<(ClientProblem, &HistoryEvent)> {
         let last = |kind| self.events.iter().rfind(|event| event.kind == kind);
         let id_in_use = last(HistoryEventKind::Refused(RefusalCause::IdInUse));
-        let shared_id = self.repeated_takeover().into_iter().chain(id_in_use);
+        let takeover = self.takeover_by_other_device();
+        let shared_id = takeover.into_iter().chain(id_in_use);
         let candidates = [
             (ClientProblem::SharedId, shared_id.max_by_key(|event| event.at_ms)),
             (ClientProblem::Refused, self.current_refusal(now_ms)),
-            (ClientProblem::Denied, last(HistoryEventKind::Denied)),
+            (ClientProblem::Denied, self.current_denial()),
             (ClientProblem::TooLarge, last(HistoryEventKind::TooLarge)),
             (ClientProblem::Rejected, last(HistoryEventKind::Rejected)),
-            (ClientProblem::Reconnecting, self.repeated_disconnect()),
+            (ClientProblem::Reconnecting, self.repeated_disconnect(takeover)),
         ];
 
         let found = candidates.into_iter().filter_map(|(problem, event)| Some((problem, event?)));
@@ -78,36 +86,57 @@ impl ClientRecord {
         None
     }
 
-    fn repeated_takeover(&self) -> Option<&HistoryEvent> {
-        let takeovers = self.events.iter().filter(|event| {
-            matches!(event.kind, HistoryEventKind::Disconnected(_, DisconnectReason::TakenOver))
-        });
-        last_of_series(takeovers, TAKEOVERS_MIN, WINDOW_MS)
+    fn current_denial(&self) -> Option<&HistoryEvent> {
+        self.events.iter().rfind(|event| {
+            event.kind == HistoryEventKind::Denied
+                && event.missing_grant != Some(MissingGrant::GrantedSince)
+        })
     }
 
-    /// Counts only the disconnects that a connect follows, because a client without a session can
-    /// close many connections at once.
-    fn repeated_disconnect(&self) -> Option<&HistoryEvent> {
-        let has_no_other_cause = |event: &HistoryEvent| {
-            let others = [DisconnectReason::TakenOver, DisconnectReason::ServerShutdown];
-            matches!(event.kind, HistoryEventKind::Disconnected(_, why) if !others.contains(&why))
+    /// Returns the last takeover of a series that one device is unlikely to have caused.
+    fn takeover_by_other_device(&self) -> Option<&HistoryEvent> {
+        let takeovers = || self.events.iter().filter(|event| is_takeover(event));
+        let last_quick = last_of_series(takeovers(), QUICK_TAKEOVERS_MIN, QUICK_WINDOW_MS);
+        let Some(last_slow) = last_of_series(takeovers(), SLOW_TAKEOVERS_MIN, SLOW_WINDOW_MS)
+        else {
+            return last_quick;
         };
-        let pairs = self.connection_events().zip(self.connection_events().skip(1));
-        let reconnects =
-            pairs.filter(|(event, next)| has_no_other_cause(event) && is_connect(next));
-        let ends: Vec<&HistoryEvent> = reconnects.map(|(event, _)| event).collect();
 
-        let losses = ends.iter().copied().filter(|end| !self.is_intended_end(end));
+        // A very bad link can cause a slow series too. A mobile device then keeps getting new
+        // addresses, whereas devices that disconnect each other return from the same ones.
+        let addresses: BTreeSet<_> = takeovers().map(|event| event.address).collect();
+        if addresses.len() * 2 > takeovers().count() {
+            return last_quick;
+        }
+        last_quick.into_iter().chain([last_slow]).max_by_key(|event| event.at_ms)
+    }
+
+    /// Returns the last disconnect of a series. A shared id explains the takeovers up to `shared_until`.
+    fn repeated_disconnect(&self, shared_until: Option<&HistoryEvent>) -> Option<&HistoryEvent> {
+        let mut ends = Vec::new();
+        let mut events = self.connection_events().peekable();
+        while let Some(event) = events.next() {
+            let HistoryEventKind::Disconnected(_, reason) = event.kind else { continue };
+            let is_counted = if reason == DisconnectReason::TakenOver {
+                shared_until.is_none_or(|last| event.at_ms > last.at_ms)
+            } else if reason == DisconnectReason::SocketClosed && !self.has_session() {
+                // In most protocols without sessions, this is the only way to leave. It does not even
+                // show a loop, because one run of a Kafka client opens and closes several connections.
+                false
+            } else {
+                // A client without a session can close many connections at once.
+                let has_returned = events.peek().is_some_and(|next| is_connect(next));
+                has_returned && reason != DisconnectReason::ServerShutdown
+            };
+            if is_counted {
+                ends.push(event);
+            }
+        }
+
+        let losses = ends.iter().copied().filter(|end| !is_normal_end(end));
         let last_loss = last_of_series(losses, RECONNECTS_MIN, WINDOW_MS);
         let last_of_loop = last_of_series(ends.into_iter(), LOOP_RECONNECTS_MIN, LOOP_WINDOW_MS);
         last_loss.into_iter().chain(last_of_loop).max_by_key(|event| event.at_ms)
-    }
-
-    fn is_intended_end(&self, event: &HistoryEvent) -> bool {
-        let HistoryEventKind::Disconnected(_, reason) = event.kind else { return false };
-        // In most protocols without sessions, closing the socket is the only way to leave.
-        reason == DisconnectReason::Normal
-            || (reason == DisconnectReason::SocketClosed && !self.has_session())
     }
 
     /// Returns `true` if `event` is the connect of a connection that has ended without a record,
@@ -125,6 +154,14 @@ impl ClientRecord {
 
 fn is_connect(event: &HistoryEvent) -> bool {
     matches!(event.kind, HistoryEventKind::Connected(_))
+}
+
+fn is_normal_end(event: &HistoryEvent) -> bool {
+    matches!(event.kind, HistoryEventKind::Disconnected(_, DisconnectReason::Normal))
+}
+
+fn is_takeover(event: &HistoryEvent) -> bool {
+    matches!(event.kind, HistoryEventKind::Disconnected(_, DisconnectReason::TakenOver))
 }
 
 /// Compares the addresses, and the users if the refusal has a known one.

@@ -5,11 +5,11 @@
 
 use std::net::IpAddr;
 
-use broker_api::{ClientTraffic, DisconnectReason, SessionOptions};
+use broker_api::{ClientTraffic, DisconnectReason, NegotiatedOptions, SessionOptions};
 use wire::{Decoder, Encoder, Wire};
 
 /// Maximum length of a text that a client has chosen, in bytes.
-const TEXT_BYTES_MAX: usize = 256;
+pub(crate) const TEXT_BYTES_MAX: usize = 256;
 /// The time after a refusal or a denial within which an equal one is counted as its repetition.
 const REPEAT_MS: u64 = 3_600_000;
 
@@ -72,6 +72,17 @@ pub enum HistoryEventKind {
     Rejected,
 }
 
+/// Tells a query where to look for the grant that a denied request lacked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
+pub(crate) enum MissingGrant {
+    /// The access policy alone decides the permissions of the client's user.
+    InPolicy,
+    /// The permissions depend on the login, for example on a token, so only a connection has them.
+    InLogin,
+    /// The query has found the grant, or that it is no longer needed. This is never stored.
+    GrantedSince,
+}
+
 /// The events that share a limit. Anybody can cause a refusal under any name, so one class must not
 /// displace another.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,14 +130,25 @@ pub struct HistoryEvent {
     pub user: String,
     /// The denied action, the exceeded limit or the error, or empty.
     pub detail: String,
+    /// Set for a denial whose `detail` is a permission that the grants of the client did not give.
+    pub(crate) missing_grant: Option<MissingGrant>,
 }
 
-encode_as_tuple!(HistoryEvent: kind, at_ms, span_ms, count, address, user, detail);
+encode_as_tuple!(HistoryEvent: kind, at_ms, span_ms, count, address, user, detail, missing_grant);
 
 impl HistoryEvent {
     pub(crate) fn new(kind: HistoryEventKind, at_ms: i64, user: &str, detail: &str) -> Self {
         let user = shortened(user);
-        Self { kind, at_ms, span_ms: 0, count: 1, address: None, user, detail: shortened(detail) }
+        Self {
+            kind,
+            at_ms,
+            span_ms: 0,
+            count: 1,
+            address: None,
+            user,
+            detail: shortened(detail),
+            missing_grant: None,
+        }
     }
 
     /// Returns the time of the first occurrence.
@@ -163,11 +185,13 @@ pub struct ConnectSettings {
     pub protocol: String,
     /// The options of a connection with a session.
     pub session: Option<SessionOptions>,
+    /// The options of a connection without a session.
+    pub negotiated: Option<Box<NegotiatedOptions>>,
     /// The will.
     pub will: Option<WillSummary>,
 }
 
-encode_as_tuple!(ConnectSettings: protocol, session, will);
+encode_as_tuple!(ConnectSettings: protocol, session, negotiated, will);
 
 /// What the broker remembers about a client name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -121,14 +121,44 @@ fn sweeps_write_less_often_when_events_never_stop() {
 }
 
 #[test]
-fn shared_id_needs_second_takeover_and_lasts_one_day() {
+fn shared_id_needs_fourth_takeover_and_lasts_one_day() {
     let mut fixture = Fixture::new();
-    fixture.reconnect("pump", 0..1, DisconnectReason::TakenOver);
+    fixture.reconnect("pump", 0..3, DisconnectReason::TakenOver);
     assert_eq!(fixture.problems("pump"), []);
-    fixture.reconnect("pump", 1..9, DisconnectReason::TakenOver);
+    fixture.reconnect("pump", 3..9, DisconnectReason::TakenOver);
     assert_eq!(fixture.problems("pump"), [ClientProblem::SharedId]);
     fixture.now_ms += 86_400_000;
     assert_eq!(fixture.problems("pump"), []);
+}
+
+#[test]
+fn takeovers_of_bad_link_are_told_from_those_of_several_devices() {
+    use ClientProblem::{Reconnecting, SharedId};
+
+    // The seconds between takeovers, and the address of each replaced connection.
+    let cases = [
+        (1, "aa", None),
+        (1, "aba", None),
+        (300, "aaaaaaaaaa", None),
+        (90, "aaaaa", Some(Reconnecting)),
+        (90, "abcdefghij", Some(Reconnecting)),
+        (30, "aaaa", Some(SharedId)),
+        (1, "abcdefghij", Some(SharedId)),
+        (120, "aaaaaaaa", Some(SharedId)),
+        (120, "abababab", Some(SharedId)),
+    ];
+    for (seconds, hosts, expected) in cases {
+        let mut fixture = Fixture::new();
+        for (id, host) in (0..).zip(hosts.bytes()) {
+            fixture.now_ms += seconds * 1_000;
+            for kind in [Connected(id + 1), Disconnected(id, DisconnectReason::TakenOver)] {
+                let mut event = HistoryEvent::new(kind, fixture.now_ms, "", "");
+                event.address = Some([10, 0, 0, host].into());
+                fixture.history.add("pump", event.into());
+            }
+        }
+        assert_eq!(fixture.problems("pump"), expected.as_slice(), "{hosts} every {seconds} s");
+    }
 }
 
 #[test]
@@ -165,6 +195,19 @@ fn periodic_job_is_no_problem_but_loop_is() {
         fixture.now_ms -= 900;
     }
     assert_eq!(fixture.problems("loop"), [ClientProblem::Reconnecting]);
+}
+
+#[test]
+fn job_with_several_connections_in_each_run_is_no_loop() {
+    let mut fixture = Fixture::new();
+    // Six runs are one second apart, and each has a bootstrap connection and one to the leader.
+    for id in 0..12 {
+        fixture.now_ms = i64::from(id / 2) * 1_000;
+        for kind in [Connected(id), Disconnected(id, DisconnectReason::SocketClosed)] {
+            fixture.history.add("job", HistoryEvent::new(kind, fixture.now_ms, "", "").into());
+        }
+    }
+    assert_eq!(fixture.problems("job"), []);
 }
 
 #[test]

@@ -6,12 +6,17 @@
 use std::sync::Arc;
 
 use broker_api::ConnId;
+use security::{Identity, Permissions};
 use storage::{Op, WriteMode};
 
 use super::SharedState;
 use crate::auth::audit::AuditEvent;
+use crate::auth::permissions::has_grant_for;
+use crate::auth::principal::Principal;
 use crate::client_history::ClientHistoryEvent;
-use crate::client_history::record::{ClientRecord, HistoryEvent, HistoryEventKind, shortened};
+use crate::client_history::record::{
+    ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, TEXT_BYTES_MAX, shortened,
+};
 use crate::context::metrics::add;
 use crate::event::EventKind;
 use crate::sharding::shards::message::Frame;
@@ -34,11 +39,22 @@ impl SharedState {
         }
     }
 
-    /// Records a denied request in the history of its client, and in the audit log.
-    pub(crate) fn record_denial(self: &Arc<Self>, denial: AuditEvent) {
+    /// Records a denied request in the history of its client, and in the audit log. `permissions` are
+    /// those of `principal` that were checked.
+    pub(crate) fn record_denial(
+        self: &Arc<Self>,
+        principal: Option<&Principal>,
+        permissions: &Permissions,
+        denial: AuditEvent,
+    ) {
         let AuditEvent { unix_ms, user, client, address, action, .. } = &denial;
-        let event = HistoryEvent::new(HistoryEventKind::Denied, *unix_ms, user, action);
-        self.add_client_record(client, HistoryEvent { address: *address, ..event }.into());
+        let event = HistoryEvent {
+            // A grant can depend on the address, which the principal of a will still has.
+            address: address.or_else(|| principal?.address),
+            missing_grant: missing_grant(principal, permissions, action),
+            ..HistoryEvent::new(HistoryEventKind::Denied, *unix_ms, user, action)
+        };
+        self.add_client_record(client, event.into());
         self.record_audit(denial);
     }
 
@@ -104,4 +120,27 @@ impl SharedState {
             }
         }
     }
+}
+
+/// Returns `None` if a grant would not show that a denied action has become possible.
+fn missing_grant(
+    principal: Option<&Principal>,
+    permissions: &Permissions,
+    action: &str,
+) -> Option<MissingGrant> {
+    // The history shortens a long name. With a grant, another rule has caused the denial.
+    if action.len() > TEXT_BYTES_MAX || has_grant_for(permissions, action) {
+        return None;
+    }
+
+    let Some(principal) = principal else { return Some(MissingGrant::InLogin) };
+    let identity = &*principal.identity;
+    let is_plain_user = identity.builtin
+        && identity.scope.is_none()
+        && identity.roles.is_empty()
+        && identity.grants.is_empty();
+    // The grants do not see a name that the client has sent only after its login.
+    let lacks_name = principal.client.is_empty() && permissions.depends_on_client_id();
+    let is_in_policy = (is_plain_user || *identity == Identity::anonymous()) && !lacks_name;
+    Some(if is_in_policy { MissingGrant::InPolicy } else { MissingGrant::InLogin })
 }

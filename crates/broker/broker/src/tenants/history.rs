@@ -28,15 +28,34 @@ impl Tenants {
         rows: Vec<(Bytes, Option<Bytes>)>,
         on_stored: impl FnOnce() + Send + 'static,
     ) {
+        self.submit_history(Vec::new(), rows, on_stored);
+    }
+
+    /// Like [`Self::write_history`], but a full disk takes the rows into its reserve. That space is
+    /// meant for deletions, so the caller must limit these writes.
+    pub fn write_history_to_reserve(
+        &self,
+        rows: Vec<(Bytes, Option<Bytes>)>,
+        on_stored: impl FnOnce() + Send + 'static,
+    ) {
+        self.submit_history(vec![Op::UseReserve], rows, on_stored);
+    }
+
+    fn submit_history(
+        &self,
+        mut ops: Vec<Op>,
+        rows: Vec<(Bytes, Option<Bytes>)>,
+        on_stored: impl FnOnce() + Send + 'static,
+    ) {
         if self.first.shared.closed.load(Ordering::Relaxed) {
             return;
         }
 
-        let ops = rows.into_iter().map(|(key, value)| match value {
+        ops.extend(rows.into_iter().map(|(key, value)| match value {
             Some(value) => Op::Put { table: table::HISTORY, key, value },
             None => Op::Remove { table: table::HISTORY, key },
-        });
-        let write = WriteBatch { ops: ops.collect(), mode: WriteMode::Durable };
+        }));
+        let write = WriteBatch { ops, mode: WriteMode::Durable };
         self.engine.submit(
             write,
             Box::new(move |result| match result {

@@ -84,6 +84,8 @@ fn published_content(request: &Request) -> Option<(&[u8], usize)> {
             StreamRef::Id(_) => &[],
         };
         Some((topic, append.batch.len()))
+    } else if let Request::Write(WriteRequest::Records(write)) = request {
+        write.records.last().map(|last| content_of(&last.to, &last.record))
     } else {
         None
     }

@@ -308,6 +308,8 @@ impl ProtocolTotals {
                 add(&self.unsubscribes, 1);
             } else if let Request::Access(AccessRequest::Authenticate(_)) = request {
                 authenticating = true;
+            } else if let Request::Write(WriteRequest::Records(write)) = request {
+                published[GuaranteeLabel::AtLeastOnce as usize] += write.records.len();
             }
         }
 

@@ -79,7 +79,11 @@ impl BuiltinAuthenticator {
                 });
                 let result = match signer {
                     Some((user, credential)) => accept(user, credential),
-                    None => AuthResult::Failure(None),
+                    None => {
+                        // The owner of the key must find the refusal in its tenant.
+                        let owner = attempt.policy.user_with(key, |_| true);
+                        AuthResult::Failure(owner.map(|(user, _)| user.name.clone()))
+                    }
                 };
                 Some(Decided(result))
             }

@@ -342,9 +342,22 @@ pub fn discarded_writes_sample(entries: u64) -> AlarmSample {
 pub struct AlarmSampler {
     /// The time since which each condition has held.
     since: [Option<Instant>; 7],
+    /// The leader of each shard in the previous view.
+    leaders: Vec<Option<String>>,
 }
 
 impl AlarmSampler {
+    /// Records the leaders of all shards. Returns `true` if they differ from the previous ones.
+    pub fn update_leaders(&mut self, view: &ClusterView) -> bool {
+        let has_leader = matches!(view.state, ClusterState::Available);
+        let mut leaders = vec![if has_leader { view.leader.clone() } else { None }];
+        leaders.extend(view.shards.iter().map(|shard| shard.leader.clone()));
+
+        let has_changed = leaders != self.leaders;
+        self.leaders = leaders;
+        has_changed
+    }
+
     /// Returns one sample for each alarm.
     /// It also records in `self.since` when each problem began, because an alarm is raised only
     /// after `ALARM_DELAY`.
@@ -356,7 +369,7 @@ impl AlarmSampler {
         };
 
         let no_leader = matches!(view.state, ClusterState::NoLeader).then(|| {
-            "this node has no leader; start or reconnect a majority of the meta nodes".to_owned()
+            "this node has no leader; if that lasts, start or reconnect a majority of the meta nodes".to_owned()
         });
         let offline = node_problems(|node| {
             (!node.is_online).then(|| format!("node {} is offline", node.name))

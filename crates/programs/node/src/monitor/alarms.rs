@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use strum::{IntoStaticStr, VariantArray};
 use tokio::sync::watch;
@@ -17,6 +18,8 @@ const CLEAR_RATIO: f64 = 0.9;
 const CLEAR_SAMPLES: u32 = 3;
 /// The time within which the end of an alarm is stored, even on a slow disk.
 const STORING_MS: u64 = 30_000;
+/// The time within which the samples reflect a change of a leader.
+const LEADER_CHANGE_MS: u64 = 10_000;
 /// Maximum number of cleared alarms in the history.
 const HISTORY: usize = 256;
 
@@ -140,8 +143,68 @@ impl AlarmKind {
         )
     }
 
+    /// Returns `true` if only a leader sees or reports the cause, so that the alarm can move to another
+    /// node. The other alarms are about the node that raises them.
+    pub(super) const fn depends_on_leader(self) -> bool {
+        !matches!(
+            self,
+            Self::DiskSpace
+                | Self::Memory
+                | Self::SlowSyncs
+                | Self::StoragePoisoned
+                | Self::Certificate
+                | Self::OpenFiles
+                | Self::Clock
+                | Self::QuorumLost
+                | Self::DiscardedWrites
+        )
+    }
+
+    /// Returns the time within which a node that has started, or a new leader, notices a cause that
+    /// continues.
+    pub(super) const fn detection_time(self) -> Duration {
+        match self {
+            // The first sample shows these causes.
+            Self::DiskSpace
+            | Self::StoragePoisoned
+            | Self::Certificate
+            | Self::Clock
+            | Self::DiscardedWrites => Duration::from_secs(5),
+            // Clients and nodes must reconnect first, and services must load their state.
+            Self::Memory
+            | Self::SlowSyncs
+            | Self::OpenFiles
+            | Self::StorageDamage
+            | Self::QuorumLost
+            | Self::NodeOffline
+            | Self::ReplicaLag
+            | Self::ReplicaFault
+            | Self::ShardLeader
+            | Self::ClockSkew
+            | Self::SiteSilent
+            | Self::Silence => Duration::from_secs(30),
+            // These causes must last for up to a minute.
+            Self::Backlog
+            | Self::ObjectTier
+            | Self::RelayBacklog
+            | Self::MoveStalled
+            | Self::StandbyLag
+            | Self::SlowNode
+            | Self::RuleFailing => Duration::from_secs(2 * 60),
+            // These causes must last for up to ten minutes, or are events that must occur again.
+            Self::BackgroundDelay
+            | Self::SessionDrops
+            | Self::BackupFailed
+            | Self::SyncDrops
+            | Self::DuplicateSite
+            | Self::UnknownGaps
+            | Self::RuleDeadLetters
+            | Self::RuleBacklog => Duration::from_secs(12 * 60),
+        }
+    }
+
     /// Returns `true` if the message names the affected objects and has no measurement, so that a new
-    /// message is worth a notification.
+    /// message is worth a notification. Several objects are in parentheses, separated by commas.
     pub(super) const fn lists_objects(self) -> bool {
         matches!(
             self,
@@ -210,6 +273,8 @@ struct State {
     /// The active alarms, indexed by kind.
     raised: [Option<ActiveAlarm>; AlarmKind::ALL.len()],
     history: VecDeque<Alarm>,
+    /// The time of the last [`Alarms::note_leader_change`].
+    leader_changed_ms: Option<i64>,
 }
 
 #[derive(Debug)]
@@ -231,6 +296,12 @@ impl Alarms {
             state.update(unix_ms, sample);
         }
         self.updated.send_replace(());
+    }
+
+    /// Notes that a shard loses or changes its leader. The next samples can then miss a cause that
+    /// continues, so an alarm that they end is forgotten, and not listed as cleared.
+    pub fn note_leader_change(&self, unix_ms: i64) {
+        self.lock().leader_changed_ms = Some(unix_ms);
     }
 
     /// Returns a receiver that is notified after each round of samples.
@@ -296,8 +367,30 @@ impl State {
         self.raised[kind as usize] = Some(ActiveAlarm { alarm, samples_below: 0 });
     }
 
-    /// Moves an active alarm to the history.
+    /// Returns `true` if the cause of an alarm can continue although this node no longer sees it.
+    fn can_miss_cause(&self, unix_ms: i64, kind: AlarmKind) -> bool {
+        // Another node reports these causes, and forgets them for a while when it restarts.
+        if matches!(kind, AlarmKind::ReplicaFault | AlarmKind::ClockSkew | AlarmKind::SlowNode) {
+            return true;
+        }
+
+        let is_recent =
+            self.leader_changed_ms.is_some_and(|ms| unix_ms.abs_diff(ms) < LEADER_CHANGE_MS);
+        // A new leader is what really ends the cause of `shard_leader`.
+        is_recent && kind.depends_on_leader() && kind != AlarmKind::ShardLeader
+    }
+
+    /// Ends an active alarm, and moves it to the history if its cause is known to be over.
     fn clear(&mut self, unix_ms: i64, kind: AlarmKind, message: &str) {
+        if self.can_miss_cause(unix_ms, kind) {
+            tracing::info!(
+                alarm = kind.name(),
+                "alarm unconfirmed: it is cleared unless its cause is found again"
+            );
+            self.raised[kind as usize] = None;
+            return;
+        }
+
         if let Some(ActiveAlarm { mut alarm, .. }) = self.raised[kind as usize].take() {
             tracing::info!(alarm = kind.name(), "alarm cleared: {message}");
             alarm.cleared_ms = Some(unix_ms);
@@ -339,6 +432,26 @@ mod tests {
         assert_eq!((all[0].raised_ms, all[0].cleared_ms, &*all[0].message), (2, Some(11), "1"));
         assert!(update(&alarms, 12, 3.0));
         assert_eq!(alarms.all().iter().map(|alarm| alarm.number).collect::<Vec<_>>(), [2, 1]);
+    }
+
+    #[test]
+    fn alarm_whose_cause_can_be_hidden_is_not_listed_as_cleared() {
+        for (kind, ended_ms, listed) in [
+            (AlarmKind::Silence, 2_000, 0),
+            (AlarmKind::Silence, 20_000, 1),
+            (AlarmKind::ReplicaFault, 20_000, 0),
+            (AlarmKind::QuorumLost, 2_000, 1),
+            (AlarmKind::ShardLeader, 2_000, 1),
+        ] {
+            let alarms = Alarms::default();
+            let sample = |load| vec![AlarmSample { kind, load, message: String::new() }];
+            alarms.update(0, sample(AlarmSample::FAULT_LOAD));
+            alarms.note_leader_change(1);
+            alarms.update(ended_ms, sample(0.0));
+
+            assert!(!alarms.is_raised(kind));
+            assert_eq!(alarms.all().len(), listed, "{kind:?} at {ended_ms}");
+        }
     }
 
     #[test]

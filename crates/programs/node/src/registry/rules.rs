@@ -270,6 +270,12 @@ impl Rule {
         Some(&pipeline.plan)
     }
 
+    /// Returns a valid pipeline.
+    pub fn pipeline(&self) -> Option<&Pipeline> {
+        let Task::Pipeline(pipeline) = &self.task else { return None };
+        Some(pipeline)
+    }
+
     /// Deletes the position of a stopped rule, or passes it to a changed pipeline.
     async fn release_position(&self, successor: Option<&Plan>) {
         for attempt in 1..=CLEANUP_ATTEMPTS {

@@ -528,6 +528,9 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             self.accept_after_definitions(has_leader);
             self.apply_topology(&current);
 
+            if self.alarms.update_leaders(&current) {
+                self.front.services.monitor.alarms.note_leader_change(read_clocks().unix_ms);
+            }
             let samples = self.sample_alarms(&current);
             self.save_announcement();
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);

@@ -389,6 +389,7 @@ impl<'a> Leader<'a> {
     fn close_kernel(&self) {
         let node = &self.front.services;
         let shard = self.shard;
+        node.monitor.alarms.note_leader_change(read_clocks().unix_ms);
         self.front.set_kernel(shard, None);
         let dropped = self.tenants().map_or(0, |tenants| tenants.transient_messages());
         if dropped > 0 {

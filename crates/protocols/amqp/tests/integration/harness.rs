@@ -144,6 +144,10 @@ impl Harness {
         assert!(self.closed.is_none(), "the session is already closed");
         let result = input(&mut *self.session, self.now, &mut self.out);
         self.raw.extend_from_slice(&self.out.take_bytes());
+        // A report only adds to the history of the client, which the tests with a server check.
+        self.out.requests.retain(|(_, request)| {
+            !matches!(request, Request::Session(broker_api::SessionRequest::Report(_)))
+        });
         self.requests.extend(self.out.requests.drain(..));
         self.paused = self.out.take_pause();
         self.closed = result.err();

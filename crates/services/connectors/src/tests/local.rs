@@ -51,7 +51,12 @@ pub(super) fn header(record: &Record, name: &str) -> String {
 
 /// Returns the input of a sink, which is `out/#`.
 pub(super) fn input() -> Input {
-    Input { filter: filter("out/#").into(), stream: None, start: Start::First }
+    Input {
+        filter: filter("out/#").into(),
+        stream: None,
+        start: Start::First,
+        only_with_sender: false,
+    }
 }
 
 pub(super) fn definition(scheme: &str, kind: Kind) -> Definition {

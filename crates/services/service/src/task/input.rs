@@ -1,6 +1,9 @@
 //! The input of a task, its records, and the streams that store them.
 
-use broker_api::{DEFAULT_STREAM, RequestError, StreamRef, StreamSelector, StreamStatus};
+use broker_api::{
+    Consumption, DEFAULT_STREAM, RequestError, StreamDeclaration, StreamDetails, StreamRef,
+    StreamSelector, StreamStatus,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
@@ -12,6 +15,9 @@ use crate::{LocalClient, calls};
 
 /// Maximum number of streams that one pipeline or connector reads. Each buffers about 256 KiB.
 const INPUT_STREAMS_MAX: usize = 64;
+/// Maximum number of partitions that are merged by time. Each has a buffer of about 256 KiB, and is
+/// inspected whenever the reader has to know the oldest record.
+const MERGED_PARTITIONS_MAX: usize = 64;
 
 /// The position of a task that has no bookmark.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,6 +38,8 @@ pub struct Input {
     pub stream: Option<String>,
     /// The position without a checkpoint.
     pub start: Start,
+    /// `true` if the task skips the records that name no sender, as those of Kafka producers.
+    pub only_with_sender: bool,
 }
 
 impl Input {
@@ -91,7 +99,7 @@ pub async fn find_streams(
         names.push(name.clone());
     } else {
         for filter in input.filter.iter() {
-            let mut further = storing_streams(client, filter).await?;
+            let mut further = storing_streams(client, input, filter).await?;
             further.retain(|name| !names.contains(name));
             names.extend(further);
         }
@@ -110,6 +118,22 @@ pub async fn find_streams(
         streams.push(describe_stream(client, &name).await?);
     }
     Ok(streams)
+}
+
+/// Checks that the partitions of these streams can be merged by time.
+///
+/// # Errors
+///
+/// Fails if there are too many.
+pub fn check_merged_partitions(streams: &[StreamStatus]) -> Result<(), TaskError> {
+    let count: usize = streams.iter().map(|stream| stream.partitions as usize).sum();
+    if count > MERGED_PARTITIONS_MAX {
+        return Err(TaskError(format!(
+            "the input has {count} partitions, but windows and `silent_after` can read at most \
+             {MERGED_PARTITIONS_MAX}; narrow `from`, or choose one stream with `stream`"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the random id of the tenant's default stream, which identifies the tenant on this server.
@@ -131,7 +155,11 @@ pub(super) async fn describe_stream(
 
 /// Returns the names of the streams that store subjects of a filter, or did so earlier. The default
 /// stream stores all other subjects, so it is included unless one stream covers the whole filter.
-async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<String>, TaskError> {
+async fn storing_streams(
+    client: &LocalClient,
+    input: &Input,
+    filter: &Filter,
+) -> Result<Vec<String>, TaskError> {
     if let Some(admin) = AdminSubject::of_filter(filter) {
         return Ok(vec![admin.stream.to_owned()]);
     }
@@ -140,15 +168,22 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
         return Err(TaskError(format!("certificates are not stored in a stream; read {births}")));
     }
 
-    let page = StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };
-    let listed = calls::inspect(client, page).await;
-    let listed = listed.map_err(|error| TaskError::failed("list the streams", error))?;
-    let streams = listed
-        .partitions
-        .iter()
-        .filter(|details| details.partition == 0)
-        .map(|details| &details.declaration);
-    let streams = streams.filter(|stream| stream.name != DEFAULT_STREAM);
+    let mut partitions = list_partitions(client, filter).await?;
+    partitions.retain(|details| details.declaration.name != DEFAULT_STREAM);
+    let former = client.with_handle(|handle, _| handle.former_streams(filter));
+
+    // A task that watches senders on all subjects must not fail because of other applications' streams.
+    if input.only_with_sender && text == "#" {
+        partitions.retain(|details| details.declaration.options.consumption == Consumption::Limits);
+        // It reads Kafka topics while they fit beside the default stream, because a device can publish
+        // to one too.
+        if partitions.len() + former.len() >= MERGED_PARTITIONS_MAX {
+            partitions.retain(|details| !is_kafka_topic(&details.declaration));
+        }
+    }
+
+    let first_partitions = partitions.iter().filter(|details| details.partition == 0);
+    let streams = first_partitions.map(|details| &details.declaration);
 
     // Subjects that start with `$` are private to each protocol, and a stream stores those of only
     // one protocol. It therefore never covers such a filter.
@@ -159,7 +194,7 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
             .any(|captured| captured.covers(filter));
 
     let mut names: Vec<_> = streams.map(|stream| stream.name.clone()).collect();
-    for name in client.with_handle(|handle, _| handle.former_streams(filter)) {
+    for name in former {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -171,4 +206,30 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
         names.push(DEFAULT_STREAM.to_owned());
     }
     Ok(names)
+}
+
+/// Returns the partitions of all streams that capture some subjects of a filter.
+async fn list_partitions(
+    client: &LocalClient,
+    filter: &Filter,
+) -> Result<Vec<StreamDetails>, TaskError> {
+    let mut partitions = Vec::new();
+    loop {
+        let skip = partitions.len() as u64;
+        let selector =
+            StreamSelector::Page { overlapping: Some(filter.clone()), skip, limit: 1_024 };
+        let page = calls::inspect(client, selector).await;
+        let page = page.map_err(|error| TaskError::failed("list the streams", error))?;
+
+        let count = page.partitions.len() as u64;
+        partitions.extend(page.partitions);
+        if count == 0 || skip + count >= page.total {
+            return Ok(partitions);
+        }
+    }
+}
+
+/// Returns `true` for a stream that captures only the subject of its name, as each Kafka topic does.
+fn is_kafka_topic(stream: &StreamDeclaration) -> bool {
+    stream.filters.iter().all(|filter| filter.to_kafka().is_ok_and(|name| name == stream.name))
 }

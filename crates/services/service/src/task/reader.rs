@@ -14,7 +14,7 @@ use broker_api::{DEFAULT_STREAM, RequestError, StreamRef, StreamStatus};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
-use crate::task::input::describe_stream;
+use crate::task::input::{check_merged_partitions, describe_stream};
 use crate::task::monitor::Cursor;
 use crate::task::stream_input::{Origin, ReaderContext, StreamInput, StreamPosition};
 use crate::task::{Input, InputRecord, Start, TaskError, TaskMonitor, find_streams};
@@ -22,8 +22,6 @@ use crate::{LocalClient, calls};
 
 /// Interval at which a reader checks whether other streams now store its subjects.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of partitions that are merged by time. Each has a buffer of about 256 KiB.
-const MERGED_PARTITIONS_MAX: usize = 64;
 
 /// The stored form of a reader's position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +90,7 @@ pub struct StreamReader {
     /// `true` if a buffer has run empty, so that the oldest record is unknown.
     needs_refill: bool,
     check_at: Instant,
+    check_interval: Duration,
     /// `true` if the reader starts after some records, although it can have had a position before a repair.
     can_have_skipped: bool,
     /// The number of deleted streams in the stored position that have not been counted as gaps yet.
@@ -126,6 +125,7 @@ impl StreamReader {
             by_time,
             needs_refill: false,
             check_at: Instant::now() + CHECK_INTERVAL,
+            check_interval: CHECK_INTERVAL,
             can_have_skipped: false,
             deleted_streams: 0,
         };
@@ -135,6 +135,7 @@ impl StreamReader {
         let default_end = Box::pin(find_default_end(&cx)).await;
         let unused = reader.unused_default.as_deref();
         let wanted = Box::pin(find_wanted_streams(&cx.client, &cx.input, unused)).await?;
+        reader.check_partitions(&wanted)?;
 
         if let Some(stored) = &stored {
             reader.resume(stored, &wanted).await?;
@@ -231,7 +232,7 @@ impl StreamReader {
         opened.authorize()?;
         self.streams.push(opened);
         self.opened += 1;
-        self.check_partitions()
+        Ok(())
     }
 
     /// Returns the position that has been kept for a stream that is not being read.
@@ -323,6 +324,13 @@ impl StreamReader {
         Some(input)
     }
 
+    /// Makes the reader notice a new stream within about this time, if that is shorter than usual.
+    pub fn find_new_streams_within(&mut self, time: Duration) {
+        const INTERVAL_MIN: Duration = Duration::from_millis(500);
+        self.check_interval = time.clamp(INTERVAL_MIN, CHECK_INTERVAL);
+        self.check_at = Instant::now() + self.check_interval;
+    }
+
     /// Waits for records. Returns `false` if there are none by the deadline, and also every few
     /// seconds without one and when dead letters arrive for a replay.
     ///
@@ -342,7 +350,6 @@ impl StreamReader {
             for stream in &mut self.streams {
                 stream.refill().await?;
             }
-            self.check_partitions()?;
         }
         self.needs_refill = false;
         Ok(true)
@@ -371,14 +378,9 @@ impl StreamReader {
         self.by_time && self.partition_count() > 1
     }
 
-    fn check_partitions(&self) -> Result<(), TaskError> {
-        if self.by_time && self.partition_count() > MERGED_PARTITIONS_MAX {
-            return Err(TaskError(format!(
-                "the input has more than {MERGED_PARTITIONS_MAX} partitions, which is the limit for \
-                 windows and `silent_after`"
-            )));
-        }
-        Ok(())
+    /// The streams that are no longer wanted do not count, because the reader could never leave them.
+    fn check_partitions(&self, wanted: &[StreamStatus]) -> Result<(), TaskError> {
+        if self.by_time { check_merged_partitions(wanted) } else { Ok(()) }
     }
 
     fn is_empty(&self) -> bool {
@@ -437,11 +439,12 @@ impl StreamReader {
     async fn follow_streams(&mut self) -> Result<(), TaskError> {
         let cx = self.cx.clone();
         if Instant::now() >= self.check_at {
-            self.check_at = Instant::now() + CHECK_INTERVAL;
+            self.check_at = Instant::now() + self.check_interval;
             self.streams.iter().try_for_each(StreamInput::authorize)?;
             if self.next_streams.is_none() {
                 let unused = self.unused_default.as_deref();
                 let wanted = find_wanted_streams(&cx.client, &cx.input, unused).await?;
+                self.check_partitions(&wanted)?;
                 self.plan_change(wanted).await?;
             }
         }

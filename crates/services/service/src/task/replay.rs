@@ -57,7 +57,12 @@ impl ReplayInbox {
         self.batch.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Completes once for each batch.
+    /// Ends the task's wait for input, because it has other work.
+    pub fn wake(&self) {
+        self.arrived.notify_one();
+    }
+
+    /// Completes once for each batch, and after [`Self::wake`].
     pub async fn arrival(&self) {
         self.arrived.notified().await;
     }

@@ -55,9 +55,10 @@ impl TenantBroker {
         let actor = Actor { identity: caller.identity.clone(), address: caller.address };
         let client = String::from_utf8_lossy(&caller.client).into_owned();
         let event = AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) };
-        match kind == AuditKind::Denial {
-            true => self.shared.record_denial(event),
-            false => self.record_audit(event),
+        if kind == AuditKind::Denial {
+            self.shared.record_denial(Some(&caller.principal()), &caller.permissions, event);
+        } else {
+            self.record_audit(event);
         }
     }
 

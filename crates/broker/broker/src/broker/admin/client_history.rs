@@ -1,12 +1,17 @@
 //! The queries of the admin API about clients by name. They block, and check no permission.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use broker_api::ConnId;
+use broker_api::{ConnId, MessageDirection};
+use security::{Action, Identity, ResourceKind};
 use storage::ReadError;
 
+use crate::auth::permissions::{has_grant_for, parse_permission};
 use crate::broker::TenantBroker;
-use crate::client_history::record::{ClientRecord, shortened};
+use crate::client_history::record::{
+    ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, shortened,
+};
 
 impl TenantBroker {
     /// Returns the history of a client.
@@ -15,7 +20,10 @@ impl TenantBroker {
     ///
     /// Fails if the history cannot be read.
     pub fn client_record(&self, name: &str) -> Result<Option<ClientRecord>, ReadError> {
-        self.shared.client_history.find(&*self.shared.engine, &shortened(name))
+        let name = shortened(name);
+        let record = self.shared.client_history.find(&*self.shared.engine, &name)?;
+        let search = GrantSearch::new(self);
+        Ok(record.map(|record| search.mark_granted(&name, record)))
     }
 
     /// Passes the history of each wanted name to `visit`, in no particular order.
@@ -28,7 +36,10 @@ impl TenantBroker {
         is_wanted: &dyn Fn(&[u8]) -> bool,
         visit: &mut dyn FnMut(&str, ClientRecord),
     ) -> Result<(), ReadError> {
-        self.shared.client_history.scan(&*self.shared.engine, is_wanted, visit)
+        let search = GrantSearch::new(self);
+        self.shared.client_history.scan(&*self.shared.engine, is_wanted, &mut |name, record| {
+            visit(name, search.mark_granted(name, record));
+        })
     }
 
     /// Returns the accepted connections of each of these distinct names, in the same order.
@@ -47,4 +58,100 @@ impl TenantBroker {
         }
         found
     }
+}
+
+/// Finds the denials whose permission has been granted since, or is no longer needed. A query does this,
+/// so that an allowed request costs nothing.
+struct GrantSearch<'a> {
+    broker: &'a TenantBroker,
+    /// The connections by the name of their client. Most queries do not need them.
+    connections: OnceCell<BTreeMap<String, Vec<ConnId>>>,
+}
+
+impl<'a> GrantSearch<'a> {
+    fn new(broker: &'a TenantBroker) -> Self {
+        Self { broker, connections: OnceCell::new() }
+    }
+
+    fn mark_granted(&self, name: &str, mut record: ClientRecord) -> ClientRecord {
+        for index in 0..record.events.len() {
+            let event = &record.events[index];
+            let is_granted = match event.missing_grant {
+                Some(MissingGrant::InPolicy) => self.has_user_grant(name, event),
+                Some(MissingGrant::InLogin) => {
+                    has_published_since(&record, event) || self.has_connection_grant(name, event)
+                }
+                Some(MissingGrant::GrantedSince) | None => false,
+            };
+            let is_resolved = is_granted || self.is_stream_created_since(event);
+            if is_resolved && !lacks_subscription(&record, event) {
+                record.events[index].missing_grant = Some(MissingGrant::GrantedSince);
+            }
+        }
+        record
+    }
+
+    /// Returns `true` if somebody else has created the stream that the client could not create. A client
+    /// that still tries has a later denial.
+    fn is_stream_created_since(&self, event: &HistoryEvent) -> bool {
+        if event.kind != HistoryEventKind::Denied {
+            return false;
+        }
+        let Some((Action::Create, ResourceKind::Stream, name)) = parse_permission(&event.detail)
+        else {
+            return false;
+        };
+
+        let state = self.broker.lock();
+        state.catalog.stream(name).is_some_and(|stream| stream.created_ms >= event.at_ms)
+    }
+
+    fn has_user_grant(&self, name: &str, denial: &HistoryEvent) -> bool {
+        let identity = match denial.user.as_str() {
+            "" => Identity::anonymous(),
+            user => Identity::builtin(user),
+        };
+        let permissions =
+            self.broker.shared.authorizer.compile_from(&identity, name.as_bytes(), denial.address);
+        has_grant_for(&permissions, &denial.detail)
+    }
+
+    /// Returns `true` if the client is connected, and has the grant on each connection of the user.
+    fn has_connection_grant(&self, name: &str, denial: &HistoryEvent) -> bool {
+        let shared = &self.broker.shared;
+        let by_name = self.connections.get_or_init(|| {
+            let mut by_name = BTreeMap::<String, Vec<ConnId>>::new();
+            shared.peers.each_client(shared.shards.tenant(), |conn, name| {
+                by_name.entry(name.to_owned()).or_default().push(conn);
+            });
+            by_name
+        });
+
+        let mut conns = by_name.get(name).cloned().unwrap_or_default();
+        conns.retain(|conn| shared.label(*conn).user().unwrap_or_default() == denial.user);
+        let has_grant = |conn| has_grant_for(&shared.authorizer.permissions(conn), &denial.detail);
+        !conns.is_empty() && conns.into_iter().all(has_grant)
+    }
+}
+
+/// Returns `true` if the client has published to the denied name again. If that had been denied too,
+/// the history would have a later denial.
+fn has_published_since(record: &ClientRecord, denial: &HistoryEvent) -> bool {
+    let Some((Action::Publish, _, name)) = parse_permission(&denial.detail) else { return false };
+    record.traffic.messages().any(|message| {
+        message.direction == MessageDirection::Published
+            && message.topic == name
+            && i64::from(message.at_secs) * 1000 > denial.at_ms
+    })
+}
+
+/// Returns `true` for a denied subscription after which the client has not connected again. Most
+/// clients subscribe only when they connect, so the grant alone gives them no messages.
+fn lacks_subscription(record: &ClientRecord, denial: &HistoryEvent) -> bool {
+    let permission = parse_permission(&denial.detail);
+    let is_later_connect = |event: &HistoryEvent| {
+        matches!(event.kind, HistoryEventKind::Connected(_)) && event.at_ms > denial.at_ms
+    };
+    matches!(permission, Some((Action::Consume, ResourceKind::Subject, _)))
+        && !record.events.iter().any(is_later_connect)
 }

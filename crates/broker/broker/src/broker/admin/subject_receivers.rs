@@ -67,7 +67,7 @@ pub struct SubjectReceiver {
     pub filter: Option<Filter>,
     /// The group of a subscription, of which one member gets each message.
     pub group: Option<Bytes>,
-    /// The stream from which it gets the messages.
+    /// The stream from which it gets the messages, if the caller can describe that.
     pub stream: Option<Bytes>,
     /// `true` for a session without a connection, and for a queue without a consumer.
     pub is_offline: bool,
@@ -295,7 +295,7 @@ impl ReceiverSearch<'_> {
                 origins.push((name.clone(), copied_subject));
                 if is_visible(name) {
                     let copy = SubjectReceiver::new(ReceiverObject::Stream(name.clone()), filter);
-                    copies.push(copy.reading(&origin));
+                    copies.push(if is_visible(&origin) { copy.reading(&origin) } else { copy });
                 }
             }
         }

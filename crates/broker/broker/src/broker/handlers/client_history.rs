@@ -29,6 +29,7 @@ impl TenantHandle {
         let settings = ConnectSettings {
             protocol: report.protocol.clone(),
             session: report.client.session,
+            negotiated: report.client.negotiated.clone(),
             will: self.will_summary(conn),
         };
         let kind = HistoryEventKind::Connected(report.short_id);

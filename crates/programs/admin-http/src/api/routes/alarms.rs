@@ -19,5 +19,6 @@ async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json
             && request.filter.raised.is_none_or(|raised| raised == alarm.cleared_ms.is_none())
             && paginator.matches(&alarm.kind)
     });
-    Ok(Json(paginator.first(matching.cloned(), |alarm| alarm.number.to_string())))
+    let listed = matching.map(|alarm| log.listed_form(alarm));
+    Ok(Json(paginator.first(listed, |alarm| alarm.number.to_string())))
 }

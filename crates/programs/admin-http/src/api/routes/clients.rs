@@ -40,7 +40,8 @@ async fn list(
 }
 
 /// Lists the clients that shared an id, kept reconnecting, were refused, were denied or sent too
-/// large a message in the last 24 hours. The latest problem comes first. `match` applies to the name.
+/// large a message in the last 24 hours. The latest problem comes first, but the clients that have
+/// never been accepted follow all others. `match` applies to the name.
 #[route(get, "/client-problems", AnsweredBy::Home)]
 async fn problems(
     cx: ApiContext,
@@ -55,7 +56,9 @@ async fn problems(
         let mut found = record.problems(now_ms);
         found.retain(|(problem, _)| wanted.is_none_or(|kind| kind == kind_of(*problem)));
         let last_ms = found.iter().map(|(_, event)| event.at_ms).max()?;
-        Some(format!("{:016x}-{name}", i64::MAX.abs_diff(last_ms)))
+        // Anybody can be refused under any number of names, which must not bury the known devices.
+        let rank = if record.connection_events().next().is_some() { 0 } else { 1 };
+        Some(format!("{rank}{:016x}-{name}", i64::MAX.abs_diff(last_ms)))
     };
     run_blocking(cx, move |cx| page(cx.broker(), &paginator, &latest_first)).await.map(Json)
 }
@@ -144,12 +147,9 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Client
     }
 
     let settings = record.settings.clone().unwrap_or_default();
-    let channels = open.iter().find_map(|connection| connection.channels.as_ref());
-    let (protocol_version, keep_alive_secs) = match (settings.session, channels) {
+    let (protocol_version, keep_alive_secs) = match (settings.session, settings.negotiated) {
         (Some(options), _) => Some((version_name(options.version), options.keep_alive_secs)),
-        (None, Some(channels)) => {
-            Some((channels.protocol_version.clone(), channels.heartbeat_secs))
-        }
+        (None, Some(options)) => Some((options.version, options.heartbeat_secs)),
         (None, None) => None,
     }
     .unzip();
@@ -169,10 +169,15 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Client
         subscriptions: subscriptions::of_client(cx.broker(), session.as_ref(), &open, SHOWN_MAX),
         session,
         connections: open,
-        // A topic can be a secret, such as an inbox, and otherwise only a trace reveals it.
-        messages: cx.can_describe("trace").then(|| messages(&traffic)),
+        messages: can_see_topics(&cx).then(|| messages(&traffic)),
         events: events(&record, was_online),
     }))
+}
+
+/// A topic can be a secret, such as an inbox, and otherwise only a trace reveals it. The users of a
+/// tenant cannot trace, so there the topics are for those who administer its users.
+fn can_see_topics(cx: &ApiContext) -> bool {
+    cx.can_describe("trace") || (cx.confined_to().is_some() && cx.can_alter("users"))
 }
 
 /// Returns the version that belongs to the protocol level of a session.

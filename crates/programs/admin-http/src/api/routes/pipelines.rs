@@ -9,6 +9,7 @@ use config::{RuleText, spelling};
 use model::record::{Header, Record, Sender};
 use node::os::sandbox::SandboxSlot;
 use node::registry::rules::RuleKind;
+use pipeline::ForgetGroupError;
 use serde::{Deserialize, Serialize};
 use service::task::InputRecord;
 
@@ -21,7 +22,7 @@ use crate::api::search_expression::Candidate;
 const AREA: &str = "pipelines";
 const KIND: RuleKind = RuleKind::Pipeline;
 
-define_routes!(list, show, put, delete, pause, resume, replay, test);
+define_routes!(list, show, put, delete, pause, resume, replay, forget_group, test);
 
 /// Lists the pipelines, ordered by name.
 #[route(get, "/pipelines", AnsweredBy::Home)]
@@ -66,6 +67,32 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::replay(&cx, KIND, &name).await
+}
+
+/// Makes a pipeline with `silent_after` forget a group, such as a retired device. The next record of
+/// the group starts to watch it again.
+#[route(delete, "/pipelines/{name}/groups/{group}", AnsweredBy::Home)]
+async fn forget_group(
+    cx: ApiContext,
+    Path((name, group)): Path<(String, String)>,
+) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    let rule = rules::find_own(&cx, KIND, &name, "forget a group of").await?;
+    let Some(pipeline) = rule.pipeline() else {
+        return Err(HttpError::conflict(format!("{} is invalid; correct it first", rule.key)));
+    };
+
+    let action = format!("forget group {group} of {}", rule.key);
+    let audit = cx.begin_audit(action.clone());
+    let result = pipeline.forget_group(&group).await;
+    audit.end(result.is_err());
+
+    let Err(error) = result else { return Ok(StatusCode::NO_CONTENT) };
+    let code = match error {
+        ForgetGroupError::NotWatched => Code::NotFound,
+        ForgetGroupError::Named | ForgetGroupError::NotRunning => Code::Conflict,
+    };
+    Err(HttpError::new(code, format!("failed to {action}: {error}")))
 }
 
 /// Creates or replaces a pipeline, which then has the caller's permissions. A change keeps the position.

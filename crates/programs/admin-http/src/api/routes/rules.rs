@@ -10,7 +10,8 @@ use config::RuleText;
 use model::filter::Filter;
 use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
 use service::task::{
-    Input, Start, TaskError, authorize_input, find_streams, recent_messages, start_replay,
+    Input, Start, TaskError, authorize_input, check_merged_partitions, find_streams,
+    recent_messages, start_replay,
 };
 use service::{Caller, LocalClient};
 
@@ -79,6 +80,7 @@ pub(super) async fn put(
     let rules = rules(cx)?;
     let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
     authorize(cx, &compiled).await?;
+    check_alarm(cx, &key, &compiled)?;
 
     let old = rules.all().await.into_iter().find(|rule| rule.key == key);
     // A replaced pipeline keeps its state, so the caller must be able to read its old input too.
@@ -107,6 +109,20 @@ pub(super) async fn put(
         rule.monitor.wait_until_started().await;
     }
     Ok(status(&rule).await)
+}
+
+/// Refuses an alarm for silence to the user of a tenant. That user could not see it, but could keep it
+/// raised, and send any text to the operator as the name of a device.
+fn check_alarm(cx: &ApiContext, key: &RuleKey, compiled: &Compiled) -> ApiResult<()> {
+    let raises_alarm =
+        matches!(compiled, Compiled::Pipeline(plan) if plan.definition().raises_alarm());
+    if raises_alarm && cx.confined_to().is_some() {
+        return Err(HttpError::invalid(format!(
+            "{key} would raise an alarm of the server, which the users of a tenant cannot see; set \
+             `to` (--to) to get a message instead, for example on silent/{{group}}"
+        )));
+    }
+    Ok(())
 }
 
 pub(super) async fn delete(cx: &ApiContext, kind: RuleKind, name: &str) -> ApiResult<StatusCode> {
@@ -177,7 +193,12 @@ pub(super) async fn replay(
     }
 
     let filter = Filter::literal(subject);
-    let letters = Input { filter: filter.clone().into(), stream: None, start: Start::First };
+    let letters = Input {
+        filter: filter.clone().into(),
+        stream: None,
+        start: Start::First,
+        only_with_sender: false,
+    };
     let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
     let hint = "a replay needs the permission to consume the dead letters";
     start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);
@@ -207,11 +228,17 @@ async fn change<T: Send + 'static>(
     })
 }
 
-/// Checks that the caller can read the whole input of a rule, and publish all that the rule can.
+/// Checks that the caller can read the whole input of a rule, and publish all that the rule can. It also
+/// refuses an input that is too large for the rule to run.
 pub(super) async fn authorize(cx: &ApiContext, compiled: &Compiled) -> ApiResult<()> {
     if let Some(input) = compiled.input() {
-        readable_streams(cx, &system_client(cx)?, input).await?;
+        let streams = readable_streams(cx, &system_client(cx)?, input).await?;
+        if matches!(compiled, Compiled::Pipeline(plan) if plan.definition().reads_by_time()) {
+            check_merged_partitions(&streams)
+                .map_err(|TaskError(reason)| HttpError::invalid(reason))?;
+        }
     }
+
     let hint = "a rule has the permissions of its creator, also for its `dead_letter` subject";
     let mut destinations = compiled.destinations().into_iter();
     let allowed = destinations.try_for_each(|destination| destination.authorize(cx.client()));

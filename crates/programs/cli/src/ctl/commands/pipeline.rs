@@ -58,6 +58,14 @@ pub(crate) enum PipelineCommand {
     Rule(RuleCommand),
     /// Run a pipeline on samples or recent messages and print its output. Nothing is published.
     Test(TestArgs),
+    /// Stop watching retired devices or topics for silence, until their next message.
+    Forget {
+        /// The pipeline name.
+        name: String,
+        /// The client ids or topics, as `pipeline show` lists them.
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+    },
 }
 
 /// Subcommands of `connector`.
@@ -161,26 +169,41 @@ pub(crate) struct SilenceArgs {
     /// topic is watched by itself [default: all].
     #[arg(long, value_name = "FILTER", required_unless_present_any = ["client", "each_client"])]
     topic: Option<String>,
-    /// Watch the client with this id. It can be repeated.
+    /// Watch the client with this id. It can be repeated. Kafka records and messages that go
+    /// directly to a queue do not count.
     #[arg(long, value_name = "ID")]
     client: Vec<String>,
-    /// Watch each client from its first message.
+    /// Watch each client from its first message, except for Kafka producers.
     #[arg(long, conflicts_with = "client")]
     each_client: bool,
     /// Publish a message to this subject instead of raising an alarm.
     #[arg(long, value_name = "SUBJECT")]
     to: Option<String>,
+    /// Forget a device or topic that has been silent for this time [default: 366d].
+    #[arg(long, value_name = "TIME")]
+    forget_after: Option<String>,
 }
 
 impl SilenceArgs {
     /// Creates the pipeline.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
+        // A client that is unknown, or that the caller cannot describe, can still be watched.
+        let uses_kafka = |id: &&String| {
+            let client = cx.api.get(&Resource::new(["clients", id.as_str()]));
+            client.is_ok_and(|client| client["protocol"] == "kafka")
+        };
+        if let Some(id) = self.client.iter().find(uses_kafka) {
+            let text = format!("cannot watch client {id}: Kafka records do not name their sender");
+            return Err(CliError::usage(text).hint("watch its topic, with --topic alone"));
+        }
+
         let from = self.topic.as_deref().unwrap_or("#");
         let mut keys = vec![("from", json!(from)), ("silent_after", json!(self.after))];
         if self.each_client || !self.client.is_empty() {
             keys.extend([("group_by", json!("client_id")), ("groups", json!(self.client))]);
         }
         keys.extend(self.to.as_ref().map(|to| ("to", json!(to))));
+        keys.extend(self.forget_after.as_ref().map(|time| ("key_expiry", json!(time))));
 
         // Strings and their lists have the same form in JSON and in TOML.
         let lines: Vec<_> = keys.iter().map(|(key, value)| format!("{key} = {value}")).collect();
@@ -196,6 +219,11 @@ impl PipelineCommand {
         match self {
             Self::Rule(command) => command.run(cx, "pipeline", PIPELINES),
             Self::Test(test) => test.run(cx),
+            Self::Forget { name, groups } => groups.iter().try_for_each(|group| {
+                let resource = Resource::new(["pipelines", name, "groups", group]);
+                let done = format!("pipeline {name} has forgotten {group}");
+                cx.change(Method::DELETE, &resource, None::<&()>, &done)
+            }),
         }
     }
 }

@@ -79,6 +79,7 @@ impl FailureAlarm {
 
 impl Drop for FailureAlarm {
     fn drop(&mut self) {
+        self.0.alarms.note_leader_change(driver::read_clocks().unix_ms);
         self.update(0.0, "this node no longer runs the schedule".to_owned());
     }
 }

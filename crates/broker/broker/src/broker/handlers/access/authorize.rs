@@ -19,8 +19,9 @@ use security::{Action, Decision, FilterCoverage, Identity, Permissions, Resource
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    DeniedSubjects, MatchedBytes, PermissionChecks, check_matching_cost, check_publish_address,
-    describe_permission, grant_name, inbox_named, is_inbox, is_reserved, resource_of, symbols,
+    DeniedSubjects, MatchedBytes, PermissionChecks, can_describe, check_matching_cost,
+    check_publish_address, describe_permission, grant_name, inbox_named, is_inbox, is_reserved,
+    resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::TenantHandle;
@@ -830,22 +831,13 @@ pub(crate) fn check_permission(
     if is_allowed { Ok(()) } else { Err(describe_permission(action, kind, name)) }
 }
 
-/// Checks the describe permission. Any other permission on the resource implies it, unless
-/// describing is denied explicitly.
+/// Checks the describe permission, which [other permissions imply](can_describe).
 pub(crate) fn check_describe(
     permissions: &Permissions,
     kind: ResourceKind,
     name: &Bytes,
 ) -> Result<(), String> {
-    let others = [Action::Consume, Action::Publish, Action::Create];
-    let label = grant_name(kind, name);
-    let allowed = match permissions.decide(Action::Describe, kind, &label) {
-        Decision::Allowed => true,
-        Decision::Denied => false,
-        Decision::NoMatch => {
-            others.into_iter().any(|action| permissions.allows(action, kind, &label))
-        }
-    };
+    let allowed = can_describe(permissions, kind, &grant_name(kind, name));
     if allowed { Ok(()) } else { Err(describe_permission(Action::Describe, kind, name)) }
 }
 

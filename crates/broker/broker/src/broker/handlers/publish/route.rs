@@ -533,6 +533,13 @@ impl TenantState {
         self.count_publish(cx, exchange, queue_count);
         let count = self.queues.traffic.count_unroutable(cx.now.unix_ms, exchange, to, event);
 
+        // An exchange without a matching binding is often intended, but a missing queue is not.
+        if matches!(to, Address::Queue(_))
+            && let Some(conn) = cx.requester
+        {
+            cx.record_rejected(conn, &format!("{} does not exist", describe_address(to)));
+        }
+
         if unroutable == Unroutable::Dropped
             && count.is_power_of_two()
             && THROTTLE.admit(cx.now.unix_ms).is_some()
