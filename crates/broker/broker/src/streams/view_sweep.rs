@@ -186,13 +186,13 @@ fn start_tracking(
 /// Returns the changes of the histories in the log of a deleted stream. A filter view keeps that
 /// partition, and its end offset must not go back.
 pub(crate) fn drop_log_ops(engine: &dyn Engine, catalog: &Catalog, log: LogId) -> Vec<Op> {
-    let mut ops = Vec::new();
-    for part in parts_with_history(engine, log) {
-        if has_filter_view(catalog, &part) {
-            ops.extend(part.before_drop(engine));
-        } else {
-            ops.extend(part.remove_ops());
-        }
+    let mut unused = parts_with_history(engine, log);
+    unused.retain(|part| !has_filter_view(catalog, part));
+    let mut ops: Vec<Op> = unused.iter().flat_map(ViewPart::remove_ops).collect();
+
+    // This includes the views without a history, because its first write can still be in flight.
+    for view in catalog.filter_views().filter(|view| view.logs.contains(&log.0)) {
+        ops.extend(ViewPart { log, filter: view.filters[0].clone() }.before_drop(engine));
     }
     ops
 }

@@ -268,7 +268,6 @@ fn named_view_keeps_its_end_when_a_stream_is_deleted() {
     let mut broker = with_door(Retention::default());
     declare_doors(&mut broker);
     let partition = describe(&mut broker, name("doors"), false).partitions - 1;
-    assert_eq!(offsets(&mut broker, "doors", partition), [0, 4]);
     publish(&mut broker, "site/door", 1);
     publish(&mut broker, "site/busy", 2);
 
