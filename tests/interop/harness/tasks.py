@@ -36,7 +36,7 @@ def wait_for_status(server, path, seconds=20, login=None, **expected):
 
     def matches():
         seen.update(Api(server, **(login or {})).get(path))
-        return all(seen[name] == value for name, value in expected.items())
+        return all(seen.get(name) == value for name, value in expected.items())
 
     try:
         wait_until(matches, f"{path} has {expected}", seconds)

@@ -317,10 +317,10 @@ mod tests {
     #[test]
     fn described_permission_is_compared_with_grants_like_its_request() {
         let cases = [
-            ("allow consume subject barn/+", "consume subject barn/#", false),
-            ("allow consume subject barn/+", "consume subject barn/door", true),
-            ("allow consume subject barn/#", "consume subject barn/#", true),
-            ("allow consume subject barn/#", "consume subject barn/+/#", true),
+            ("allow consume subject barn/*", "consume subject barn/#", false),
+            ("allow consume subject barn/*", "consume subject barn/door", true),
+            ("allow consume subject barn/**", "consume subject barn/#", true),
+            ("allow consume subject barn/**", "consume subject barn/+/#", true),
             ("allow consume queue jobs", "describe queue jobs", true),
             ("allow consume queue jobs", "describe queue mail", false),
         ];
