@@ -4,8 +4,9 @@ import { randomUUID } from "node:crypto";
 import { connect as connectNats, type NatsConnection, type NodeConnectionOptions } from "@nats-io/transport-node";
 import { abortable, Connection } from "./connection.js";
 import { RunHandle, type RunResultOptions, TaskHandle, type TaskResultOptions } from "./handles.js";
+import { stringify } from "./json.js";
 import { Mailbox, type MailboxOptions, seconds } from "./mailbox.js";
-import { checking, type InputOptions } from "./schema.js";
+import { check, type InputOptions, jsonSchemaOf, type Schema } from "./schema.js";
 import type {
   Agent,
   Registration,
@@ -30,7 +31,7 @@ export interface ConnectOptions extends NodeConnectionOptions {
 }
 
 export interface RunOptions {
-  /** The time limit, including all waiting for agents. */
+  /** The time limit, including all waiting. Without it, a task ends only for a lack of progress. */
   timeoutMs?: number;
   /** A second start with this key returns the first task or run. The default is a random key. */
   idempotencyKey?: string;
@@ -43,7 +44,7 @@ export interface CallOptions extends RunOptions {
   /** The id of a conversation. Its tasks for one target run one at a time, in order. */
   contextId?: string;
   metadata?: Record<string, unknown>;
-  /** Whether each partial result restarts `timeoutMs`. */
+  /** Whether `timeoutMs` counts only the time without a partial result or a step, and not the wait for a worker. */
   extendOnProgress?: boolean;
   /** The time for which a question waits for its answer. */
   inputTimeoutMs?: number;
@@ -86,7 +87,14 @@ export class Client {
     handler: Handler<Input>,
     { input, ...options }: Registration & WorkerOptions & InputOptions<Input> = {},
   ): Promise<void> {
-    return this.#serve("AGENT", name, checking(handler, input), options);
+    const isSchemaOptional = options.input_schema === undefined;
+    try {
+      options.input_schema ??= jsonSchemaOf(input);
+    } catch (error) {
+      // An agent works without a schema, which a library cannot produce for every type.
+      (options.onError ?? console.error)(new Error(`agent ${name} has no schema of its input`, { cause: error }));
+    }
+    return this.#serve("AGENT", name, checking(handler, input), options, isSchemaOptional);
   }
 
   /** Serves a tool as `serve` does an agent. The input of each task is an object with the arguments. */
@@ -95,11 +103,17 @@ export class Client {
     handler: Handler<Input>,
     { input, ...options }: ToolRegistration & WorkerOptions & InputOptions<Input> = {},
   ): Promise<void> {
-    options.input_schema ??= input?.["~standard"].jsonSchema?.input({ target: "draft-2020-12" });
+    options.input_schema ??= jsonSchemaOf(input);
     return this.#serve("TOOL", name, checking(handler, input), options);
   }
 
-  async #serve(kind: "AGENT" | "TOOL", name: string, handler: Handler, options: WorkerOptions): Promise<void> {
+  async #serve(
+    kind: "AGENT" | "TOOL",
+    name: string,
+    handler: Handler,
+    options: WorkerOptions,
+    isSchemaOptional = false,
+  ): Promise<void> {
     const {
       concurrency = 1,
       leaseMs = 30_000,
@@ -115,6 +129,7 @@ export class Client {
       leaseMs,
       drainMs,
       onError,
+      isSchemaOptional,
     });
     const stop = () => worker.stop();
     signal?.addEventListener("abort", stop);
@@ -144,7 +159,7 @@ export class Client {
   call<Output = unknown>(
     target: Target,
     input?: unknown,
-    options: CallOptions & TaskResultOptions = {},
+    options: CallOptions & TaskResultOptions<Output> = {},
   ): Promise<Output> {
     return follow(
       () => this.submit<Output>(target, input, options),
@@ -160,16 +175,16 @@ export class Client {
     options: CallOptions = {},
   ): Promise<TaskHandle<Output>> {
     const values = new Values(this.#connection);
-    const stored = await values.store(input);
-    const body = {
+    const fields = {
       ...(typeof target === "string" ? { agent: target } : target),
-      ...startRequest(stored, options),
       task: await values.store(options.instruction, ATTACHMENT_BYTES),
       context_id: options.contextId,
       metadata: await values.store(options.metadata, ATTACHMENT_BYTES),
       extend_on_progress: options.extendOnProgress,
       input_timeout_ms: options.inputTimeoutMs,
     };
+    const room = values.inlineBytes() - Buffer.byteLength(stringify(fields));
+    const body = { ...fields, ...startRequest(await values.store(input, room), options) };
 
     const task = await this.#connection.request<TaskStatus>("API.AGENT.INVOKE", body, { headers: values.headers() });
     return this.task(task.task_id);
@@ -208,7 +223,7 @@ export class Client {
   runWorkflow<Output = unknown>(
     name: string,
     input?: unknown,
-    options: RunOptions & RunResultOptions = {},
+    options: RunOptions & RunResultOptions<Output> = {},
   ): Promise<Output> {
     return follow(
       () => this.startWorkflow<Output>(name, input, options),
@@ -234,6 +249,12 @@ export class Client {
   run<Output = unknown>(id: string): RunHandle<Output> {
     return new RunHandle(this.#waits, id);
   }
+}
+
+/** Returns a handler that checks and converts the input before it calls `handler`. */
+function checking<Input>(handler: Handler<Input>, schema?: Schema<Input>): Handler {
+  if (!schema) return handler as Handler;
+  return async (task) => handler(Object.assign(task, { input: await check(schema, task.input, "input") }));
 }
 
 function startRequest(input: unknown, options: RunOptions): object {

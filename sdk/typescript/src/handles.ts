@@ -3,12 +3,15 @@
 import { randomUUID } from "node:crypto";
 import { abortable } from "./connection.js";
 import { hasCode, TaskFailed } from "./errors.js";
+import { check, type Schema } from "./schema.js";
 import type { RunStatus, TaskStatus } from "./types.js";
 import { TURN_BYTES, Values } from "./values.js";
 import type { Waits } from "./waits.js";
 
 /** The callbacks can be plain or async functions. */
-export interface TaskResultOptions {
+export interface TaskResultOptions<Output = unknown> {
+  /** Checks and converts the output. */
+  output?: Schema<Output>;
   onPartial?(partial: unknown): unknown;
   /** Returns the answer to a question. Without this callback, a question throws `InputRequired`. */
   onQuestion?(question: unknown): unknown;
@@ -16,7 +19,9 @@ export interface TaskResultOptions {
   signal?: AbortSignal;
 }
 
-export interface RunResultOptions {
+export interface RunResultOptions<Output = unknown> {
+  /** Checks and converts the output. */
+  output?: Schema<Output>;
   /** Returns the answer to the question of a step. Without this callback, a question throws `InputRequired`. */
   onQuestion?(question: unknown, step: string): unknown;
   /** Ends the wait. */
@@ -41,9 +46,14 @@ function ignoreConflict(error: unknown): void {
   if (!hasCode(error, 409)) throw error;
 }
 
-function outputOf<Output>(status: TaskStatus | RunStatus): Output {
+async function outputOf<Output>(
+  status: TaskStatus | RunStatus,
+  values: Values,
+  schema?: Schema<Output>,
+): Promise<Output> {
   if (status.state !== "completed") throw new TaskFailed(status);
-  return (status.output ?? null) as Output;
+  const output = await values.load(status.output ?? null);
+  return schema ? check(schema, output, "output") : (output as Output);
 }
 
 /** A task on the server, which continues without its handle. `Client.task(id)` returns another handle. */
@@ -66,7 +76,7 @@ export class TaskHandle<Output = unknown> {
   }
 
   /** Waits for the output. It throws `TaskFailed` if the task ends without one. */
-  async result({ onPartial, onQuestion, signal }: TaskResultOptions = {}): Promise<Output> {
+  async result({ onPartial, onQuestion, output, signal }: TaskResultOptions<Output> = {}): Promise<Output> {
     for (;;) {
       const status = onPartial
         ? await this.#readPartials(onPartial, signal)
@@ -79,7 +89,7 @@ export class TaskHandle<Output = unknown> {
         const answer = await abortable(Promise.resolve(onQuestion(question)), signal);
         await this.answer(answer, { turn: status.turn }).catch(ignoreConflict);
       } else if (status.state !== "queued" && status.state !== "working") {
-        return abortable(this.#values.load(outputOf<Output>(status)), signal);
+        return abortable(outputOf(status, this.#values, output), signal);
       }
     }
   }
@@ -106,6 +116,13 @@ export class TaskHandle<Output = unknown> {
   async cancel(): Promise<void> {
     await this.#waits.connection.request(`API.TASK.CANCEL.${this.id}`, {}).catch(ignoreConflict);
   }
+
+  /** Starts a task that has ended again, as a new one. Unless it has completed, its saved steps are kept. */
+  async retry(): Promise<TaskHandle<Output>> {
+    const body = { idempotency_key: randomUUID(), wait: false };
+    const task = await this.#waits.connection.request<TaskStatus>(`API.TASK.RETRY.${this.id}`, body);
+    return new TaskHandle(this.#waits, task.task_id);
+  }
 }
 
 /** A workflow run on the server, which continues without its handle. `Client.run(id)` returns another handle. */
@@ -127,7 +144,7 @@ export class RunHandle<Output = unknown> {
   }
 
   /** Waits for the output. It throws `TaskFailed` if the run ends without one. */
-  async result({ onQuestion, signal }: RunResultOptions = {}): Promise<Output> {
+  async result({ onQuestion, output, signal }: RunResultOptions<Output> = {}): Promise<Output> {
     for (;;) {
       const status = await this.#waits.poll<RunStatus>(`API.RUN.STATUS.${this.id}`, {}, signal);
       const step = status.steps.find(({ state }) => state === "input_required");
@@ -141,7 +158,7 @@ export class RunHandle<Output = unknown> {
           if (!hasCode(error, 503)) ignoreConflict(error);
         });
       } else if (status.state !== "queued" && status.state !== "working") {
-        return abortable(this.#values.load(outputOf<Output>(status)), signal);
+        return abortable(outputOf(status, this.#values, output), signal);
       }
     }
   }

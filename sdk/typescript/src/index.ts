@@ -6,5 +6,6 @@ export { InputRequired, RunHandle, type RunResultOptions, TaskHandle, type TaskR
 export { ExactNumber } from "./json.js";
 export { Mailbox, type MailboxOptions, type Message, type Priority, type SendOptions } from "./mailbox.js";
 export type { InputOptions, Schema } from "./schema.js";
+export type { StepOptions } from "./steps.js";
 export type * from "./types.js";
 export type { Handler, Task, WorkerOptions } from "./worker.js";

@@ -54,12 +54,16 @@ export function parse(json: string): unknown {
   });
 }
 
+function isBytes(value: unknown): value is Uint8Array | ArrayBuffer {
+  return value instanceof Uint8Array || value instanceof ArrayBuffer;
+}
+
 function hasBytesMember(value: unknown): boolean {
-  return typeof value === "object" && value !== null && Object.values(value).some((item) => item instanceof Uint8Array);
+  return typeof value === "object" && value !== null && Object.values(value).some(isBytes);
 }
 
 function toBase64(value: unknown): unknown {
-  return value instanceof Uint8Array ? Buffer.from(value).toString("base64") : value;
+  return isBytes(value) ? Buffer.from(value as Uint8Array).toString("base64") : value;
 }
 
 /** Encodes a value, with bytes as base64. It throws for `NaN` and the infinities, which would become `null`. */

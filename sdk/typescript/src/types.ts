@@ -12,8 +12,10 @@ interface CommonRegistration {
   max_concurrency?: number;
   /** A task fails when it has lost this many workers. The default is 5. */
   max_deliveries?: number;
-  /** The time limit of the tasks that have none. */
+  /** The time without progress after which a task ends, unless it has its own limit. The default is 60,000. */
   timeout_ms?: number;
+  /** The JSON Schema of the input. The default follows from the option `input`. */
+  input_schema?: Record<string, unknown>;
 }
 
 /** The description of an agent. */
@@ -26,10 +28,7 @@ export interface Registration extends CommonRegistration {
 }
 
 /** The description of a tool. */
-export interface ToolRegistration extends CommonRegistration {
-  /** The JSON Schema of the arguments. */
-  input_schema?: Record<string, unknown>;
-}
+export type ToolRegistration = CommonRegistration;
 
 /** A registered agent. */
 export interface Agent {
@@ -38,6 +37,7 @@ export interface Agent {
   capabilities: string[];
   status: "online" | "busy" | "offline";
   metadata?: unknown;
+  input_schema?: Record<string, unknown>;
   score?: number;
 }
 
@@ -57,6 +57,8 @@ export interface TaskStatus {
   turn: number;
   lost_deliveries: number;
   saved_steps: number;
+  step_retries: number;
+  last_step_error: string | null;
   question?: unknown;
   output?: unknown;
   reason?: string | null;

@@ -7,8 +7,12 @@ import { ExactNumber, encode, parse } from "./json.js";
 
 const CHUNK_BYTES = 256 << 10;
 const VALUE_BYTES_MAX = 140_000_000;
-/** The largest input, output or result of a step that a request can have. */
-const INLINE_BYTES = 512 << 10;
+/** The room in a request, and in the message of a task, for the fields beside a value. */
+const FIELDS_BYTES = 4 << 10;
+/** The size of a NATS message, unless the server announces another one. */
+const PAYLOAD_BYTES_DEFAULT = 1 << 20;
+/** The largest result of a step that a request has. A task has a limit for all of them together. */
+export const STEP_BYTES = 512 << 10;
 /** The same for a question or an answer, all of which must fit into the history of a task. */
 export const TURN_BYTES = 32 << 10;
 /** The same for an instruction, and for metadata. */
@@ -44,14 +48,20 @@ export class Values {
     readonly options: RequestOptions = {},
   ) {}
 
+  /** Returns the largest input or output that a request has. A peer without an SDK gets such a value as it is. */
+  inlineBytes(): number {
+    const payloadBytes = this.connection.nats.info?.max_payload ?? PAYLOAD_BYTES_DEFAULT;
+    return payloadBytes - FIELDS_BYTES - this.#receipts.size * CHUNK_ID_LENGTH;
+  }
+
   /** Returns a value as it is if it has at most `limit` bytes, and otherwise with references to its large parts. */
-  async store(value: unknown, limit = INLINE_BYTES): Promise<unknown> {
+  async store(value: unknown, limit = this.inlineBytes()): Promise<unknown> {
     const text = encode(value);
     const bytes = Buffer.byteLength(text);
     if (bytes > VALUE_BYTES_MAX) {
       throw new RequestError(400, `the value has ${bytes} bytes as JSON, but the limit is ${VALUE_BYTES_MAX}`);
     }
-    return fits(text, limit) ? value : this.#shrink(value, limit / 2, text);
+    return fits(text, limit) ? value : this.#shrink(value, Math.min(limit / 2, CHUNK_BYTES), text);
   }
 
   /** Returns the headers that allow a request to refer to the values which this object has stored. */

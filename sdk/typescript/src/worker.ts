@@ -6,9 +6,11 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { abortable, type Connection, LONG_POLL_MS, PREFIX, type RequestOptions } from "./connection.js";
 import { ConnectionClosed, hasCode, RetryLater } from "./errors.js";
-import { parse, stringify } from "./json.js";
+import { encode, parse, stringify } from "./json.js";
+import { check } from "./schema.js";
+import { backoffMs, type Description, describe, revive, type StepOptions } from "./steps.js";
 import type { Turn } from "./types.js";
-import { ANY_REFERENCE, TURN_BYTES, Values } from "./values.js";
+import { ANY_REFERENCE, ATTACHMENT_BYTES, STEP_BYTES, TURN_BYTES, Values } from "./values.js";
 
 const GROUP = "workers";
 const REPLY_PREFIX = `${PREFIX}API.TASK.REPLY.`;
@@ -27,6 +29,8 @@ const TASK_IS_GONE = [403, 404, 409];
 const ONCE = { retryForMs: 0 };
 
 export const currentTraceparent = new AsyncLocalStorage<string | undefined>();
+/** The keys of the steps that the current attempt of an outer step has used. */
+const innerSteps = new AsyncLocalStorage<string[]>();
 
 /** A task, as its handler sees it. */
 export interface Task<Input = unknown> {
@@ -47,10 +51,12 @@ export interface Task<Input = unknown> {
   /**
    * Calls a function and stores its result with the task, or returns the result of an earlier execution.
    *
-   * The result is always returned as it is read from JSON. An exception is not stored. The uses of one name are
-   * numbered, so a loop can repeat it.
+   * After an exception, the function is called again up to `retries` times. An exception is not stored.
+   *
+   * The result is read from its stored form, also the first time. That form keeps dates, bytes, maps and sets, but an
+   * instance of a class needs the option `output`. The uses of one name are numbered, so a loop can repeat it.
    */
-  step<Result>(name: string, run: () => Result | Promise<Result>): Promise<Result>;
+  step<Result>(name: string, run: () => Result | Promise<Result>, options?: StepOptions<Result>): Promise<Result>;
   /** Sends a partial result. It is dropped if the server is unavailable, because a repeat could duplicate it. */
   partial(value: unknown): Promise<void>;
   /**
@@ -139,9 +145,9 @@ export class Worker {
   constructor(
     readonly connection: Connection,
     readonly kind: "AGENT" | "TOOL",
-    readonly registration: object,
+    readonly registration: { name: string; input_schema?: unknown },
     readonly handler: Handler,
-    readonly options: Required<Omit<WorkerOptions, "signal">>,
+    readonly options: Required<Omit<WorkerOptions, "signal">> & { isSchemaOptional: boolean },
   ) {}
 
   stop(): void {
@@ -220,7 +226,16 @@ export class Worker {
   async #register(): Promise<void> {
     const subject = `API.${this.kind}.REGISTER`;
     const options = { retryForMs: Infinity, signal: this.#drain.signal };
-    const reply = await this.connection.request<{ mailbox: string }>(subject, this.registration, options);
+    const register = (body: object) => this.connection.request<{ mailbox: string }>(subject, body, options);
+
+    const reply = await register(this.registration).catch(async (cause) => {
+      const { input_schema, ...rest } = this.registration;
+      if (!hasCode(cause, 400) || !this.options.isSchemaOptional || !input_schema) throw cause;
+      // An agent works without the schema of its input, which can be too large for a registration.
+      const registered = await register(rest);
+      this.options.onError(new Error(`agent ${rest.name} is registered without the schema of its input`, { cause }));
+      return registered;
+    });
     this.#mailbox = reply.mailbox;
   }
 
@@ -338,7 +353,7 @@ export class Worker {
       history,
       deliveries,
       signal,
-      step: (name, run) => this.#runStep(execution, name, run),
+      step: (name, run, options = {}) => this.#runStep(execution, name, run, options),
       partial: (value) => this.#sendPartial(execution, value),
       ask: <Answer>(value: unknown) => {
         const answer = answers.shift();
@@ -350,26 +365,76 @@ export class Worker {
   }
 
   /** Implements `Task.step`. */
-  async #runStep<Result>(execution: Execution, name: string, run: () => Result | Promise<Result>): Promise<Result> {
+  async #runStep<Result>(
+    execution: Execution,
+    name: string,
+    run: () => unknown,
+    options: StepOptions<Result>,
+  ): Promise<Result> {
     const { fields, values, signal, steps } = execution;
     let number = 1;
     while (steps.has(`${name}#${number}`)) number++;
     const step = `${name}#${number}`;
     steps.add(step);
+    innerSteps.getStore()?.push(step);
 
-    const options = { retryForMs: Infinity, signal };
+    const send = (body: object) => this.#send(fields, { step, ...body }, { retryForMs: Infinity, signal });
+    const restore = (value: unknown, types?: Description | null) => {
+      const result = revive(value, types);
+      return options.output ? check(options.output, result, `step ${step}`) : (result as Result);
+    };
+
     try {
-      const saved = (await this.#send(fields, { step }, options)) as { result?: Result };
-      if (saved.result !== undefined) return await values.load(saved.result);
+      const saved = (await send({})) as { result?: unknown; metadata?: Description };
+      if (saved.result !== undefined)
+        return await restore(await values.load(saved.result), await values.load(saved.metadata));
 
-      const result = (await run()) ?? null;
-      await this.#send(fields, { step, result: await values.store(result) }, options);
-      // A later execution reads the result from JSON, and this one must see the same value.
-      return (parse(stringify({ result })) as { result: Result }).result;
+      const { plain, types } = describe(await this.#callStep(execution, step, run, options));
+      // A later execution reads the result from JSON, and this one must see the same value. A result that fails its
+      // check is not saved, because no later execution could pass that step.
+      const result = await restore(parse(encode(plain)), types);
+      await send({
+        result: await values.store(plain ?? null, STEP_BYTES),
+        metadata: await values.store(types, ATTACHMENT_BYTES),
+      });
+      return result;
     } catch (error) {
       // The handler can try the step again.
       steps.delete(step);
       throw error;
+    }
+  }
+
+  /** Calls the function of a step until it returns or has no retry left. */
+  async #callStep(
+    execution: Execution,
+    step: string,
+    run: () => unknown,
+    options: StepOptions<unknown>,
+  ): Promise<unknown> {
+    const { fields, values, signal, steps } = execution;
+    const { retries = 0, retryDelayMs = 1000, retryOn = () => true } = options;
+
+    for (let failures = 1; ; failures++) {
+      const inner: string[] = [];
+      try {
+        const result = await innerSteps.run(inner, run);
+        innerSteps.getStore()?.push(...inner);
+        return result;
+      } catch (error) {
+        // The next attempt must find the steps that this one has saved under the same keys.
+        for (const key of inner) steps.delete(key);
+        const endsHandler = signal.aborted || execution.question !== undefined || error instanceof RetryLater;
+        if (endsHandler || !(failures <= retries) || !retryOn(error)) throw error;
+
+        const delayMs = backoffMs(retryDelayMs, failures);
+        this.options.onError(
+          new Error(`repeating step ${step} of task ${fields.task_id} in ${delayMs} ms`, { cause: error }),
+        );
+        const failure = await values.store(String(error).slice(0, ERROR_LENGTH_MAX));
+        await this.#send(fields, { step, failure, backoff_ms: delayMs }, { retryForMs: Infinity, signal });
+        await sleep(delayMs, undefined, { signal });
+      }
     }
   }
 

@@ -11,7 +11,7 @@ from typing import Any, Self, TypeVar, Unpack, cast
 from nats.aio.client import Client as NatsClient
 
 from ._connection import Connection, milliseconds, without_none
-from . import _values
+from . import _json, _values
 from ._functions import Function
 from ._mailbox import Mailbox
 from ._errors import Error
@@ -97,7 +97,9 @@ class Client:
 
     def _worker(self, kind: str, registration: dict[str, Any], handler: Handler, lease: float) -> Worker:
         function = Function(handler, is_tool=kind == "TOOL")
-        return Worker(self._connection, kind, function.registration | registration, function, lease)
+        has_implied_schema = kind == "AGENT" and "input_schema" not in registration
+        registration = function.registration | registration
+        return Worker(self._connection, kind, registration, function, lease, is_schema_optional=has_implied_schema)
 
     async def _serve(self, worker: Worker, concurrency: int, drain: float | None) -> None:
         running = asyncio.create_task(worker.run(concurrency, drain))
@@ -140,8 +142,7 @@ class Client:
     async def submit(self, target: Target, input: Any = None, **options: Unpack[CallOptions]) -> TaskHandle:
         """Starts a task, and returns once it is durable."""
         upload = _values.Upload(self._connection.request)
-        input = await upload.store(input)
-        body = _start_request(input, options) | without_none(
+        fields = without_none(
             agent=target if isinstance(target, str) else None,
             capability=target.name if isinstance(target, Capability) else None,
             tool=target.name if isinstance(target, Tool) else None,
@@ -151,6 +152,8 @@ class Client:
             extend_on_progress=options.get("extend_on_progress"),
             input_timeout_ms=milliseconds(options.get("input_timeout")),
         )
+        room = _values.inline_bytes(self._connection) - len(_json.encode(fields)) - len(str(upload.headers()))
+        body = _start_request(await upload.store(input, room), options) | fields
 
         reply = await self._connection.request("API.AGENT.INVOKE", body, headers=upload.headers())
         return self.task(reply["task_id"])
@@ -217,7 +220,7 @@ class Client:
     async def start_workflow(self, name: str, input: Any = None, **options: Unpack[RunOptions]) -> RunHandle:
         """Starts a run, and returns once it is durable."""
         upload = _values.Upload(self._connection.request)
-        input = await upload.store(input)
+        input = await upload.store(input, _values.inline_bytes(self._connection))
         body = _start_request(input, options)
         reply = await self._connection.request(f"API.PIPELINE.RUN.{name}", body, headers=upload.headers())
         return self.run(reply["run_id"])

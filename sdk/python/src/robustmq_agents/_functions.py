@@ -3,6 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from ._hints import Arguments
@@ -72,6 +73,11 @@ class Function:
             self.registration["description"] = description
         if is_tool and self._arguments:
             self.registration["input_schema"] = self._arguments.schema()
+        elif self._arguments and self._input_name:
+            # An agent works without a schema, which not every hint has. Pydantic's errors are of this class.
+            with suppress(TypeError, RuntimeError):
+                if schema := self._arguments.schema_of(self._input_name):
+                    self.registration["input_schema"] = schema
 
     async def __call__(self, task: Task) -> Any:
         arguments: dict[str, Any] = dict.fromkeys(self._task_names, task)

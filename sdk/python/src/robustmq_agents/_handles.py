@@ -111,6 +111,11 @@ class TaskHandle:
         with _ignore(MOVED_ON):
             await self._request(f"API.TASK.CANCEL.{self.id}", {})
 
+    async def retry(self) -> "TaskHandle":
+        """Starts a task that has ended again, as a new one. Unless it has completed, its saved steps are kept."""
+        reply = await self._request(f"API.TASK.RETRY.{self.id}", {"idempotency_key": uuid.uuid4().hex, "wait": False})
+        return TaskHandle(self._waits, reply["task_id"])
+
 
 class RunHandle:
     """A workflow run on the server, which continues without its handle. `Client.run(id)` returns another handle."""

@@ -54,13 +54,20 @@ def plain(value: Any) -> Any:
         return value
     if isinstance(value, bytes | bytearray | memoryview):
         return base64.b64encode(value).decode()
+    if isinstance(value, set | frozenset):
+        return list(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
     # Pydantic would consume an iterator, and a value can be encoded more than once.
     if not isinstance(value, Iterator):
+        from pydantic import BaseModel
         from pydantic_core import to_jsonable_python
 
+        from . import _binary
+
+        if isinstance(value, BaseModel):
+            return plain(_binary.dump(value, fallback=_reject))
         return to_jsonable_python(value, by_alias=True, fallback=_reject)
     return _reject(value)
 
@@ -82,14 +89,15 @@ def dumps(value: Any) -> str:
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
     if isinstance(value, Mapping):
-        return "{" + ",".join(f"{_encode_key(key)}:{dumps(item)}" for key, item in value.items()) + "}"
+        return "{" + ",".join(f"{_encode_scalar(key_text(key))}:{dumps(item)}" for key, item in value.items()) + "}"
     if isinstance(value, list | tuple):
         return "[" + ",".join(map(dumps, value)) + "]"
     return _encode_scalar(value)
 
 
-def _encode_key(key: object) -> str:
+def key_text(key: object) -> str:
+    """Returns the key that a JSON object has for the key of a mapping."""
     name = plain(key)
     if not isinstance(name, str | int):
         raise TypeError(f"the keys of a JSON object must be strings or integers, not {type(key).__name__}")
-    return _encode_scalar(name if isinstance(name, str) else _encode_scalar(name))
+    return name if isinstance(name, str) else _encode_scalar(name)

@@ -28,7 +28,7 @@ class RunOptions(TypedDict, total=False):
     """The options of a workflow run."""
 
     timeout: float
-    """The time limit in seconds, including all waiting for agents."""
+    """The time limit in seconds, including all waiting. Without it, a task ends only for a lack of progress."""
     idempotency_key: str
     """A second start with this key returns the first task or run. The default is a random key."""
     traceparent: str
@@ -43,7 +43,7 @@ class CallOptions(RunOptions, total=False):
     """The id of a conversation, which is passed to the agent."""
     metadata: dict[str, Any]
     extend_on_progress: bool
-    """Whether each partial result restarts `timeout`."""
+    """Whether `timeout` counts only the time without a partial result or a step, and not the wait for a worker."""
     input_timeout: float
     """The time in seconds for which a question waits for its answer."""
 
@@ -56,7 +56,9 @@ class _CommonRegistration(TypedDict, total=False):
     max_deliveries: int
     """A task fails when it has lost this many workers. The default is 5."""
     timeout_ms: int
-    """The time limit of the tasks that have none."""
+    """The time without progress after which a task ends, unless it has its own limit. The default is 60,000."""
+    input_schema: dict[str, Any]
+    """The JSON Schema of the input. The default follows from the hints of the handler."""
 
 
 class Registration(_CommonRegistration, total=False):
@@ -72,9 +74,6 @@ class Registration(_CommonRegistration, total=False):
 class ToolRegistration(_CommonRegistration, total=False):
     """The description of a tool."""
 
-    input_schema: dict[str, Any]
-    """The JSON Schema of the arguments."""
-
 
 class Agent(TypedDict):
     """A registered agent."""
@@ -84,6 +83,7 @@ class Agent(TypedDict):
     capabilities: list[str]
     status: Literal["online", "busy", "offline"]
     metadata: NotRequired[Any]
+    input_schema: NotRequired[dict[str, Any]]
     score: NotRequired[float]
 
 
@@ -105,6 +105,8 @@ class TaskStatus(TypedDict):
     """The number of questions that were answered."""
     lost_deliveries: int
     saved_steps: int
+    step_retries: int
+    last_step_error: str | None
     question: NotRequired[Any]
     output: NotRequired[Any]
     reason: NotRequired[str | None]

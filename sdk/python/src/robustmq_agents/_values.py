@@ -7,12 +7,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from . import _json
+from ._connection import Connection
 from ._errors import RequestError
 
 CHUNK_BYTES = 256 << 10
 VALUE_BYTES_MAX = 140_000_000
-# The largest input, output or result of a step that a request can have, in bytes.
-INLINE_BYTES = 512 << 10
+# The room in a request, and in the message of a task, for the fields beside a value, in bytes.
+FIELDS_BYTES = 4 << 10
+# The largest result of a step that a request has, in bytes. A task has a limit for all of them together.
+STEP_BYTES = 512 << 10
 # The same for a question or an answer, all of which must fit into the history of a task.
 TURN_BYTES = 32 << 10
 # The same for an instruction, and for metadata.
@@ -34,6 +37,11 @@ FIELDS = re.compile(rf"\$mq9\.fields\.((?:{CHUNK_ID})+)\$")
 ANY_REFERENCE = re.compile(rb"\$mq9\.(?:text|items|fields)\.")
 
 Request = Callable[[str, Any], Awaitable[Any]]
+
+
+def inline_bytes(connection: Connection) -> int:
+    """Returns the largest input or output that a request has. A peer without an SDK gets such a value as it is."""
+    return connection.nats.max_payload - FIELDS_BYTES
 
 
 def scoped(request: Request, **scope: str) -> Request:
@@ -64,12 +72,12 @@ def _fits(text: bytes, room: int) -> bool:
     return len(text) <= room and not ANY_REFERENCE.search(text)
 
 
-async def store(request: Request, value: Any, limit: int = INLINE_BYTES) -> Any:
+async def store(request: Request, value: Any, limit: int) -> Any:
     """Returns a value as it is if it has at most `limit` bytes, and otherwise with references to its large parts."""
     text = await _encode(value)
     if len(text) > VALUE_BYTES_MAX:
         raise RequestError(400, f"the value has {len(text)} bytes as JSON, but the limit is {VALUE_BYTES_MAX}")
-    return value if _fits(text, limit) else await _shrink(request, value, limit // 2, text)
+    return value if _fits(text, limit) else await _shrink(request, value, min(limit // 2, CHUNK_BYTES), text)
 
 
 class Upload:
@@ -79,7 +87,7 @@ class Upload:
         self._request = request
         self._receipts: set[str] = set()
 
-    async def store(self, value: Any, limit: int = INLINE_BYTES) -> Any:
+    async def store(self, value: Any, limit: int) -> Any:
         return await store(self._put_chunk, value, limit)
 
     async def _put_chunk(self, subject: str, body: Any) -> Any:

@@ -9,9 +9,9 @@ import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar, overload
 
-from . import _json, _values
+from . import _json, _steps, _values
 from ._connection import LONG_POLL, PREFIX, Connection, log, milliseconds
 from ._errors import ConnectionClosed, Error, RequestError, RetryLater
 from ._sigterm import sigterm
@@ -36,12 +36,21 @@ TASK_IS_GONE = (403, 404, 409)
 NOT_A_TASK = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 current_traceparent: ContextVar[str | None] = ContextVar("traceparent", default=None)
+# The keys of the steps that the current attempt of an outer step has used.
+_inner_steps: ContextVar[list[str] | None] = ContextVar("inner_steps", default=None)
+
+Result = TypeVar("Result")
+ExceptionTypes = type[Exception] | tuple[type[Exception], ...]
 
 
 def is_being_canceled() -> bool:
     """Returns whether the current asyncio task was canceled, rather than only something that it has awaited."""
     current = asyncio.current_task()
     return current is not None and current.cancelling() > 0
+
+
+def _describe_error(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"[:ERROR_LENGTH_MAX]
 
 
 class _Suspended(BaseException):
@@ -83,30 +92,109 @@ class Task:
         for turn in self.history:
             turn.update(await _values.load(self._request_chunk, turn))
 
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    @overload
+    async def step(
+        self,
+        name: str,
+        function: Callable[..., Awaitable[Result]],
+        /,
+        *args: Any,
+        retries: int = ...,
+        retry_delay: float = ...,
+        retry_on: ExceptionTypes = ...,
+        **kwargs: Any,
+    ) -> Result: ...
+
+    @overload
+    async def step(
+        self,
+        name: str,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        retries: int = ...,
+        retry_delay: float = ...,
+        retry_on: ExceptionTypes = ...,
+        **kwargs: Any,
+    ) -> Result: ...
+
+    async def step(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        /,
+        *args: Any,
+        retries: int = 0,
+        retry_delay: float = 1,
+        retry_on: ExceptionTypes = Exception,
+        **kwargs: Any,
+    ) -> Any:
         """Calls a function and stores its result with the task, or returns the result of an earlier execution.
 
-        The result is always returned as it is read from JSON. An exception is not stored. The uses of one name are
-        numbered, so a loop can repeat it. A plain function runs in a thread.
+        After an exception of a type in `retry_on`, the function is called again up to `retries` times. The first wait
+        is `retry_delay` seconds, and each further one is twice as long. An exception is not stored.
+
+        The result is read from its stored form, also the first time, and has the type that the function declares or
+        returns. The uses of one name are numbered, so a loop can repeat it. A plain function runs in a thread.
         """
         key = self._reserve_step(name)
         try:
-            saved = await self._connection.request(self._reply_subject, {"step": key}, retry_for=math.inf)
+            saved = await self._request(self._reply_subject, {"step": key})
             if "result" in saved:
-                return await _values.load(self._request_chunk, saved["result"])
+                value, types = await _values.load(self._request_chunk, [saved["result"], saved.get("metadata")])
+                return _steps.restore(key, function, value, types)
 
             call = functools.partial(function, *args, **kwargs)
-            result = call() if inspect.iscoroutinefunction(function) else await in_thread(call)
-            if inspect.isawaitable(result):
-                result = await result
+            result = await self._call_step(key, call, retries, retry_delay, retry_on)
 
-            stored = await _values.store(self._request_chunk, result)
-            await self._request(self._reply_subject, {"step": key, "result": stored})
-            return _json.loads(_json.dumps(result))
+            types = _steps.describe(result)
+            stored = await _values.store(self._request_chunk, result, _values.STEP_BYTES)
+            metadata = await _values.store(self._request_chunk, types, _values.ATTACHMENT_BYTES)
+            await self._request(self._reply_subject, {"step": key, "result": stored, "metadata": metadata})
+            # A later execution reads the result from JSON, and this one must see the same value.
+            return _steps.restore(key, function, _json.loads(_json.dumps(result)), types)
         except BaseException:
             # The handler can try the step again.
             self._steps.discard(key)
             raise
+
+    async def _call_step(
+        self, key: str, call: Callable[[], Any], retries: int, retry_delay: float, retry_on: ExceptionTypes
+    ) -> Any:
+        """Calls the function of a step until it returns or has no retry left."""
+        failures = 0
+        while True:
+            try:
+                return await self._attempt_step(call)
+            except retry_on as error:
+                failures += 1
+                if failures > retries or isinstance(error, RetryLater) or self._question:
+                    raise
+                failure = _describe_error(error)
+
+            delay = _steps.backoff(retry_delay, failures)
+            log.warning("repeating step %s of task %s in %.1f seconds after %s", key, self.id, delay, failure)
+            failure = await _values.store(self._request_chunk, failure, _values.ATTACHMENT_BYTES)
+            report = {"step": key, "failure": failure, "backoff_ms": milliseconds(delay)}
+            await self._request(self._reply_subject, report)
+            await asyncio.sleep(delay)
+
+    async def _attempt_step(self, call: Callable[[], Any]) -> Any:
+        """Calls the function of a step once."""
+        inner: list[str] = []
+        outer = _inner_steps.get()
+        token = _inner_steps.set(inner)
+        try:
+            result = call() if inspect.iscoroutinefunction(call) else await in_thread(call)
+            return await result if inspect.isawaitable(result) else result
+        except BaseException:
+            # The next attempt must find the steps that this one has saved under the same keys.
+            self._steps.difference_update(inner)
+            raise
+        finally:
+            _inner_steps.reset(token)
+            if outer is not None:
+                outer += inner
 
     def _reserve_step(self, name: str) -> str:
         """Returns the first unused key of the form `name#number`, and marks it as used."""
@@ -115,6 +203,8 @@ class Task:
             number += 1
         key = f"{name}#{number}"
         self._steps.add(key)
+        if (inner := _inner_steps.get()) is not None:
+            inner.append(key)
         return key
 
     async def partial(self, value: Any) -> None:
@@ -150,8 +240,16 @@ Handler = Callable[..., Any]
 
 class Worker:
     def __init__(
-        self, connection: Connection, kind: str, registration: dict[str, Any], handler: Handler, lease: float
+        self,
+        connection: Connection,
+        kind: str,
+        registration: dict[str, Any],
+        handler: Handler,
+        lease: float,
+        *,
+        is_schema_optional: bool,
     ) -> None:
+        self._is_schema_optional = is_schema_optional
         self._connection = connection
         self._kind = kind
         self._registration = registration
@@ -215,7 +313,16 @@ class Worker:
             await self._connection.request(subject, {"release": True}, retry_for=RELEASE_TIMEOUT)
 
     async def _register(self) -> None:
-        reply = await self._connection.request(f"API.{self._kind}.REGISTER", self._registration, retry_for=math.inf)
+        register = functools.partial(self._connection.request, f"API.{self._kind}.REGISTER", retry_for=math.inf)
+        try:
+            reply = await register(self._registration)
+        except RequestError as error:
+            if error.code != 400 or not self._is_schema_optional or "input_schema" not in self._registration:
+                raise
+            # An agent works without the schema of its hint, which can be too large for a registration.
+            del self._registration["input_schema"]
+            reply = await register(self._registration)
+            log.warning("agent %s is registered without the schema of its input: %s", reply["name"], error)
         self._mailbox = reply["mailbox"]
 
     async def _fetch(self, limit: int) -> None:
@@ -297,10 +404,10 @@ class Worker:
                 raise
             if not task._question:
                 log.exception("the handler of task %s has failed", task.id)
-            return {"error": f"{type(error).__name__}: {error}"[:ERROR_LENGTH_MAX]}
+            return {"error": _describe_error(error)}
 
     async def _reply(self, task: Task, reply: dict[str, Any]) -> None:
-        limit = _values.TURN_BYTES if "question" in reply else _values.INLINE_BYTES
+        limit = _values.TURN_BYTES if "question" in reply else _values.inline_bytes(self._connection)
         reply = {name: await _values.store(task._request_chunk, value, limit) for name, value in reply.items()}
         try:
             await self._connection.request(task._reply_subject, reply, retry_for=math.inf)
