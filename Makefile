@@ -21,7 +21,7 @@ ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
-CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka kafka_view_offsets amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics
+CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka kafka_view_offsets amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics web_clients
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
@@ -169,7 +169,7 @@ interop-auth: test-build clients ## clients: the protocol tests with authenticat
 interop-jvm: test-build clients ## clients: Kafka's tools, Streams, Connect, MirrorMaker, Flink and Spark, connectors to Kafka, and RocketMQ's Java clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
 
-interop-databases: test-build clients ## clients: the sinks for ClickHouse, InfluxDB and S3, and the telemetry example
+interop-databases: test-build clients ## clients: the sinks for ClickHouse, InfluxDB and S3, the faults of all rules, and the telemetry example
 	@scripts/install-peers.sh databases seaweedfs
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m databases $(PYTEST_ARGS)
 

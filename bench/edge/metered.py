@@ -5,6 +5,8 @@
 
 idle, refused  The IP bytes per day of a link without messages, and of one whose login the hub refuses. The second is
                the bytes of one attempt times the attempts of the first day.
+failing        The same as idle, while a pipeline rejects a reading each second and a webhook cannot connect.
+requesting     The same as idle, after one request in each direction.
 readings       The IP bytes and the bytes of written sectors per MQTT message of 98 bytes, at QoS 0 and one per second.
 delayed        The same with sync.upload_delay = "10s".
 flushed        The same with sync.flush_interval = "10s".
@@ -31,17 +33,24 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path[:1] = [str(Path(__file__).resolve().parents[2] / "tests/interop")]
-api, certificates, mqtt, probes, server, sync, waiting = (
+api, certificates, mqtt, nats, probes, server, sync, tasks, waiting = (
     importlib.import_module(f"harness.{name}")
-    for name in ("api", "certificates", "mqtt", "probes", "server", "sync", "waiting")
+    for name in ("api", "certificates", "mqtt", "nats", "probes", "server", "sync", "tasks", "waiting")
 )
 
 # The limit that the test of the backoff in leaf_links/redial.rs checks.
 ATTEMPTS_PER_DAY = 110
 WARMUP_SECONDS = 15
 ETHERTYPE_IP, SYN = 0x0800, 0x02
+# The alarm rule_failing follows after a minute, and is reported once.
+FAILING_WARMUP_SECONDS = 80
+FAILING_RULES = tasks.table("pipeline", name="p", from_="raw/#", to="store/warm", filter="value.celsius > 8")
+FAILING_RULES += tasks.table("connector", name="c", type="sink", from_="raw/#", url=f"http://{server.HOST}:1/hook")
+IDLE_LINKS = ("idle", "failing", "requesting")
 SETTINGS = {
     "idle": {},
+    "failing": {"more": FAILING_RULES},
+    "requesting": {},
     "refused": {"password": "wrong"},
     "readings": {},
     "delayed": {"upload_delay": "10s"},
@@ -108,17 +117,26 @@ def measure(name, seconds):
         site.stop()
         site.arguments, site.workers, meter = ("--profile", "edge"), 1, Meter(network.port)
         site.start()
-        has_readings = name not in ("idle", "refused")
+        has_readings = name not in (*IDLE_LINKS, "refused")
+        admin = api.Api(hub, "admin", password)
         with mqtt.Client(site.address("mqtt")) as device:
 
             def run(duration):
                 for _ in range(duration):
                     if has_readings:
                         device.publish("store/freezer/42", reading(), 0)
+                    if name == "failing":
+                        device.publish("raw/freezer/42", reading(), 0)
                     time.sleep(1)
                 return meter.bytes, written()
 
-            before, after = run(WARMUP_SECONDS), run(seconds)
+            if name == "requesting":
+                device.publish("store/ask", b"", 1, ResponseTopic="replies/site")
+                with nats.RawClient(hub.address("nats"), **{"user": "admin", "pass": password}) as application:
+                    application.send("PUB prices.ask replies.hub 0\r\n\r\n")
+                    application.ping()
+            before = run(FAILING_WARMUP_SECONDS if name == "failing" else WARMUP_SECONDS)
+            after = run(seconds)
         if name == "refused":
             attempt = meter.bytes // meter.connections
             return {
@@ -126,10 +144,12 @@ def measure(name, seconds):
                 "bytes_each": attempt,
                 "mb_per_day": attempt * ATTEMPTS_PER_DAY / 1e6,
             }
-        admin, total = api.Api(hub, "admin", password), has_readings * (WARMUP_SECONDS + seconds)
+        total = has_readings * (WARMUP_SECONDS + seconds) + (name == "requesting")
         waiting.wait_until(lambda: admin.get("sites/s1")["uploaded_records"] == total, "the hub has all readings", 30)
         sent, stored = ((end - start) / seconds for start, end in zip(before, after, strict=True))
-        if name == "idle":
+        if name == "failing":
+            assert sum(rule["error"] is not None for rule in admin.get("sites/s1")["rules"]) == 2
+        if name in IDLE_LINKS:
             return {"mb_per_day": round(sent * 86_400 / 1e6, 2)}
         return {"ip_bytes_per_reading": round(sent), "flash_bytes_per_reading": round(stored)}
 

@@ -115,6 +115,14 @@ groups:
         annotations:
           summary: "A site has been offline for long"
           runbook_url: docs/guides/monitor/runbook.md#robustsitesilent
+      - alert: RobustSiteAlarm
+        expr: robust_alarm{alarm="site_alarm"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A site has an active alarm"
+          runbook_url: docs/guides/monitor/runbook.md#robustsitealarm
       - alert: RobustDuplicateSite
         expr: robust_alarm{alarm="duplicate_site"} == 1
         for: 0m

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from robustmq_agents import Task, connect
@@ -15,9 +16,9 @@ from harness.api import Api
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, wait_until
 
-IMAGE = base64.b64encode(os.urandom(450_000)).decode()
-TEXT = 'a "蜂" \\ ]}\n' * 40_000
-ROWS = [{"row": number, "text": 'a "b"' * 20} for number in range(5_000)]
+IMAGE = base64.b64encode(os.urandom(900_000)).decode()
+TEXT = 'a "蜂" \\ ]}\n' * 80_000
+ROWS = [{"row": number, "text": 'a "b"' * 20} for number in range(10_000)]
 
 
 def send_json(server, path, call):
@@ -88,6 +89,36 @@ def test_mcp_carries_large_arguments_and_results(robustmq):
     shown, structured = with_echo(robustmq, lambda: (call(image), call(table)))
     assert shown["content"] == image["content"]
     assert structured["structuredContent"] == json.loads(structured["content"][0]["text"]) == table
+
+
+def test_worker_without_an_sdk_gets_a_value_that_fits_into_a_message(robustmq, token):
+    text = "x" * 1_000_000
+    message = {"messageId": token, "parts": [{"text": text}]}
+    calls = [
+        ("/mcp", "tools/call", {"name": f"agent-{token}", "arguments": {"input": text}}),
+        (f"/a2a/{token}", "SendMessage", {"message": message, "configuration": {"historyLength": 0}}),
+    ]
+    with AgentClient(robustmq) as client, ThreadPoolExecutor() as pool:
+        mailbox = client.register(token)["mailbox"]
+        for call in calls:
+            result = pool.submit(post, robustmq, *call)
+            assert client.answer(mailbox, output=text.upper())["input"] == text
+            assert text.upper() in str(result.result())
+
+
+def test_value_over_http_is_limited_by_the_size_of_a_message(configured):
+    server = configured('[limits]\nmax_message_bytes = "4MiB"\n')
+    api = Api(server)
+    text = "x" * 4_000_000
+    with AgentClient(server) as client:
+        client.register("a")
+        assert api.request("POST", "agent-tasks", {"agent": "a", "input": text + "x" * 300_000})[0] == 413
+        status, task = api.request("POST", "agent-tasks", {"agent": "a", "input": text})
+        assert status == 200 and client.answer("agent.a", output=text[:1_000_000])["input"] == text
+
+    server.kill_and_restart()
+    task = Api(server).get(f"agent-tasks/{task['task_id']}")
+    assert (len(task["input"]), len(task["output"])) == (4_000_000, 1_000_000)
 
 
 def test_large_mail_over_mcp_is_stored_in_its_mailbox(configured):

@@ -1,6 +1,7 @@
 """The agent SDKs, as the packages that users install, with the callers of each language and the workers of both."""
 
 import asyncio
+import base64
 import contextlib
 import dataclasses
 import datetime
@@ -14,11 +15,22 @@ import subprocess
 import sys
 import threading
 from decimal import Decimal
+from typing import Literal
 
 import nats.errors
 import pydantic
 import pytest
-from robustmq_agents import Capability, ConnectionClosed, InputRequired, RequestError, TaskFailed, Tool, connect
+from robustmq_agents import (
+    Capability,
+    ConnectionClosed,
+    InputRequired,
+    RequestError,
+    RetryLater,
+    TaskFailed,
+    Tool,
+    connect,
+)
+from test_agent_gateway import mcp_client
 
 from harness.agents import AgentClient
 from harness.api import Api
@@ -32,6 +44,32 @@ EXAMPLES = ROOT / "docs/examples/agent-sdk"
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 WORKERS = {"python": "worker.py", "typescript": "worker.mjs"}
 both_languages = pytest.mark.parametrize("agent", WORKERS)
+
+
+class Attachment(pydantic.BaseModel, populate_by_name=True):
+    kind: Literal["file"] = "file"
+    content: bytes = pydantic.Field(alias="pdfData")
+
+
+class Note(pydantic.BaseModel):
+    kind: Literal["note"] = "note"
+    content: str = pydantic.Field(alias="pdfData")
+
+
+class Invoice(pydantic.BaseModel):
+    due: datetime.date
+    parts: list[Attachment | Note] = []
+    stamps: dict[str, bytes | None] = {}
+    encoded: pydantic.Base64Bytes = b""
+    earlier: "Invoice | None" = None
+
+
+INVOICE = Invoice(
+    due="2027-01-31",
+    parts=[Attachment(pdfData=b"%PDF\xfb\xff"), Note(pdfData="abcd")],
+    stamps={"a": b"abcd", "b": None},
+    encoded="+/8=",
+)
 
 
 def url(server):
@@ -157,7 +195,7 @@ async def test_numbers_keep_their_values(loop, client, agent):
 @both_languages
 @in_loop
 async def test_largest_input_passes_although_every_character_is_escaped(loop, client, agent):
-    text = '"' * ((256 << 10) - 1)
+    text = '"' * ((510 << 10) - 99)
     assert await client.call(agent, text, timeout=TIMEOUT) == text
 
 
@@ -174,7 +212,7 @@ async def test_text_that_looks_like_a_reference_stays_text(loop, client, agent):
 @both_languages
 @in_loop
 async def test_large_values_pass_through_tools_steps_questions_and_workflows(loop, client, agent):
-    text = '蜂 "\\' * 70_000
+    text = '蜂 "\\' * 140_000
     value = {"text": text, "ids": [2**60] * 11_000, "index": {f"{key:0100}": key for key in range(2_000)}}
     assert await client.call(Tool(agent), value) == value
     assert await client.call(agent, text, instruction="save") == text
@@ -223,6 +261,99 @@ async def test_plain_handlers_run_in_parallel_and_exchange_models(loop, client):
     calls = [client.call("postpone", Order(dueDate="2027-01-31"), output_type=list[Order]) for _ in range(40)]
     assert await asyncio.gather(*calls) == [[Order(dueDate="2027-02-01")]] * 40
     worker.cancel()
+
+
+@both_languages
+@in_loop
+async def test_bytes_in_a_model_travel_as_base64(loop, client, agent):
+    nested = Invoice(due="2027-02-01", earlier=INVOICE)
+    assert await client.call(agent, nested, output_type=Invoice) == nested
+    sent = await client.call(agent, INVOICE)
+    assert (sent["parts"][0]["pdfData"], sent["stamps"]["a"], sent["encoded"]) == ("JVBERvv/", "YWJjZA==", "+/8=")
+
+    large = Attachment(pdfData=os.urandom(900_000))
+    assert await client.call(agent, large, output_type=Attachment) == large
+
+
+@in_loop
+async def test_step_returns_its_type_also_when_it_is_read_again(loop, client, token):
+    @dataclasses.dataclass
+    class Page:
+        scan: bytes
+
+    async def declared() -> list[Page]:
+        return [Page(b"\xff")]
+
+    def wrongly_declared() -> int:
+        return None
+
+    undeclared = {"invoice": INVOICE, "at": (datetime.date(2027, 1, 1), Decimal("0.1"), {b"\xff"}), "by": {1: "a"}}
+    functions, seen = [declared, wrongly_declared, lambda: undeclared], []
+
+    async def handle(task):
+        seen.append([await task.step("step", function) for function in functions])
+        if task.deliveries == 1:
+            raise RetryLater(0)
+
+    await request(client, "API.AGENT.REGISTER", name=token)
+    worker = asyncio.create_task(client.serve(token, handle))
+    await client.call(token)
+    assert seen == [[[Page(b"\xff")], None, undeclared]] * 2
+    worker.cancel()
+
+
+@in_loop
+async def test_mcp_client_sees_the_input_type_of_an_agent_and_its_image(loop, workers, client, token):
+    def scan(invoice: Invoice):
+        return {"type": "image", "mimeType": "image/png", "data": invoice.earlier.parts[0].content}
+
+    worker = asyncio.create_task(client.serve(token, scan))
+    await asyncio.to_thread(workers.wait_for, token)
+    async with mcp_client(workers.server) as mcp:
+        [schema] = [tool.input_schema for tool in (await mcp.list_tools()).tools if tool.name == f"agent-{token}"]
+        assert schema["properties"].keys() == {"input", "context_id"}
+        assert schema["properties"]["input"]["required"] == ["due"]
+        assert schema["$defs"]["Attachment"]["properties"]["pdfData"]["contentEncoding"] == "base64"
+
+        earlier = {"due": "2027-01-01", "parts": [{"content": "+/8="}]}
+        [image] = (await mcp.call_tool(f"agent-{token}", {"input": {"due": "2027-01-02", "earlier": earlier}})).content
+        assert (image.type, image.data) == ("image", "+/8=")
+    worker.cancel()
+
+
+@in_loop
+async def test_agent_is_served_when_the_schema_of_its_hint_is_too_large(loop, client, token):
+    Large = pydantic.create_model("Large", text=(str, pydantic.Field(description="x" * 20_000)))
+
+    def read(large: Large):
+        return large.text
+
+    await request(client, "API.AGENT.REGISTER", name=token)
+    worker = asyncio.create_task(client.serve(token, read))
+    assert await client.call(token, {"text": "a"}) == "a"
+    worker.cancel()
+
+
+@both_languages
+@pytest.mark.parametrize("size", [2, 1_000_000])
+@in_loop
+async def test_image_of_a_worker_reaches_an_mcp_client(loop, workers, client, agent, size):
+    async with mcp_client(workers.server) as mcp:
+        task = await client.submit(agent, size, instruction="chart")
+        result = await mcp.call_tool("mq9_get_task", {"task_id": task.id, "wait_ms": 60_000})
+    assert [block.type for block in result.content] == ["text", "image"]
+    assert base64.b64decode(result.content[1].data) == b"\xfb\xff" * size
+
+
+@both_languages
+@in_loop
+async def test_peer_without_an_sdk_gets_a_value_that_fits_into_a_message(loop, client, agent, token):
+    text = "x" * 1_000_000
+    assert (await request(client, f"API.AGENT.INVOKE.{agent}", input=text))["output"] == text
+
+    await request(client, "API.AGENT.REGISTER", name=token)
+    task = await client.submit(token, text, metadata={"a": "y" * 30_000})
+    assert (await request(client, f"API.TASK.STATUS.{task.id}", details=True))["input"] == text
 
 
 @in_loop
@@ -296,6 +427,18 @@ async def test_retry_later_delivers_the_task_again(loop, client, agent):
 @in_loop
 async def test_saved_steps_are_not_repeated(loop, client, agent):
     assert await client.call(agent, instruction="steps") == [None, 1, 2, 3]
+
+
+@both_languages
+@in_loop
+async def test_step_is_repeated_after_an_error_and_a_retried_task_keeps_its_steps(loop, client, agent, token):
+    task = await client.submit(agent, 4, instruction="flaky", context_id=token)
+    with pytest.raises(TaskFailed, match="overloaded") as failed:
+        await task.result()
+    assert (failed.value.status["step_retries"], failed.value.status["saved_steps"]) == (2, 2)
+    assert failed.value.status["last_step_error"].startswith("essay#1: ")
+
+    assert await (await task.retry()).result() == ["outline", "title"] + ["essay"] * 5
 
 
 @both_languages
@@ -642,5 +785,5 @@ async def test_large_values_share_the_chunks_in_flight(loop, client, monkeypatch
         return reply
 
     monkeypatch.setattr(client.nats, "request", counting)
-    await asyncio.gather(*(client.call("python", letter * 600_000, instruction="context") for letter in "ab"))
+    await asyncio.gather(*(client.call("python", letter * 1_200_000, instruction="context") for letter in "ab"))
     assert max(counts) == 4

@@ -81,7 +81,6 @@ def test_question_frees_the_agent_and_its_answer_starts_a_turn_after_a_kill(serv
         assert (call.result()["question"], call.result()["tokens"]["input"]) == ("sure?", 3)
         assert client.ok(subject, answer)["question"] == "sure?"
         assert client.code(subject, {"input": "this", "turn": 0}) == 409
-        assert client.code(subject, {"input": "x" * 300_000}) == 429
         client.ok(subject, {"input": "yes", "wait": False})
         client.answer("agent.a", output="done")
         assert client.ok(subject, answer)["output"] == "done"

@@ -156,6 +156,12 @@ class Target:
             "quotas": "user:target",
         }
         with self.nats("admin") as client:
+            fetch = {"deliver": "earliest", "encoding": "text"}
+            tasks = map(
+                json.loads, (it["payload"] for it in client.ok("$mq9.AI.MSG.FETCH.agent.target", fetch)["messages"])
+            )
+            for task in tasks:
+                client.ok(task["reply_to"], {"step": "target", "result": 1})
             consumer = {"stream_name": "target", "config": {"durable_name": "target", "ack_policy": "explicit"}}
             client.ok("$JS.API.CONSUMER.CREATE.target.target", consumer)
         with self.kafka() as wire:

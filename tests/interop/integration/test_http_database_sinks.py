@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 from harness.databases import LOGIN, ClickHouse, InfluxDb, sink
 from harness.examples import run_example
 from harness.server import binary
-from harness.tasks import headers, records, send, stream, wait_for_status
+from harness.tasks import headers, records, send, set_up, stream, wait_for_status
 
 pytestmark = pytest.mark.databases
 
@@ -37,6 +37,32 @@ def reasons(server):
 def errors(configured, *sinks):
     server = configured(STREAMS + "".join(sink(name=f"c{at}", **keys) for at, keys in enumerate(sinks)))
     return [wait_for_status(server, f"connectors/c{at}", state="retrying")["error"] for at in range(len(sinks))]
+
+
+def try_samples(configured, url, payloads, **keys):
+    """Tests a sink with samples, and returns the result."""
+    api = set_up(configured('[security]\nallowed_hosts = ["127.0.0.1"]\n' + STREAMS))
+    samples = [{"subject": "out/a", "payload": payload} for payload in payloads]
+    status, result = api.request(
+        "POST", "connectors/sink/test", {"definition": sink(url, **keys, **LOGIN), "records": samples}
+    )
+    assert status == 200 and result["connection_error"] is None, result
+    return result
+
+
+def test_test_lets_clickhouse_parse_the_rows_and_stores_none(configured, clickhouse):
+    clickhouse.request("/", "CREATE TABLE modes (n UInt8, mode Enum8('on' = 1, 'off' = 2)) ENGINE = Log")
+    payloads = ['{"n": 1, "mode": "on"}', '{"n": 256, "mode": "on"}', '{"n": 1, "mode": "idle"}']
+    result = try_samples(configured, clickhouse.url, payloads, table="modes", columns=["*"])
+    valid, too_large, unknown = (record["error"] for record in result["records"])
+    assert valid is None and "range of UInt8" in too_large and "ClickHouse refused" in unknown, result
+    assert "constraints" in result["unchecked"][0] and clickhouse.rows("SELECT * FROM modes") == []
+
+
+def test_test_converts_points_and_writes_none(configured, influxdb):
+    result = try_samples(configured, influxdb.url, ['{"n": 1}', "{}"], table="tested", columns=["n"])
+    assert [record["error"] for record in result["records"]] == [None, "the record has no value for any field"]
+    assert "another type" in result["unchecked"][0] and influxdb.rows("SELECT * FROM tested") == []
 
 
 def test_clickhouse_gets_all_rows_but_the_refused_ones(configured, clickhouse):

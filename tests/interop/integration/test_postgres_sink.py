@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import random
 import uuid
 
 import pytest
@@ -11,7 +12,19 @@ from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.databases import LOGIN, PASSWORD, Postgres, sink
 from harness.server import HOST, reserve_port, run_cli
-from harness.tasks import Proxy, headers, records, replay, send, set_up, stream, table, wait_for_alarms, wait_for_status
+from harness.tasks import (
+    Proxy,
+    administrator,
+    headers,
+    records,
+    replay,
+    send,
+    set_up,
+    stream,
+    table,
+    wait_for_alarms,
+    wait_for_status,
+)
 from harness.waiting import wait_until
 
 STREAMS = stream("out") + stream("dead-letter")
@@ -106,7 +119,7 @@ def test_many_refused_rows_do_not_block_a_later_one_and_can_be_replayed(configur
     server = configured(STREAMS + number_sink(database.url, schema, batch_size=300))
     send_numbers(server, [*range(1, 1501), 0])
     # The sink must isolate each refused row, which takes long on a busy machine.
-    wait_for_status(server, "connectors/sink", seconds=120, state="running", sent=1, dead_lettered=1500)
+    wait_for_status(server, "connectors/sink", seconds=120, state="rejecting", sent=1, dead_lettered=1500)
     database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT zero")
     assert replay(set_up(server), "connectors/sink")["replayed"] == 1500
     wait_for_numbers(database, schema, range(1501))
@@ -146,7 +159,65 @@ def test_upsert_keeps_the_last_row_of_each_key_and_fills_new_columns(configured,
     send(server, [("out/d1", {"n": 5, "list": [1]})])
     wait_for_status(server, "connectors/sink", sent=6)
     rows = database.rows(f"SELECT n, note, list FROM {schema}.numbers ORDER BY device")
-    assert rows == [{"n": 4, "note": note, "list": None}, {"n": 5, "note": None, "list": [1]}]
+    assert rows == [{"n": 4, "note": note, "list": None}, {"n": 5, "note": note, "list": [1]}]
+
+
+@pytest.mark.parametrize("order_by", [{}, {"order_by": "at"}])
+def test_upsert_merges_as_if_each_message_came_alone(configured, database, schema, order_by):
+    # A message with only some fields is not a valid new row, and the key is rounded.
+    database.execute(
+        f"""CREATE TABLE {schema}.state (id numeric(3, 1) PRIMARY KEY, at int, temp int DEFAULT -1, humidity int,
+        room text NOT NULL, owner text DEFAULT 'nobody' CHECK (owner <> 'nobody' OR id > 4));
+        INSERT INTO {schema}.state (id, room, owner) SELECT n, 'hall', 'ada' FROM generate_series(0, 3) AS n"""
+    )
+    generator, messages = random.Random(1), [{"id": 9.01, "at": 0, "room": "new"}]
+    for number in range(200):
+        fields = {"temp": number, "humidity": generator.choice([number, None])}
+        message = {"id": generator.randrange(4) + 0.01, "at": number + generator.randrange(30)}
+        messages.append(message | dict(generator.sample(sorted(fields.items()), generator.randrange(3))))
+
+    keys = {"table": f"{schema}.state", "upsert": "id", **order_by, **LOGIN}
+    columns = {"id": "value.id", "at": "value.at", "temp": "value.temp", '"*"': "value"}
+    server = configured(STREAMS + sink(database.url, columns=columns, batch_size=17, **keys))
+    send(server, [("out/a", message) for message in [*messages, {"at": 1}]])
+    wait_for_status(server, "connectors/sink", sent=len(messages), dead_lettered=1)
+
+    defaults = {"at": None, "temp": -1, "humidity": None, "owner": "nobody"}
+    expected = {number: defaults | {"room": "hall", "owner": "ada"} for number in range(4)} | {9: defaults}
+    for message in messages:
+        row = expected[int(message["id"])]
+        if not order_by or message["at"] >= (row["at"] or 0):
+            row |= message | {"id": int(message["id"])}
+    assert database.rows(f"SELECT * FROM {schema}.state ORDER BY id") == list(expected.values())
+
+
+def test_test_finds_what_the_run_would_find_and_leaves_nothing(configured, database, schema, tmp_path):
+    database.execute(
+        f"""CREATE USER {schema} PASSWORD '{PASSWORD}'; GRANT USAGE ON SCHEMA {schema} TO {schema};
+        GRANT INSERT ON {schema}.numbers TO {schema}"""
+    )
+    server = configured(f'[security]\nallowed_hosts = ["{HOST}"]\n' + STREAMS)
+    send_numbers(server, [1, -1, 1.5])
+    ctl = administrator(tmp_path, server)
+
+    def test(code, *options, **keys):
+        definition = number_sink(database.url, schema, **keys)
+        return ctl.run("connector", "test", "sink", "--config", "-", *options, text=definition, code=code)
+
+    assert "would reject 2 of 3 messages: PostgreSQL refused the row" in test(8)
+    assert "no problem" in test(0, columns={"n": "offset"})
+    assert "robustmq_positions" in test(8, user=schema)
+    assert "no unique or exclusion constraint" in test(8, upsert="n")
+    assert database.count(f"{schema}.numbers") == 0
+    assert database.count(f"pg_tables WHERE schemaname = '{schema}'") == 1
+
+    # The rows that the connector has stored itself are not mistakes.
+    database.execute(f"ALTER TABLE {schema}.numbers ADD UNIQUE (n)")
+    ctl.run(
+        "connector", "create", "sink", "--config", "-", text=number_sink(database.url, schema, columns={"n": "offset"})
+    )
+    wait_for_numbers(database, schema, range(3))
+    assert "unique constraint" in ctl.json("connector", "test", "sink")["unchecked"][0]
 
 
 def latest_sink(database, schema, **keys):
@@ -283,6 +354,8 @@ def test_restored_database_gets_the_rows_since_its_backup_again(configured, data
         ("postgres://db/a", {"columns": dict.fromkeys("abcde", "payload")}, "over 4 columns have the source payload"),
         ("postgres://db/a", {"types": {"m": "long"}}, '"m" is not in `columns`'),
         ("postgres://db/a", {"flush_interval": "1s"}, "except with Parquet files"),
+        ("postgres://db/a", {"order_by": "n"}, "without `upsert`"),
+        ("postgres://db/a", {"upsert": "n", "order_by": "m"}, '"m" is not in `columns`'),
         ("influxdb://db/telemetry", {}, "expected /write?db=NAME"),
         ("file:///a/../b", {}, "expected s3://BUCKET/PREFIX"),
         ("mqtt://db", {}, "except with a database"),

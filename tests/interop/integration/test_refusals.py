@@ -72,7 +72,7 @@ def test_refused_records_become_dead_letters_after_a_success_and_can_be_replayed
     feed([LARGE] * (count - 1) + [LARGE * 4])
     wait_for_status(server, path, state="retrying", dead_lettered=0)
     feed(["small"])
-    wait_for_status(server, path, state="running", sent=1, dead_lettered=count)
+    wait_for_status(server, path, state="rejecting", sent=1, dead_lettered=count)
     wait_for_alarms(server, "rule_dead_letters")
     limit_output(server, 1000)
     api = set_up(server)

@@ -31,7 +31,7 @@ OTHER_SETTINGS = {
 }
 # The requests other than GET that are no administrative change: they send messages or only compute a result.
 NO_CHANGE = re.compile(
-    r"/(access-checks|search|test|get|messages|request|records|publish|agent-tasks|runs|mcp|keys/\{key\})$"
+    r"/(access-checks|search|test|preview|get|messages|request|records|publish|agent-tasks|runs|mcp|keys/\{key\})$"
     r"|/a2a/|/mcp/|/objects/|/compatibility/|/schema-registry/subjects/\{name\}$"
 )
 

@@ -84,6 +84,7 @@ pub use broker::admin::receivers::{MessageReceiver, MessageReceivers};
 pub use broker::admin::record_consumers::{RecordConsumers, RecordQuery};
 pub use broker::admin::rules::StoredRule;
 pub use broker::admin::samples::{QueueSample, StreamSample};
+pub use broker::admin::storing_stream::StoringStream;
 pub use broker::admin::subject_receivers::{
     ReceiverObject, ReceiversQuery, SubjectReceiver, SubjectReceivers,
 };

@@ -30,6 +30,8 @@
 //! schemas          /schema-registry; small builds omit it
 //! management       RabbitMQ's management API under /api; small builds omit it
 //! ndjson           streaming responses
+//! sse              server-sent events, and the turns of their readers
+//! ticket           signs and verifies the URLs with which pages read such events
 //! encoding         bytes, subjects and headers in JSON
 //! dead_letters     the history or the failure of a dead letter
 //! audit_hook       records changes, reads and denials in the audit log
@@ -91,7 +93,9 @@ mod schema_text;
 mod schemas;
 mod search_expression;
 mod sorting;
+pub(super) mod sse;
 mod subject_scan;
+mod ticket;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -191,6 +195,8 @@ pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     // RabbitMQ's API runs on shard 0, and each route that it calls finds its own shard.
     #[cfg(feature = "standard")]
     let router = router.clone().merge(management::router(router).layer(audit()));
+    // `RequestLimits` bounds every body, and allows some to exceed the default of axum.
+    let router = router.layer(axum::extract::DefaultBodyLimit::disable());
     router.layer(from_fn(browser::response_headers))
 }
 

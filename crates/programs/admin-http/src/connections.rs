@@ -1,6 +1,7 @@
 //! The open connections of all HTTP listeners, with limits on their number and memory (ADR 107).
 //!
-//! At a limit, a connection is evicted. One with an authenticated request in progress never is.
+//! At a limit, a connection is evicted. One with an authenticated request in progress never is, except
+//! for a slow reader of server-sent events, which resumes when it reconnects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -102,6 +103,8 @@ impl SlotTable {
 pub(crate) struct Connections {
     table: Mutex<SlotTable>,
     memory: Arc<MemoryPool>,
+    /// The part of `memory` that the buffers of slow readers must leave to other connections.
+    reserved_bytes: usize,
     log: LogThrottle,
     pub(crate) evicted: AtomicU64,
     pub(crate) rejected: AtomicU64,
@@ -112,6 +115,7 @@ impl Connections {
         Arc::new(Self {
             table: Mutex::default(),
             memory: MemoryPool::new(budget, CONNECTIONS_PERCENT),
+            reserved_bytes: budget.share(CONNECTIONS_PERCENT, usize::MAX) / 4,
             log: LogThrottle::new(1),
             evicted: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
@@ -163,7 +167,13 @@ impl Connections {
             evicted: evicted.clone(),
         };
         table.insert(number, slot);
-        Some(Arc::new(Connection { all: self.clone(), number, evicted, is_renewed: false.into() }))
+        Some(Arc::new(Connection {
+            all: self.clone(),
+            number,
+            evicted,
+            is_renewed: false.into(),
+            is_resumable: false.into(),
+        }))
     }
 
     /// Evicts connections until at most `limit` remain and their buffers fit their share.
@@ -200,6 +210,7 @@ pub(crate) struct Connection {
     number: u64,
     evicted: Arc<Notify>,
     is_renewed: AtomicBool,
+    is_resumable: AtomicBool,
 }
 
 impl Connection {
@@ -247,8 +258,22 @@ impl Connection {
         self.all.lock().slots.get(&self.number).map_or(0, |slot| slot.memory.bytes())
     }
 
+    /// Notes whether the client can resume its current request on another connection.
+    pub(crate) fn set_resumable(&self, is_resumable: bool) {
+        self.is_resumable.store(is_resumable, Ordering::Relaxed);
+    }
+
     /// Charges the growth of a buffer, which can evict this connection or others.
     pub(crate) fn grow(&self, bytes: usize) {
+        let Connections { memory, reserved_bytes, evicted, .. } = &*self.all;
+        if self.is_resumable.load(Ordering::Relaxed) && !memory.has_room(bytes + reserved_bytes) {
+            let Some(slot) = self.all.lock().remove(self.number) else { return };
+            slot.evicted.notify_one();
+            let event =
+                "closed: it reads its events slowly, and memory.budget has no room for them";
+            return self.all.report(evicted, slot.peer, event);
+        }
+
         if let Some(slot) = self.all.lock().slots.get_mut(&self.number) {
             slot.memory.set(slot.memory.bytes() + bytes);
         }
@@ -291,6 +316,20 @@ mod tests {
         let new = open(&all, 100).unwrap();
         assert_eq!(all.lock().candidate(began), Some(idle[0].number));
         assert_eq!(all.lock().candidate(Instant::now() + LOGIN_GRACE), Some(new.number));
+    }
+
+    #[test]
+    fn slow_reader_is_evicted_instead_of_an_idle_connection() {
+        let all = Connections::new(&Arc::new(MemoryBudget::new(400)));
+        let idle = running(&all);
+        idle.end_request(true);
+        let reader = running(&all);
+        reader.set_resumable(true);
+
+        reader.grow(50);
+        assert_eq!(reader.memory(), 51);
+        reader.grow(50);
+        assert_eq!((reader.memory(), idle.memory()), (0, 1));
     }
 
     #[test]

@@ -69,8 +69,14 @@ impl KernelRuntime {
         status: Arc<ServerStatus>,
         announcements: watch::Receiver<Option<Announcement>>,
     ) -> mpsc::Sender<AdminStream> {
-        let http =
-            HttpServer { router: router(status.clone()), status, handlers: self.handle.clone() };
+        let http = HttpServer {
+            router: router(status.clone()),
+            status,
+            handlers: self.handle.clone(),
+            // The node that has the client's connection applies these two settings.
+            allowed_origins: Arc::default(),
+            path_prefix: Arc::default(),
+        };
         let (sender, mut streams) = mpsc::channel(BACKLOG);
 
         self.handle.spawn(async move {

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 use admin_api::CLUSTER_SECRET_HEADER;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use broker::BrokerStats;
 use cluster::{ClusterState, Purpose};
+use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -26,6 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use super::api::RequestLimits;
 use super::api::cluster_access::{self, Approvals};
+use super::api::sse::EVENT_STREAM;
 use super::health::NotReady;
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
@@ -537,7 +539,7 @@ pub(super) async fn forward(
 }
 
 /// Sends one request and returns its response, whose body is streamed. After an upgrade, a task
-/// relays the bytes in both directions until `revoked` completes.
+/// relays the bytes in both directions. That task, and a stream of events, end when `revoked` completes.
 pub(super) async fn exchange(
     stream: AdminStream,
     mut request: Request,
@@ -559,6 +561,12 @@ pub(super) async fn exchange(
     let mut response = sender.send_request(request).await?;
     if let Some(limits) = &limits {
         limits.on_forwarded(response.headers_mut());
+    }
+
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if content_type.is_some_and(|kind| kind == EVENT_STREAM || kind == "application/x-ndjson") {
+        let parts = |body| Body::new(body).into_data_stream().take_until(revoked);
+        return Ok(response.map(|body| Body::from_stream(parts(body))));
     }
 
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -17,6 +17,7 @@
 //! health          the health probes
 //! usage           adds up the usage of a tenant on several shards
 //! listener        serves connections, and passes their requests to the handlers
+//! cross_origin    the headers for the pages of other origins
 //! path_prefix     the path below which a reverse proxy publishes the server
 //! connections     limits the number and the memory of the connections
 //! stream          a connection with or without TLS
@@ -27,6 +28,7 @@ mod api;
 mod connections;
 #[cfg(feature = "standard")]
 mod console;
+mod cross_origin;
 #[cfg(feature = "standard")]
 mod definitions;
 mod erased_handler;
@@ -169,8 +171,6 @@ pub struct NodeServices {
     pub trusted_proxies: Arc<[security::IpNet]>,
     /// The value of `node.proxy_protocol_ports`.
     pub proxy_protocol_ports: Vec<u16>,
-    /// The value of `http.path_prefix`.
-    pub path_prefix: String,
     /// The time without activity after which a login session ends.
     pub session_idle_timeout: Duration,
     /// The health monitor and its alarms.
@@ -209,6 +209,9 @@ pub struct ServerStatus {
     /// The memory of the requests of all listeners.
     requests: Arc<api::FairPool>,
     connections: Arc<Connections>,
+    readers: Arc<api::sse::ReaderCounters>,
+    /// Each kernel has its own, because it has its own thread.
+    reader_queue: api::sse::ReaderQueue,
     /// The value of `http.max_connections`.
     max_connections: usize,
     other_shards: metrics::totals::OtherShards,
@@ -241,6 +244,8 @@ model::thread_safe!(ServerStatus {
     responses,
     requests,
     connections,
+    readers,
+    reader_queue,
     max_connections,
     other_shards,
     nodes,
@@ -278,6 +283,8 @@ impl ServerStatus {
             responses: api::ResponseMemory::new(budget),
             requests: api::RequestLimits::pool(budget),
             connections: Connections::new(budget),
+            readers: Arc::default(),
+            reader_queue: api::sse::ReaderQueue::default(),
             max_connections,
             other_shards: metrics::totals::OtherShards::new(started_ms),
             nodes: metrics::nodes::NodeHistory::default(),
@@ -378,6 +385,7 @@ impl ServerStatus {
             responses: self.responses.clone(),
             requests: self.requests.clone(),
             connections: self.connections.clone(),
+            readers: self.readers.clone(),
             sandbox: self.sandbox.clone(),
             ..fresh
         })
@@ -422,7 +430,9 @@ pub fn serve(
     let router = router(status.clone());
     #[cfg(feature = "standard")]
     let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), front::forward));
-    let server = HttpServer { status, router, handlers };
+    let allowed_origins = config.http.allowed_origins.as_slice().into();
+    let path_prefix = config.http.path_prefix.as_str().into();
+    let server = HttpServer { status, router, handlers, allowed_origins, path_prefix };
 
     let runtime = start_runtime("http", server.status.clone())?;
     // A socket registers with the runtime that is entered.

@@ -25,8 +25,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
-use crate::api::RequestLimits;
+use crate::api::{RequestLimits, sse};
 use crate::connections::Connection;
+use crate::cross_origin::AllowedOrigin;
 use crate::stream::HttpStream;
 use crate::{NodeServices, ServerStatus, health, path_prefix};
 
@@ -64,6 +65,10 @@ pub(super) struct HttpServer {
     pub(super) router: Router,
     /// The runtime on which the handlers run.
     pub(super) handlers: Handle,
+    /// The value of `http.allowed_origins`, which is needed before the server has started.
+    pub(super) allowed_origins: Arc<[String]>,
+    /// The value of `http.path_prefix`, for the same reason.
+    pub(super) path_prefix: Arc<str>,
 }
 
 impl HttpServer {
@@ -214,16 +219,39 @@ impl HttpServer {
         is_forwarded: bool,
     ) -> oneshot::Receiver<Response> {
         // The node that forwards a request has already removed the prefix and found the client.
-        if !is_forwarded && let Some(node) = self.status.node() {
-            path_prefix::strip(&mut request, &node.path_prefix);
-            peer.address = client_address(node, peer.address, &request);
+        if !is_forwarded {
+            path_prefix::strip(&mut request, &self.path_prefix);
+            if let Some(node) = self.status.node() {
+                peer.address = client_address(node, peer.address, &request);
+            }
         }
         request.extensions_mut().insert(ConnectInfo(peer));
+
+        let has_events = sse::is_requested(&request);
+        connection.set_resumable(has_events);
+        if has_events {
+            sse::move_parameters_to_headers(&mut request);
+        }
 
         let is_probe = request.uri().path() == health::LIVE_PATH;
         let memory = self.status.requests.clone();
         let limits = RequestLimits::new(connection, memory, self.request_limit());
-        let response = Box::pin(limits.enforce(self.router.clone(), request, is_forwarded));
+        let router = self.router.clone();
+        let origin = AllowedOrigin::of(&request, &self.allowed_origins);
+        let response = Box::pin(async move {
+            let preflight = origin.as_ref().and_then(|origin| origin.preflight(&request));
+            let mut response = match preflight {
+                Some(answer) => answer,
+                None => limits.enforce(router, request, is_forwarded).await,
+            };
+            if has_events && !is_forwarded {
+                response = sse::invite_retry(response).await;
+            }
+            if let Some(origin) = origin {
+                origin.share(&mut response);
+            }
+            response
+        });
 
         // The liveness probe stays on this thread, where no handler can delay it.
         let runtime = if is_probe { &Handle::current() } else { &self.handlers };

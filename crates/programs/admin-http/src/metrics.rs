@@ -225,12 +225,20 @@ impl ServerCollector {
 fn http_connections(out: &mut MetricsEncoder<'_>, status: &ServerStatus) -> fmt::Result {
     out.gauge("http_connections", "Open HTTP connections.", status.connections.count() as u64)?;
 
+    let readers = &status.readers;
+    let help = "Open responses with the server-sent events of a filter or a task.";
+    out.gauge("http_event_readers", help, readers.open.load(Ordering::Relaxed))?;
+    let help = "Server-sent events of filters and tasks that were sent.";
+    out.counter("http_events_sent_total", help, readers.events.load(Ordering::Relaxed))?;
+    let help = "Gaps in server-sent events that readers were told about.";
+    out.counter("http_event_gaps_total", help, readers.gaps.load(Ordering::Relaxed))?;
+
     let help = "HTTP requests that failed because their user had no memory or connections left.";
     let pools = [&status.requests, &status.responses.unsent];
     let rejected: u64 = pools.iter().map(|pool| pool.rejected.load(Ordering::Relaxed)).sum();
     out.counter("http_requests_rejected_total", help, rejected)?;
 
-    let help = "Idle or unauthenticated HTTP connections that were closed at a limit.";
+    let help = "Idle, unauthenticated or slow HTTP connections that were closed at a limit.";
     let evicted = status.connections.evicted.load(Ordering::Relaxed);
     out.counter("http_connections_evicted_total", help, evicted)?;
 

@@ -81,7 +81,9 @@ pub use sections::protocols::{
     ClientConfig, PubSubConfig, QueueingConfig, RemotingConfig, RocketMqConfig, TopicsConfig,
 };
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
-pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
+pub use sections::security::{
+    AllowedStores, Anonymous, CertificateUser, PortTenants, SecurityConfig,
+};
 pub use sections::storage::StorageConfig;
 pub use sections::stream::{DefaultStreamConfig, SettingValues, StreamConfig};
 pub use sections::sync::SyncConfig;

@@ -1,30 +1,36 @@
 //! The settings that a hub has for a site, and the limits that the file of the site puts on them.
 //!
-//! A *site* is an edge server that synchronizes messages with a central server, its *hub*.
+//! A *site* is an edge server that synchronizes messages with a central server, its *hub*. The
+//! settings have one *layer* for each group of the site. A later layer replaces single keys and
+//! pipelines of the earlier ones.
 
 use std::collections::BTreeMap;
 
-use mirror::SiteSettings;
+use mirror::{HubSettings, LAYERS_MAX, SiteSettings};
 use model::filter::Filter;
 use pipeline::Plan;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use service::task::Destination;
 use toml::Value;
 
 use crate::{ByteSize, ConfigValue as _, OptionalLimit, RemoteConfig, RuleText, SyncConfig};
 
-/// Maximum size of the settings in bytes, and maximum number of their pipelines.
+/// Maximum size of a layer in bytes, and maximum number of pipelines in all layers together.
 const BYTES_MAX: usize = 64 << 10;
 const PIPELINES_MAX: usize = 32;
+/// The text that stands for the name of the site.
+const SITE_PLACEHOLDER: &str = "${site}";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Document {
     sync: SyncKeys,
     pipeline: Vec<toml::Table>,
+    /// The pipelines of earlier layers that the site does not get.
+    skip_pipelines: Vec<String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct SyncKeys {
     up: Option<Vec<String>>,
@@ -34,7 +40,7 @@ struct SyncKeys {
 }
 
 /// The part of a site's configuration that comes from its hub.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ManagedSettings {
     sync: SyncKeys,
     /// The pipelines by name. Their expressions are not checked.
@@ -42,32 +48,90 @@ pub struct ManagedSettings {
 }
 
 impl ManagedSettings {
-    /// Reads the settings from TOML.
+    /// Reads the settings of one group from TOML, for a site with an arbitrary name.
     ///
     /// # Errors
     ///
     /// Returns the first mistake that does not depend on the site.
     pub fn parse(text: &str) -> Result<Self, String> {
+        let mut settings = Self::default();
+        settings.add_layer(text, "site")?;
+        settings.check_values()?;
+        Ok(settings)
+    }
+
+    /// Merges the layers that a hub has for a site.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first mistake that does not depend on the file of the site.
+    pub fn of_site(of_hub: &HubSettings, site: &str) -> Result<Self, String> {
+        if of_hub.layers.len() > LAYERS_MAX {
+            return Err(format!(
+                "the site is in more than {LAYERS_MAX} groups; remove it from some"
+            ));
+        }
+
+        let mut settings = Self::default();
+        for layer in &of_hub.layers {
+            let added = settings.add_layer(&layer.text, site);
+            added.map_err(|error| format!("group {}: {error}", layer.group))?;
+        }
+        settings.check_values()?;
+        Ok(settings)
+    }
+
+    fn add_layer(&mut self, text: &str, site: &str) -> Result<(), String> {
         if text.len() > BYTES_MAX {
             return Err(format!("the settings can have at most {BYTES_MAX} bytes"));
         }
-        let document: Document = toml::from_str(text).map_err(|error| error.to_string())?;
-        if document.pipeline.len() > PIPELINES_MAX {
-            return Err(format!("the settings can have at most {PIPELINES_MAX} pipelines"));
-        }
+        // The name of a site has no character that TOML or a filter would interpret.
+        let text = text.replace(SITE_PLACEHOLDER, site);
+        let document: Document = toml::from_str(&text).map_err(|error| error.to_string())?;
 
-        let mut settings = Self { sync: document.sync, pipelines: BTreeMap::new() };
+        let SyncKeys { up, urgent, down, bandwidth } = document.sync;
+        let earlier = std::mem::take(&mut self.sync);
+        self.sync = SyncKeys {
+            up: up.or(earlier.up),
+            urgent: urgent.or(earlier.urgent),
+            down: down.or(earlier.down),
+            bandwidth: bandwidth.or(earlier.bandwidth),
+        };
+
+        let mut pipelines = BTreeMap::new();
         for keys in document.pipeline {
             let name = keys.get("name").and_then(Value::as_str).ok_or("a pipeline has no name")?;
             let text = RuleText::of_pipeline(name, "", &keys.to_string())?;
-            if settings.pipelines.insert(name.to_owned(), text).is_some() {
+            if pipelines.insert(name.to_owned(), text).is_some() {
                 return Err(format!("two pipelines have the name {name:?}"));
             }
         }
+        self.pipelines.retain(|name, _| !document.skip_pipelines.contains(name));
+        self.pipelines.append(&mut pipelines);
+        Ok(())
+    }
+
+    fn check_values(&self) -> Result<(), String> {
+        if self.pipelines.len() > PIPELINES_MAX {
+            return Err(format!("the settings can have at most {PIPELINES_MAX} pipelines"));
+        }
+        let lists = [&self.sync.up, &self.sync.urgent, &self.sync.down];
+        if let Some(filter) = lists.into_iter().flatten().flatten().find(|text| text.contains("${"))
+        {
+            return Err(format!("{filter:?} has an unknown placeholder; use {SITE_PLACEHOLDER}"));
+        }
 
         // A merge with the defaults finds the invalid values. Its result is not needed.
-        settings.merge(SyncConfig { site: "any".to_owned(), ..SyncConfig::default() })?;
-        Ok(settings)
+        self.merge(SyncConfig { site: "any".to_owned(), ..SyncConfig::default() }).map(drop)
+    }
+
+    /// Returns the settings as one TOML document.
+    pub fn to_toml(&self) -> String {
+        let keys = toml::to_string(&self.sync).unwrap_or_default();
+        let sync = (!keys.is_empty()).then(|| format!("[sync]\n{keys}"));
+        let pipelines =
+            self.pipelines.values().map(|text| format!("[[pipeline]]\n{}", text.public));
+        sync.into_iter().chain(pipelines).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the settings of `file`, in which the keys that the hub sets are replaced.
@@ -178,5 +242,37 @@ mod tests {
             assert!(apply(keys).is_err(), "{keys}");
         }
         assert!(ManagedSettings::parse("sync.hub = 'other'").is_err());
+    }
+
+    fn merged(texts: &[&str]) -> Result<ManagedSettings, String> {
+        let layer = |text: &&str| mirror::Layer { group: "g".to_owned(), text: (*text).to_owned() };
+        let of_hub = HubSettings { version: 1, layers: texts.iter().map(layer).collect() };
+        ManagedSettings::of_site(&of_hub, "s-1")
+    }
+
+    fn pipeline(name: &str, to: &str) -> String {
+        format!("[[pipeline]]\nname = \"{name}\"\nfrom = \"in\"\nto = \"{to}\"\n")
+    }
+
+    #[test]
+    fn later_layer_replaces_only_its_own_keys_and_pipelines() {
+        let pipelines = ["kept", "replaced", "skipped"].map(|name| pipeline(name, "a/${site}"));
+        let group = "sync = { down = ['c/${site}/#'], bandwidth = '8KiB' }\n".to_owned();
+        let own = "skip_pipelines = ['skipped']\nsync.bandwidth = '4KiB'\n".to_owned();
+
+        let settings =
+            merged(&[&(group + &pipelines.concat()), &(own + &pipeline("replaced", "b"))]);
+
+        let sync = "[sync]\ndown = [\"c/s-1/#\"]\nbandwidth = \"4KiB\"\n".to_owned();
+        let expected = [sync, pipeline("kept", "a/s-1"), pipeline("replaced", "b")].join("\n");
+        assert_eq!(settings.unwrap().to_toml(), expected);
+    }
+
+    #[test]
+    fn layers_fail_when_they_conflict_or_are_too_many() {
+        assert!(merged(&["sync.up = ['a/#']", "sync.down = ['a/b']"]).is_err());
+        assert!(merged(&["sync.up = ['a/${name}']"]).is_err());
+        assert!(merged(&[""; LAYERS_MAX]).is_ok());
+        assert!(merged(&[""; LAYERS_MAX + 1]).is_err());
     }
 }

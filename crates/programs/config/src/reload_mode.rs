@@ -33,6 +33,7 @@ impl ReloadMode {
             | MAX_SESSION_TIMEOUT
             | MIN_SESSION_TIMEOUT => Self::Dynamic,
             TLS_FIRST_TIMEOUT | HEADERS => Self::Dynamic,
+            "security.allowed_hosts" | "security.allowed_stores" => Self::Dynamic,
             ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
             // These keys are exceptions in sections that are otherwise dynamic.
             "limits.max_connections_per_port"

@@ -247,6 +247,15 @@ impl LoadedConfig {
             return Err(self.invalid("http.session_idle_timeout", "must be greater than 0"));
         }
 
+        let mut origins = self.config.http.allowed_origins.iter();
+        if let Some(text) = origins.find(|text| !crate::sections::http::is_origin(text)) {
+            let message = format!(
+                "{text:?} is not an origin such as \"https://app.example\"; omit the path, the \
+                 final slash and a default port, and list each origin instead of a wildcard"
+            );
+            return Err(self.invalid("http.allowed_origins", &message));
+        }
+
         let prefix = &self.config.http.path_prefix;
         if !prefix.is_empty() && !crate::is_path_prefix(prefix) {
             let message = "must be a path such as \"/mq\", without a final slash, whose segments \

@@ -385,6 +385,7 @@ fn poll(
     }
 
     monitor.alarms.update(driver::read_clocks().unix_ms, samples);
+    services::report_to_hub(&watched, &monitor.alarms);
 }
 
 /// Samples the size of the records that are kept (pinned) because a queue or a session needs them.

@@ -6,6 +6,8 @@
 #[cfg(feature = "standard")]
 mod agents;
 #[cfg(feature = "standard")]
+pub mod allow_list;
+#[cfg(feature = "standard")]
 mod checksum;
 #[cfg(feature = "standard")]
 pub mod conversion;

@@ -1,8 +1,8 @@
 //! The configuration of the running server: inspection, reload, changes and rollback (ADR 29).
 //!
 //! Some keys take effect immediately, and the others require a restart ([`ReloadMode`]). The admin
-//! API can change only dynamic keys. Paths, addresses and authentication settings require write
-//! access to the configuration file.
+//! API can change only dynamic keys. Authentication settings, and the paths and addresses of the server
+//! itself, require write access to the configuration file.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -71,6 +71,9 @@ pub struct ReloadTargets {
     pub trusted_accounts: Arc<TrustedAccounts>,
     /// The exports and imports between tenants.
     pub imports: Arc<imports::Registry>,
+    /// The hosts and the locations that the connectors of clients can use.
+    #[cfg(feature = "standard")]
+    pub allow_list: Arc<crate::registry::allow_list::AllowList>,
 }
 
 /// A key and its value.
@@ -424,6 +427,8 @@ impl ConfigManager {
         apply_connection_limits(limits, &loaded.config, &node.limits);
         shared_node.set(self.targets.trusted_accounts.apply_to_node(node));
         declare_imports(&self.targets.imports, &loaded.config);
+        #[cfg(feature = "standard")]
+        self.targets.allow_list.set(&loaded.config.security);
         logging::set_filter(validated.log);
         if let Some(kernel) = &*self.kernel() {
             kernel.tenants.first().set_quota(loaded.config.quota.quota());

@@ -329,6 +329,8 @@ impl Server<'_> {
             certificates: self.certificates.clone(),
             trusted_accounts: self.trusted_accounts.clone(),
             imports: self.state.imports.clone(),
+            #[cfg(feature = "standard")]
+            allow_list: self.state.allow_list.clone(),
         };
         let sections = protocols::sections(&self.protocols);
         let manager =
@@ -349,7 +351,6 @@ impl Server<'_> {
             console_dir: if console_dir.is_empty() { None } else { Some(console_dir.into()) },
             trusted_proxies: settings.trusted_proxies.clone(),
             proxy_protocol_ports: config.transport.proxy_protocol_ports.0.clone(),
-            path_prefix: config.http.path_prefix.clone(),
             session_idle_timeout: Duration::from_millis(config.http.session_idle_timeout.0),
             monitor,
             certificates: self.certificates.clone(),

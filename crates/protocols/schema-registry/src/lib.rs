@@ -6,6 +6,7 @@
 //! pattern                             the regular expressions of JSON Schema
 //! protobuf_imports                    built-in files
 //! protobuf_types, protobuf_payload    the message types of a schema, and the check of a payload
+//! protobuf_json                       the JSON form of a payload
 //! protobuf_text                       the text of a compiled file
 //! avro, protobuf, json                parsing and normalization
 //! json_compatibility, protobuf_compatibility
@@ -13,7 +14,7 @@
 //! job                                 parses, compares and decodes, in a sandbox process
 //! state                               the schemas and subjects of a tenant, and their rows
 //! registry                            the coordinator that stores them, and payload validation
-//! payload_schema                      the fields and payloads of a stream, for sinks
+//! payload_schema                      the fields of a schema and payloads as JSON, for pipelines and sinks
 //! api                                 the REST API, as a function of a request and a state
 //! ```
 //!
@@ -31,6 +32,7 @@ mod payload_schema;
 mod protobuf;
 mod protobuf_compatibility;
 mod protobuf_imports;
+mod protobuf_json;
 mod protobuf_payload;
 mod protobuf_text;
 mod protobuf_types;
@@ -40,6 +42,6 @@ mod validator;
 
 pub use api::{Access, Analyzer, ApiError, ApiRequest, Outcome, execute};
 pub use job::{Analysis, AnalysisJob, DecodeJob};
-pub use payload_schema::{FieldType, PayloadSchema};
+pub use payload_schema::{FieldType, PayloadSchema, SchemasById};
 pub use registry::{Registry, RegistryCoordinator, Statistics, WriteResult, allows};
 pub use state::{State, SubjectSummary};

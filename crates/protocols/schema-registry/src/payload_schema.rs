@@ -1,15 +1,19 @@
-//! The schema of a stream as a table: its fields, and its payloads as JSON (ADR 144).
+//! The fields of a schema, and its payloads as JSON (ADR 144).
 //!
 //! This runs in the server, so it uses only the validators, whose work has limits (ADR 106).
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use prost_reflect::prost_types::field_descriptor_proto::Type;
 use serde_json::Value;
 
 use crate::format::{Format, Steps, parse_json};
-use crate::registry::{Registry, select};
-use crate::state::State;
+use crate::protobuf_json;
+use crate::protobuf_types::{Field, MessageTypes, Shape};
+use crate::registry::{Registry, select, split_frame, subjects_by_id};
+use crate::state::{Deleted, State};
 use crate::validator::Validator;
 
 /// The type of a field at the top level of a payload.
@@ -41,6 +45,51 @@ pub struct PayloadSchema {
     latest: u32,
 }
 
+/// The schemas that the payloads in Confluent's wire format can name.
+#[derive(Debug)]
+pub struct SchemasById {
+    state: Arc<State>,
+    /// The key of the definition for each id.
+    keys: BTreeMap<u32, u32>,
+}
+
+impl SchemasById {
+    /// Finds the schemas that belong to a subject for which `can_read` is `true`. If an id has a schema
+    /// in several contexts, the subject that is named after `stream` decides.
+    pub fn new(state: Arc<State>, stream: &str, can_read: impl Fn(&str) -> bool) -> Self {
+        let ids = state.versions(Deleted::Included).map(|found| found.version.id).collect();
+        let subjects = subjects_by_id(&state, &ids, stream, None, can_read);
+
+        let mut keys = BTreeMap::new();
+        for found in state.versions(Deleted::Included) {
+            if subjects.get(&found.version.id) == Some(&found.name) {
+                keys.insert(found.version.id, found.version.key());
+            }
+        }
+        Self { state, keys }
+    }
+
+    /// Returns `true` if a payload starts with a schema id, which JSON text never does.
+    pub fn is_framed(payload: &[u8]) -> bool {
+        split_frame(payload).is_some()
+    }
+
+    /// Returns the JSON form of a payload that starts with a schema id, and any other one unchanged.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the payload cannot be decoded. It quotes no value.
+    pub fn to_json<'a>(&self, payload: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+        let Some((id, data)) = split_frame(payload) else { return Ok(payload.into()) };
+        let key = self.keys.get(&id).ok_or(UNKNOWN_ID)?;
+        let is_framed = true;
+        decode(&self.state, *key, data, is_framed)
+    }
+}
+
+const UNKNOWN_ID: &str = "the payload names a schema id that is not registered, or whose subject the \
+                          rule may not describe";
+
 impl Registry {
     /// Returns the current versions of a subject.
     ///
@@ -60,11 +109,12 @@ impl PayloadSchema {
         (&self.subject, self.latest)
     }
 
-    /// Returns the fields of the latest version. There are none unless it describes an object.
+    /// Returns the fields of the latest version. There are none unless it describes an object. Those of
+    /// a Protobuf schema are the fields of its first message type.
     ///
     /// # Errors
     ///
-    /// Fails for a Protobuf schema, because only the sandbox can decode its payloads.
+    /// Fails if the schema cannot be read.
     pub fn fields(&self) -> Result<Vec<(String, FieldType)>, String> {
         let latest =
             self.state.schemas.get(&self.latest).ok_or_else(|| no_version(&self.subject))?;
@@ -81,8 +131,17 @@ impl PayloadSchema {
                 let properties = schema["properties"].as_object().into_iter().flatten();
                 properties.map(|(name, schema)| (name.clone(), json_type(schema))).collect()
             }
-            Format::Protobuf => return Err(PROTOBUF.to_owned()),
+            Format::Protobuf => match self.state.validator(latest)?.0 {
+                Validator::Protobuf(types) => protobuf_fields(types),
+                Validator::Avro(_) | Validator::Json(_) => Vec::new(),
+            },
         })
+    }
+
+    /// Returns `true` if the latest version is a JSON schema, so that reading a payload reveals nothing
+    /// about it.
+    pub fn is_json(&self) -> bool {
+        self.state.schemas.get(&self.latest).is_some_and(|latest| latest.format == Format::Json)
     }
 
     /// Returns the JSON form of a payload, which can start with the id of its version.
@@ -93,33 +152,76 @@ impl PayloadSchema {
     pub fn to_json<'a>(&self, payload: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
         let missing = || no_version(&self.subject);
         let (key, data) = select(&self.state, &self.subject, payload).ok_or_else(missing)?;
-        let definition = self.state.schemas.get(&key).ok_or_else(missing)?;
-        if definition.format == Format::Json {
-            return Ok(data.into());
-        }
-
-        let invalid = |reason| format!("the payload does not conform to its schema: {reason}");
-        if definition.validator.get().is_none() {
-            // The first check of a payload builds the validator.
-            let is_framed = data.len() < payload.len();
-            self.state.check(definition, data, is_framed).map_err(invalid)?;
-        }
-
-        match definition.validator.get().ok_or_else(missing)?.as_ref()? {
-            Validator::Avro(schema) => {
-                let steps = &mut Steps::for_payload(data.len());
-                let mut json = String::new();
-                schema.read(data, steps, Some(&mut json)).map_err(invalid)?;
-                Ok(json.into_bytes().into())
-            }
-            Validator::Json(_) => Ok(data.into()),
-            Validator::Protobuf(_) => Err(PROTOBUF.to_owned()),
-        }
+        let is_framed = data.len() < payload.len();
+        decode(&self.state, key, data, is_framed)
     }
 }
 
-const PROTOBUF: &str =
-    "columns cannot have the fields of a Protobuf payload; store `payload` as bytes";
+/// Returns the JSON form of the data of a payload. `key` selects its schema.
+fn decode<'a>(
+    state: &State,
+    key: u32,
+    data: &'a [u8],
+    is_framed: bool,
+) -> Result<Cow<'a, [u8]>, String> {
+    let definition = state.schemas.get(&key).ok_or(UNKNOWN_ID)?;
+    if definition.format == Format::Json {
+        return Ok(data.into());
+    }
+
+    let steps = &mut Steps::for_payload(data.len());
+    let mut json = String::new();
+    let decoded = match state.validator(definition)?.0 {
+        Validator::Avro(schema) => schema.read(data, steps, Some(&mut json)).map(|()| json),
+        Validator::Protobuf(types) => protobuf_json::to_json(types, data, is_framed, steps),
+        Validator::Json(_) => return Ok(data.into()),
+    };
+    match decoded {
+        Ok(json) => Ok(json.into_bytes().into()),
+        Err(reason) => Err(format!("the payload does not conform to its schema: {reason}")),
+    }
+}
+
+fn protobuf_fields(types: &MessageTypes) -> Vec<(String, FieldType)> {
+    let first = types.top.first().map(|index| &types.all[*index]);
+    let fields = first.into_iter().flat_map(|message| &message.fields);
+    fields.map(|field| (field.name.to_string(), protobuf_type(types, field))).collect()
+}
+
+fn protobuf_type(types: &MessageTypes, field: &Field) -> FieldType {
+    if field.is_repeated {
+        return FieldType::Other;
+    }
+    let Some(message) = field.message.map(|index| &types.all[index]) else {
+        return scalar_type(field.kind);
+    };
+
+    match (message.shape, &message.fields[..]) {
+        (Shape::Timestamp, _) => FieldType::Timestamp { unit_us: 1_000 },
+        (Shape::Duration, _) => FieldType::String,
+        (Shape::Wrapper, [only]) if !only.is_repeated => scalar_type(only.kind),
+        (Shape::Object | Shape::MapEntry | Shape::Wrapper | Shape::Value, _) => FieldType::Other,
+    }
+}
+
+fn scalar_type(kind: Type) -> FieldType {
+    match kind {
+        Type::Bool => FieldType::Boolean,
+        Type::Double | Type::Float => FieldType::Number,
+        Type::String | Type::Bytes | Type::Enum => FieldType::String,
+        Type::Message | Type::Group => FieldType::Other,
+        Type::Int32
+        | Type::Int64
+        | Type::Uint32
+        | Type::Uint64
+        | Type::Sint32
+        | Type::Sint64
+        | Type::Fixed32
+        | Type::Fixed64
+        | Type::Sfixed32
+        | Type::Sfixed64 => FieldType::Integer,
+    }
+}
 
 fn no_version(subject: &str) -> String {
     format!("subject {subject} has no schema; register one")

@@ -7,7 +7,7 @@ use std::str::Bytes;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, FileDescriptor, Value};
+use prost_reflect::{DescriptorPool, DynamicMessage, FileDescriptor, SerializeOptions, Value};
 use protox::file::File;
 
 use crate::format::{DECODED_BYTES_MAX, DEPTH_MAX, Steps};
@@ -20,7 +20,7 @@ const ROOT: &str = "schema.proto";
 
 #[derive(Debug)]
 pub(crate) struct ProtobufSchema {
-    file: FileDescriptor,
+    pub(crate) file: FileDescriptor,
     pub(crate) types: MessageTypes,
 }
 
@@ -160,7 +160,12 @@ impl ProtobufSchema {
 
         // The buffer cannot grow, so a larger JSON form fails.
         let mut buffer = std::io::Cursor::new(vec![0; DECODED_BYTES_MAX].into_boxed_slice());
-        serde_json::to_writer(&mut buffer, &decoded).map_err(|error| error.to_string())?;
+        // The names and the numbers are those that a pipeline or a sink reads.
+        let options =
+            SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+        let mut serializer = serde_json::Serializer::new(&mut buffer);
+        let written = decoded.serialize_with_options(&mut serializer, &options);
+        written.map_err(|error| error.to_string())?;
         let length = usize::try_from(buffer.position()).unwrap_or_default();
         Ok(String::from_utf8_lossy(&buffer.get_ref()[..length]).into_owned())
     }

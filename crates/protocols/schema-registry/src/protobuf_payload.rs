@@ -8,12 +8,12 @@ use crate::format::{DEPTH_MAX, Steps, read_varint, read_zigzag};
 use crate::protobuf_types::{Field, MessageType, MessageTypes};
 
 /// The wire types.
-const VARINT: u64 = 0;
-const FIXED64: u64 = 1;
-const LENGTH: u64 = 2;
-const GROUP_START: u64 = 3;
-const GROUP_END: u64 = 4;
-const FIXED32: u64 = 5;
+pub(crate) const VARINT: u64 = 0;
+pub(crate) const FIXED64: u64 = 1;
+pub(crate) const LENGTH: u64 = 2;
+pub(crate) const GROUP_START: u64 = 3;
+pub(crate) const GROUP_END: u64 = 4;
+pub(crate) const FIXED32: u64 = 5;
 
 /// Checks that `payload` is a message with all its required fields.
 pub(crate) fn check(
@@ -22,12 +22,22 @@ pub(crate) fn check(
     is_framed: bool,
     steps: &mut Steps,
 ) -> Result<(), String> {
+    let message = take_type(types, &mut payload, is_framed)?;
+    Walker { types, steps }.fields(Some(message), &mut payload, None, 0)
+}
+
+/// Takes the indexes that select the type of a framed message, and returns that type.
+pub(crate) fn take_type<'a>(
+    types: &'a MessageTypes,
+    payload: &mut &[u8],
+    is_framed: bool,
+) -> Result<&'a MessageType, String> {
     let mut message: Option<&MessageType> = None;
-    for index in take_path(&mut payload, is_framed)? {
+    for index in take_path(payload, is_framed)? {
         let found = message.map_or(&types.top, |outer| &outer.nested).get(index);
         message = Some(&types.all[*found.ok_or("the schema has no such message type")?]);
     }
-    Walker { types, steps }.fields(message, &mut payload, None, 0)
+    Ok(message.expect("a path has at least one index"))
 }
 
 /// Takes the indexes that select the type of a framed message. The default is the first type.
@@ -40,7 +50,7 @@ pub(crate) fn take_path(payload: &mut &[u8], is_framed: bool) -> Result<Vec<usiz
     }
 }
 
-fn wire_type(field: &Field) -> u64 {
+pub(crate) fn wire_type(field: &Field) -> u64 {
     match field.kind {
         Type::Group => GROUP_START,
         Type::Int32
@@ -58,7 +68,7 @@ fn wire_type(field: &Field) -> u64 {
 }
 
 /// Takes one value that is not a group, and returns its bytes without the length.
-fn take_value<'a>(input: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], String> {
+pub(crate) fn take_value<'a>(input: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], String> {
     let length = match wire_type {
         VARINT => read_varint(input).map(|_| 0)?,
         FIXED64 => 8,

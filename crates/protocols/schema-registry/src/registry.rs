@@ -159,7 +159,7 @@ fn best_subject<'a>(by_key: &BTreeMap<u32, Candidate<'a>>) -> Option<&'a str> {
 /// Returns a subject for each of the `ids`. If an id has different schemas in several contexts, the
 /// required subject decides, and else the subjects that are named after the stream. An id is left
 /// out if that leaves a tie, or if the caller can read no subject of its schema.
-fn subjects_by_id<'a>(
+pub(crate) fn subjects_by_id<'a>(
     state: &'a State,
     ids: &BTreeSet<u32>,
     stream: &str,
@@ -194,7 +194,7 @@ fn subjects_by_id<'a>(
 }
 
 /// Splits a payload in Confluent's wire format, `[0: u8][schema id: u32][data]`.
-fn split_frame(payload: &[u8]) -> Option<(u32, &[u8])> {
+pub(crate) fn split_frame(payload: &[u8]) -> Option<(u32, &[u8])> {
     let (id, data) = payload.strip_prefix(&[0])?.split_first_chunk()?;
     Some((u32::from_be_bytes(*id), data))
 }

@@ -342,8 +342,17 @@ impl State {
         payload: &[u8],
         is_framed: bool,
     ) -> Result<usize, String> {
+        let (validator, build_steps) = self.validator(definition)?;
+        Ok(build_steps + validator.check(payload, is_framed)?)
+    }
+
+    /// Returns the validator of a definition, and the steps that this call has taken to build it.
+    pub(crate) fn validator<'a>(
+        &self,
+        definition: &'a Definition,
+    ) -> Result<(&'a Validator, usize), String> {
         if let Some(validator) = definition.validator.get() {
-            return validator.as_ref()?.check(payload, is_framed);
+            return Ok((validator.as_ref()?, 0));
         }
 
         // Collect the imports outside `get_or_init`, so that a missing one is not cached as a
@@ -359,7 +368,7 @@ impl State {
         let build_steps = imports.iter().map(|(_, text)| text.len()).sum::<usize>()
             + definition.canonical.len()
             + validator.as_ref().map_or(0, Validator::memory) / 4;
-        Ok(build_steps + validator.as_ref()?.check(payload, is_framed)?)
+        Ok((validator.as_ref()?, build_steps))
     }
 
     /// Adds all schemas that a definition needs with their names, dependencies first.

@@ -39,7 +39,7 @@ use self::push::PushConfig;
 pub use self::push::PushSender;
 use self::rpc::{Code, Method, Request, Result, Version, invalid};
 use self::task::View;
-use crate::large_values::{escape_references, has_references};
+use crate::large_values::{escape_references, is_large};
 use crate::session::Session;
 
 /// The time limit of a task whose request has no `timeout_ms` in its metadata.
@@ -203,10 +203,12 @@ impl Call<'_> {
         let input = message.input();
         let key = params::fingerprint(self.caller.user(), self.agent, &message, &input);
         let traceparent = self.headers.get("traceparent").and_then(|value| value.to_str().ok());
+        let timeout = params::duration(&metadata, "timeout_ms")?;
 
         let invocation = Invocation {
             task: metadata.get("task").and_then(RawJson::parse).unwrap_or_default(),
-            timeout: Some(params::duration(&metadata, "timeout_ms")?.unwrap_or(TIMEOUT)),
+            timeout: Some(timeout.unwrap_or(TIMEOUT)),
+            extend_on_progress: timeout.is_none(),
             input_timeout: params::duration(&metadata, "input_timeout_ms")?,
             // The default is the message's fingerprint, so that a repeated message gets the same
             // context.
@@ -253,11 +255,11 @@ impl Call<'_> {
             if params.include_artifacts != Some(true) {
                 task.output = None;
             }
-            // Replace references to large values by a note, so that one user's large or malformed
+            // Replace large values by a note, so that one user's large or malformed
             // value cannot make the page unreadable for the others.
             let turns = task.history.iter_mut().map(|turn| &mut turn.content);
             for content in turns.chain(&mut task.input).chain(&mut task.output) {
-                if has_references(content) {
+                if is_large(content) {
                     *content = RawJson::of("This content is too large for a list; use GetTask.");
                 }
             }

@@ -14,8 +14,8 @@ use service::Caller;
 
 use crate::session::{ResponseCharge, Session};
 
-/// A request up to this size in bytes is not changed.
-pub const INLINE_BYTES_MAX: usize = 480 << 10;
+/// The size in bytes beyond which lists and notifications omit a value.
+const LISTED_BYTES_MAX: usize = 1 << 20;
 /// A value up to this size in bytes always stays in its request.
 const SMALL_BYTES_MAX: usize = 1024;
 /// Maximum size of a mailbox message as JSON, in bytes.
@@ -68,11 +68,11 @@ struct OpenValue {
 
 impl OpenValue {
     /// Returns `true` if the content that has arrived must be stored now. `body_bytes` is the
-    /// length of the body, which ends with that content.
+    /// length of the body, which ends with that content. `inline_bytes` is as in [`RequestBody::new`].
     #[inline]
-    fn must_store(&self, body_bytes: usize, has_ended: bool) -> bool {
+    fn must_store(&self, body_bytes: usize, inline_bytes: usize, has_ended: bool) -> bool {
         let unstored_bytes = body_bytes - self.start;
-        let is_large = body_bytes > INLINE_BYTES_MAX && unstored_bytes > SMALL_BYTES_MAX;
+        let is_large = body_bytes > inline_bytes && unstored_bytes > SMALL_BYTES_MAX;
         // Once a value has a stored chunk, the rest of it must be stored too.
         let is_replaced = is_large || !self.stored.chunks.is_empty();
         is_replaced && (has_ended || unstored_bytes >= CHUNK_BYTES)
@@ -98,6 +98,7 @@ pub struct RequestBody {
     /// The chunks of that content. The request cannot pass on any others.
     pub chunks: Vec<ChunkId>,
     endpoint: Endpoint,
+    inline_bytes: usize,
     position: Position,
     open: Option<OpenValue>,
     /// `true` if the last string was the key `file` of A2A, whose fields are replaced one by one.
@@ -105,12 +106,13 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// Creates an empty body.
-    pub fn new(endpoint: Endpoint) -> Self {
+    /// Creates an empty body, which is not changed unless it exceeds `inline_bytes`.
+    pub fn new(endpoint: Endpoint, inline_bytes: usize) -> Self {
         Self {
             json: Vec::new(),
             chunks: Vec::new(),
             endpoint,
+            inline_bytes,
             position: Position::default(),
             open: None,
             is_after_file_key: false,
@@ -135,7 +137,7 @@ impl RequestBody {
             };
 
             let has_ended = self.position.depth < open.depth;
-            if open.must_store(self.json.len(), has_ended) {
+            if open.must_store(self.json.len(), self.inline_bytes, has_ended) {
                 open.store(session, &mut self.json).await?;
             }
             if has_ended {
@@ -177,6 +179,11 @@ impl RequestBody {
 /// Returns `true` if a value is larger than its text, because it has references.
 pub(crate) fn has_references(value: &RawJson) -> bool {
     Reference::find_all(value.get().as_bytes()).next().is_some()
+}
+
+/// Returns `true` if a value is too large for a list or a notification.
+pub(crate) fn is_large(value: &RawJson) -> bool {
+    value.get().len() > LISTED_BYTES_MAX || has_references(value)
 }
 
 /// Returns an equal value whose references [`ValueReader::expand`] does not replace.

@@ -26,6 +26,6 @@ mod stats;
 pub use a2a_endpoint::PushSender;
 pub use calls::Rejection;
 pub use gateway::Gateway;
-pub use large_values::{Endpoint, INLINE_BYTES_MAX, RequestBody};
+pub use large_values::{Endpoint, RequestBody};
 pub use session::{AdminView, Listing, Session};
 pub use stats::{Counted, Stats};

@@ -7,6 +7,7 @@
 //! arguments   their arguments, from which the input schemas are generated
 //! registered  calls of the agents and tools that clients have registered with mq9
 //! results     the results of calls
+//! media       finds the images and other content in an output
 //! exact       keeps the text of arguments and results
 //! ```
 
@@ -14,6 +15,7 @@ mod arguments;
 mod builtin;
 mod exact;
 mod listing;
+mod media;
 mod registered;
 mod results;
 mod selection;
@@ -117,6 +119,9 @@ impl Handler {
             return (Counted::RegisteredTool, Box::pin(registered::call(self, context)).await);
         };
         let result = match context.ct.run_until_cancelled((tool.run)(self)).await {
+            Some(Ok(task)) if builtin::returns_one_task(name) => {
+                ToolResult::with_media(&task).unwrap_or_else(|| ToolResult::structured(task))
+            }
             Some(Ok(object)) => ToolResult::structured(object),
             Some(Err(error)) => ToolResult::error(&error.message),
             None => ToolResult::error("the caller has disconnected"),

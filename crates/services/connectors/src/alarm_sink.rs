@@ -124,13 +124,7 @@ async fn deliver(
         Some(Rejection::Refused { reason, .. }) if has_later => {
             local.monitor.count_dropped(1, &reason)
         }
-        Some(
-            Rejection::Refused { reason, .. }
-            | Rejection::Invalid(reason)
-            | Rejection::Failed(reason),
-        ) => {
-            return Err(TaskError(reason));
-        }
+        Some(rejection) => return Err(TaskError(rejection.describe().summary().to_owned())),
     }
     local.monitor.update(|status| status.received += 1);
     Ok(())

@@ -5,7 +5,9 @@ mod client;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use amqp_codec::{Properties, PropertyView, ShortStr, TableWriter, Value, basic, confirm};
+use amqp_codec::{
+    Properties, PropertyView, ShortStr, TableWriter, Value, basic, confirm, exchange, queue,
+};
 use broker_api::Message;
 use model::record::{Address, Record};
 use model::render;
@@ -23,9 +25,34 @@ const BATCH_BYTES: usize = 2 << 20;
 /// The bytes of a content header frame other than the properties.
 const HEADER_OVERHEAD: usize = 20;
 
-/// Logs in and opens a channel.
-pub(crate) async fn probe(remote: &Remote, name: &str) -> Result<(), TaskError> {
-    Client::connect(remote, name).await.map(drop)
+/// Logs in, and checks that an exchange exists.
+pub(crate) async fn probe_exchange(
+    remote: &Remote,
+    name: &str,
+    exchange: &str,
+) -> Result<(), TaskError> {
+    let mut client = Client::connect(remote, name).await?;
+    // The default exchange always exists, and cannot be declared.
+    if exchange.is_empty() {
+        return Ok(());
+    }
+    let declare =
+        exchange::Declare { exchange: short(exchange)?, passive: true, ..Default::default() };
+    client.call(CHANNEL, declare).await.map(drop)
+}
+
+/// Logs in, and checks that a queue exists.
+pub(crate) async fn probe_queue(remote: &Remote, name: &str, queue: &str) -> Result<(), TaskError> {
+    let mut client = Client::connect(remote, name).await?;
+    let declare = queue::Declare { queue: short(queue)?, passive: true, ..Default::default() };
+    client.call(CHANNEL, declare).await.map(drop)
+}
+
+/// Returns the routing key of a record.
+pub(crate) fn routing_key(to: &SubjectTemplate, input: &InputRecord) -> Result<String, String> {
+    let subject = to.render(&input.subject.to_string(), "")?;
+    let key = render::amqp::to_bytes(&subject).map_err(|error| error.to_string())?;
+    Ok(String::from_utf8_lossy(&key).into_owned())
 }
 
 /// Publishes to one exchange.
@@ -83,7 +110,7 @@ impl<'a> AmqpSink<'a> {
         for (index, Outgoing { input, topic, .. }) in batch.iter().enumerate() {
             let properties = self.properties(&input.record);
             if properties.as_bytes().len() + HEADER_OVERHEAD > self.client.frame_max as usize {
-                let reason = "the headers do not fit into one AMQP frame".to_owned();
+                let reason = "the headers do not fit into one AMQP frame".into();
                 rejections.push((index, Rejection::Invalid(reason)));
                 continue;
             }
@@ -119,9 +146,7 @@ impl<'a> AmqpSink<'a> {
 
 impl Sink for AmqpSink<'_> {
     fn topic(&self, input: &InputRecord) -> Result<Option<String>, String> {
-        let subject = self.to.render(&input.subject.to_string(), "")?;
-        let key = render::amqp::to_bytes(&subject).map_err(|error| error.to_string())?;
-        Ok(Some(String::from_utf8_lossy(&key).into_owned()))
+        routing_key(self.to, input).map(Some)
     }
 
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {

@@ -10,7 +10,7 @@ use service::{LocalClient, ServiceContext};
 
 use crate::alarm_sink::{self, AlarmSink};
 use crate::amqp::{AmqpSink, AmqpSource};
-use crate::connector_client::{ConnectorClient, position_key};
+use crate::connector_client::{ConnectorClient, SchemaOrigin, position_key};
 use crate::kafka::{KafkaSink, KafkaSource, TopicCopies};
 use crate::mqtt::{MqttSink, MqttSource};
 use crate::webhook::WebhookSink;
@@ -135,6 +135,7 @@ impl Connector {
                     return Box::pin(alarms.run(&self.context, local, input, sink)).await;
                 }
                 let reader = open_reader(local, input).await?;
+                let sink = sink.reading(SchemaOrigin::of(local, input));
                 sink::run(local, reader, sink, memory).await
             }
             Kind::TableSink { input, table } => {

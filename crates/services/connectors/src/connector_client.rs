@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use service::LocalClient;
 use service::task::{
-    BookmarkSlot, Commit, DeadLetters, TaskError, TaskMonitor, default_partition, encode_position,
-    origin_id,
+    BookmarkSlot, Commit, DeadLetters, Input, PayloadDecoder, TaskError, TaskMonitor,
+    default_partition, encode_position, origin_id,
 };
 
 use crate::Definition;
@@ -101,6 +101,25 @@ impl ConnectorClient {
             status.sent += sent as u64;
             status.filtered += filtered as u64;
         });
+    }
+}
+
+/// Finds the schemas of the streams that a sink reads.
+#[derive(Debug)]
+pub(crate) struct SchemaOrigin {
+    input: Input,
+    system: Arc<LocalClient>,
+    client: Arc<LocalClient>,
+}
+
+impl SchemaOrigin {
+    pub(crate) fn of(local: &ConnectorClient, input: &Input) -> Self {
+        Self { input: input.clone(), system: local.system.clone(), client: local.client.clone() }
+    }
+
+    /// Gives a decoder the current schemas.
+    pub(crate) async fn update(&self, decoder: &mut PayloadDecoder) -> Result<(), TaskError> {
+        decoder.update_for(&self.system, &self.client, &self.input).await
     }
 }
 

@@ -226,8 +226,9 @@ pub struct Remote {
     pub client_id: Option<String>,
     /// Maximum time for connecting and for delivering a batch.
     pub timeout: Duration,
-    /// The only hosts to which a connector may connect if it was created at run time.
-    pub allowed_hosts: Option<AllowedHosts>,
+    /// The only hosts to which a connector may connect if it was created at run time. They can change
+    /// while it runs.
+    pub allowed_hosts: Option<tokio::sync::watch::Receiver<AllowedHosts>>,
 }
 
 impl Remote {

@@ -10,8 +10,8 @@ mod source;
 use std::time::Duration;
 
 pub use self::copy::{CopyCommand, CopyCommands, CopyError, TopicCopies};
-pub(crate) use self::sink::KafkaSink;
-pub(crate) use self::source::{KafkaSource, probe};
+pub(crate) use self::sink::{KafkaSink, probe_sink};
+pub(crate) use self::source::{KafkaSource, probe_source, subject_of};
 
 /// Maximum size of a response in bytes.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;

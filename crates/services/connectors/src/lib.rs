@@ -43,6 +43,6 @@ pub use self::kafka::{CopyCommand, CopyCommands, CopyError, TopicCopies};
 pub use connector::Connector;
 pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat, WebhookHeaders};
 pub use schemas::{LocalRegistry, RegistryReply, copy_schemas};
-pub use table::{BodyTemplate, COLUMNS_MAX, Column, ColumnType, Files, Table, Target};
+pub use table::{BodyTemplate, COLUMNS_MAX, Column, ColumnType, Files, Table, Target, Upsert};
 pub use tls::TlsSettings;
-pub use trial::{preview, probe};
+pub use trial::test;

@@ -39,9 +39,83 @@ const REFUSALS: [ReasonCode; 4] = [
 /// Limits the rate of connections to a broker that closes one for each message.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Logs in with a clean session.
-pub(crate) async fn probe(remote: &Remote, client_id: &str) -> Result<(), TaskError> {
-    Client::connect(remote, client_id, Session::Clean).await.map(drop)
+/// Logs in with a clean session, and returns the records that exceed the broker's size limit.
+pub(crate) async fn probe_sink(
+    remote: &Remote,
+    client_id: &str,
+    batch: &[Outgoing],
+) -> Result<Rejections, TaskError> {
+    let client = Client::connect(remote, client_id, Session::Clean).await?;
+    let mut rejections = Vec::new();
+    for (index, outgoing) in batch.iter().enumerate() {
+        let publish = to_publish(&client, outgoing, PublishQos::AtLeastOnce(PacketId::MIN))?;
+        rejections.extend(refuse_size(&client, &publish).map(|rejection| (index, rejection)));
+    }
+    Ok(rejections)
+}
+
+/// Logs in and subscribes in a clean session, which ends with the connection.
+pub(crate) async fn probe_source(
+    remote: &Remote,
+    client_id: &str,
+    from: &FilterSet,
+) -> Result<(), TaskError> {
+    let mut client = Client::connect(remote, client_id, Session::Clean).await?;
+    // A shared subscription would take messages from the other members of its group.
+    let filters = from.iter().map(ToString::to_string);
+    let filters = Vec::from_iter(filters.filter(|filter| !filter.starts_with("$share/")));
+    if filters.is_empty() {
+        return Ok(());
+    }
+
+    client.subscribe(filters)?;
+    loop {
+        if let Packet::SubAck(suback) = client.next().await? {
+            return check_subscriptions(remote, &suback.codes);
+        }
+    }
+}
+
+/// Fails if the codes of a SUBACK refuse a subscription.
+fn check_subscriptions(remote: &Remote, codes: &[ReasonCode]) -> Result<(), TaskError> {
+    let Some(code) = codes.iter().find(|code| code.is_failure()) else { return Ok(()) };
+    Err(TaskError::failed(format!("subscribe at {remote}"), format!("it answered {code:?}")))
+}
+
+/// Returns the remote topic of a record.
+pub(crate) fn topic(to: &SubjectTemplate, input: &InputRecord) -> Result<String, String> {
+    let topic = to.render(&input.subject.to_string(), "")?.to_string();
+    if is_mqtt_text(&topic) {
+        Ok(topic)
+    } else {
+        Err("the topic has characters that MQTT brokers do not accept".to_owned())
+    }
+}
+
+fn to_publish(
+    client: &Client<'_>,
+    Outgoing { input, topic, .. }: &Outgoing,
+    qos: PublishQos,
+) -> Result<Publish, TaskError> {
+    Ok(Publish {
+        dup: false,
+        qos,
+        retain: input.record.retain && client.granted.retain_available != Some(false),
+        topic: MqttString::new(topic.clone()).map_err(|error| client.lost(error))?,
+        topic_alias: None,
+        subscription_ids: Vec::new(),
+        properties: Some(Box::new(to_properties(&input.record))),
+        payload: input.record.payload(),
+    })
+}
+
+/// Returns the refusal of a message that exceeds the broker's size limit.
+fn refuse_size(client: &Client<'_>, publish: &Publish) -> Option<Rejection> {
+    let announced = client.granted.maximum_packet_size;
+    let bytes_max = announced.map_or(DEFAULT_PACKET_BYTES_MAX, |max| max.get() as usize);
+    let is_too_large = publish.parts().size(client.version) > bytes_max;
+    is_too_large
+        .then(|| Rejection::refused(format!("{} accepts at most {bytes_max} bytes", client.remote)))
 }
 
 /// An attempt to publish that has failed although the broker seems to be available.
@@ -93,35 +167,22 @@ impl<'a> MqttSink<'a> {
         range: Range<usize>,
         rejections: &mut Rejections,
     ) -> Result<(), TaskError> {
-        let remote = self.client.remote;
         let version = self.client.version;
         let granted = &self.client.granted;
         let has_acks = granted.maximum_qos.or(self.qos) != Some(Qos::AtMostOnce);
-        let can_retain = granted.retain_available != Some(false);
-        let bytes_max =
-            granted.maximum_packet_size.map_or(DEFAULT_PACKET_BYTES_MAX, |max| max.get() as usize);
         let default_in_flight = if version.is_v5() { u16::MAX } else { IN_FLIGHT_V311 };
         let in_flight_max =
             usize::from(granted.receive_maximum.map_or(default_in_flight, u16::from));
 
-        for (index, Outgoing { input, topic, .. }) in range.clone().zip(&batch[range]) {
-            let publish = Publish {
-                dup: false,
-                qos: if has_acks {
-                    PublishQos::AtLeastOnce(self.next_id)
-                } else {
-                    PublishQos::AtMostOnce
-                },
-                retain: input.record.retain && can_retain,
-                topic: MqttString::new(topic.clone()).map_err(|error| self.client.lost(error))?,
-                topic_alias: None,
-                subscription_ids: Vec::new(),
-                properties: Some(Box::new(to_properties(&input.record))),
-                payload: input.record.payload(),
+        for (index, outgoing) in range.clone().zip(&batch[range]) {
+            let qos = if has_acks {
+                PublishQos::AtLeastOnce(self.next_id)
+            } else {
+                PublishQos::AtMostOnce
             };
-            if publish.parts().size(version) > bytes_max {
-                let reason = format!("{remote} accepts at most {bytes_max} bytes");
-                rejections.push((index, Rejection::refused(reason)));
+            let publish = to_publish(&self.client, outgoing, qos)?;
+            if let Some(rejection) = refuse_size(&self.client, &publish) {
+                rejections.push((index, rejection));
                 continue;
             }
 
@@ -228,12 +289,7 @@ impl<'a> MqttSink<'a> {
 
 impl Sink for MqttSink<'_> {
     fn topic(&self, input: &InputRecord) -> Result<Option<String>, String> {
-        let topic = self.to.render(&input.subject.to_string(), "")?.to_string();
-        if is_mqtt_text(&topic) {
-            Ok(Some(topic))
-        } else {
-            Err("the topic has characters that MQTT brokers do not accept".to_owned())
-        }
+        topic(self.to, input).map(Some)
     }
 
     /// Sends a batch, and returns the messages that the broker rejects.
@@ -344,11 +400,8 @@ impl Source for MqttSource<'_> {
         let mut bytes = 0;
         let mut packet = self.client.next().await?;
         loop {
-            if let Packet::SubAck(suback) = &packet
-                && let Some(code) = suback.codes.iter().find(|code| code.is_failure())
-            {
-                let operation = format!("subscribe at {}", self.client.remote);
-                return Err(TaskError::failed(operation, format!("it answered {code:?}")));
+            if let Packet::SubAck(suback) = &packet {
+                check_subscriptions(self.client.remote, &suback.codes)?;
             }
             if let Packet::Publish(publish) = packet {
                 bytes += publish.parts().size(self.client.version);

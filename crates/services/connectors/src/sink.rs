@@ -13,8 +13,7 @@ use model::record::Record;
 use serde::{Deserialize, Serialize};
 use service::task::{
     BATCH_BYTES_MAX, Commit, CopyTask, Deliverable, Input, InputRecord, ReadPosition,
-    RecordLocation, Refusals, Rejection, ReplayBatch, StreamReader, Target, TaskError, copy,
-    encode_position,
+    RecordLocation, Refusals, ReplayBatch, StreamReader, Target, TaskError, copy, encode_position,
 };
 use service::{MemoryCharge, now_ms};
 use tokio::time::Instant;
@@ -33,10 +32,22 @@ pub(crate) struct Outgoing {
     pub(crate) input: InputRecord,
     /// The remote topic; empty if the system has no topics.
     pub(crate) topic: String,
-    /// `None` for a replayed dead letter.
+    /// `None` for a replayed dead letter and for a sample.
     pub(crate) place: Option<RecordLocation>,
     /// `true` if the record is, or has been, a dead letter of this sink.
     has_failed_before: bool,
+}
+
+impl Outgoing {
+    /// Wraps the sample of a test.
+    pub(crate) fn test(input: InputRecord, topic: String) -> Self {
+        Self { input, topic, place: None, has_failed_before: false }
+    }
+
+    /// Returns `true` for a dead letter that is being replayed.
+    pub(crate) fn is_replayed(&self) -> bool {
+        self.place.is_none() && self.has_failed_before
+    }
 }
 
 impl From<InputRecord> for Outgoing {
@@ -51,14 +62,13 @@ impl Deliverable for Outgoing {
         &self.input.record
     }
 
+    fn subject(&self) -> String {
+        self.input.subject.to_string()
+    }
+
     fn can_wait(&self) -> bool {
         !self.has_failed_before
     }
-}
-
-/// Returns the rejections of the records that a sink cannot convert.
-pub(crate) fn invalid(reasons: Vec<(usize, String)>) -> Rejections {
-    reasons.into_iter().map(|(index, reason)| (index, Rejection::Invalid(reason))).collect()
 }
 
 /// A connection to a system that accepts records.
@@ -226,6 +236,8 @@ struct SinkBatch {
     sent: usize,
     filtered: usize,
     expired: usize,
+    /// The number of records that the sink has accepted. It counts them as sent at its next commit.
+    accepted: usize,
 }
 
 impl<S: Sink> SinkTask<'_, S> {
@@ -251,7 +263,7 @@ impl<S: Sink> SinkTask<'_, S> {
                     outgoing.push(Outgoing { input, topic, place, has_failed_before })
                 }
                 Ok(None) => batch.filtered += 1,
-                Err(reason) => rejected.push(input.reject(reason)),
+                Err(reason) => rejected.push(input.reject(reason.into())),
             }
         }
 
@@ -308,7 +320,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
     /// the position after it, unless the sink is still collecting records.
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let places = self.undelivered_places(batch);
-        let accepted = self.deliver(batch).await?;
+        batch.accepted = self.deliver(batch).await?;
         // Fail instead of committing if the delivery has overtaken refused records that must be
         // read again.
         self.refusals.check_order(&self.local.monitor)?;
@@ -317,7 +329,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
         // A sink can collect several batches, for example into one file. It then commits only at
         // its `due_at`, or after a replay of dead letters. The records count as sent only then.
         let Self { local, sink, position, collected, .. } = self;
-        *collected += accepted;
+        *collected += batch.accepted;
         batch.is_collected =
             batch.replay.is_none() && sink.due_at().is_some_and(|at| at > Instant::now());
         if batch.is_collected {
@@ -345,6 +357,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
             replay.finish();
         }
         self.local.monitor.count_expired(batch.expired as u64);
+        self.local.monitor.end_batch(batch.accepted);
         self.local.count(batch.finished, batch.sent, batch.filtered);
         self.refusals.report(&self.local.monitor, batch.sent)
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    BookmarkSlot, Commit, CopyTask, Deliverable, Refusals, Rejected, Rejection, Rejections,
+    BookmarkSlot, Commit, CopyTask, Deliverable, Reason, Refusals, Rejected, Rejection, Rejections,
     ReplayBatch, SubjectTemplate, Target, TaskError, copy, is_record_error,
 };
 use service::{LocalClient, MemoryCharge, PendingReply, calls};
@@ -18,6 +18,9 @@ use crate::connector_client::{ConnectorClient, commit_failed};
 
 /// The number of marked streams that a source remembers. It then reads their bookmarks again.
 const MARKED_MAX: usize = 1_024;
+
+/// The error of a source whose `queue` is missing.
+pub(crate) const NO_QUEUE: &str = "the local queue does not exist; create it";
 
 /// A record from the remote system.
 #[derive(Debug)]
@@ -46,6 +49,10 @@ impl Deliverable for Routed {
         &self.incoming.record
     }
 
+    fn subject(&self) -> String {
+        self.incoming.topic.clone()
+    }
+
     fn can_wait(&self) -> bool {
         self.incoming.can_repeat
     }
@@ -65,7 +72,7 @@ impl Target<Routed> for Publisher<'_> {
                     rejections.push((index, Rejection::refused(error.to_string())));
                 }
                 Err(RequestError::Unmatched) => {
-                    return Err(TaskError("the local queue does not exist; create it".to_owned()));
+                    return Err(TaskError(NO_QUEUE.to_owned()));
                 }
                 Err(error) => return Err(TaskError::failed("store a record", error)),
             }
@@ -271,7 +278,7 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
             match self.route(&mut incoming, batch.replay.is_some()) {
                 Ok(Some(to)) => routed.push(Routed { incoming, to, number }),
                 Ok(None) => batch.filtered += 1,
-                Err(reason) => rejected.push(reject(incoming, reason)),
+                Err(reason) => rejected.push(reject(incoming, reason.into())),
             }
         }
 
@@ -306,6 +313,7 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
         if let Some(replay) = batch.replay {
             replay.finish();
         }
+        self.local.monitor.end_batch(batch.sent);
         self.local.count(batch.received, batch.sent, batch.filtered);
         // The first record that waits for a retry stays unacknowledged, with all later ones.
         let open = self.refusals.open().next().map_or(0, |first| self.repeatable - first.number);
@@ -322,6 +330,6 @@ fn store(client: &LocalClient, Routed { incoming, to, .. }: &Routed) -> PendingR
     client.send(Request::Publish(Publish { ack_level: AckLevel::Stored, mandatory, ..publish }))
 }
 
-fn reject(Incoming { topic, position, record, .. }: Incoming, reason: String) -> Rejected {
+fn reject(Incoming { topic, position, record, .. }: Incoming, reason: Reason) -> Rejected {
     Rejected { subject: topic, is_remote: true, position, record, reason }
 }

@@ -8,7 +8,7 @@
 //! lines       inserts rows in a text format, and finds those that the target refuses
 //! http        requests to a database
 //! commit_log  publishes files and a position atomically in an object store
-//! upsert      the statement that replaces rows in PostgreSQL
+//! upsert      the statement that merges rows in PostgreSQL
 //! postgres, clickhouse, influxdb, parquet
 //!             one target each
 //! ```
@@ -28,19 +28,18 @@ mod upsert;
 
 use std::time::Duration;
 
-use serde_json::Value as Json;
 use service::ServiceContext;
-use service::task::{Input, InputRecord, StreamReader, TaskError};
+use service::task::{Input, InputRecord, PayloadDecoder, Reason, StreamReader, TaskError};
 use storage_object::StoreOptions;
 
-use self::cell::Cell;
 use self::clickhouse::ClickHouseSink;
 use self::column::Source;
 use self::influxdb::InfluxDbSink;
-use self::mapper::{Mapper, SchemaOrigin};
+use self::mapper::Mapper;
 use self::parquet::ParquetSink;
 use self::postgres::PostgresSink;
-use crate::connector_client::ConnectorClient;
+use crate::connector_client::{ConnectorClient, SchemaOrigin};
+use crate::sink::{Outgoing, Rejections};
 use crate::{Definition, sink};
 
 pub use self::cell::ColumnType;
@@ -63,8 +62,8 @@ pub struct Table {
 pub enum Target {
     /// PostgreSQL or TimescaleDB.
     Postgres {
-        /// The columns of a unique key. If there are any, a row replaces the one with the same key.
-        upsert: Vec<String>,
+        /// `None` if every record adds a row.
+        upsert: Option<Upsert>,
     },
     /// ClickHouse, through its HTTP interface.
     ClickHouse,
@@ -75,6 +74,15 @@ pub enum Target {
     },
     /// Parquet files in an object store.
     Parquet(Files),
+}
+
+/// The settings with which a record changes the row that has its key.
+#[derive(Debug)]
+pub struct Upsert {
+    /// The columns of a unique key.
+    pub key: Vec<String>,
+    /// The column that orders the records of a key. Without it, the order of the input decides.
+    pub order_by: Option<String>,
 }
 
 /// The settings of Parquet files.
@@ -119,14 +127,11 @@ pub(crate) async fn run(
     // Several servers and tenants can have connectors of one name with the same target.
     let id = format!("{}-{}", definition.state_name, local.server_id);
 
-    let system = local.system.clone();
-    let client = local.client.clone();
-    let origin = SchemaOrigin { input: input.clone(), system, client };
-    let mapper = Mapper::open(&table.columns, origin).await?;
-
+    let mapper = Mapper::open(&table.columns, SchemaOrigin::of(local, input)).await?;
     match &table.target {
         Target::Postgres { upsert } => {
-            let mut sink = PostgresSink::connect(remote, id, &table.name, upsert, mapper).await?;
+            let mut sink =
+                PostgresSink::connect(remote, id, &table.name, upsert.as_ref(), mapper).await?;
             let stored = sink.read_position().await?;
             sink::resume(local, reader, input, stored, sink, memory).await
         }
@@ -148,42 +153,72 @@ pub(crate) async fn run(
     }
 }
 
-/// Checks the credentials and the table, and stores nothing.
-pub(crate) async fn probe(definition: &Definition, table: &Table) -> Result<(), TaskError> {
-    let remote = &definition.remote;
-    let name = &table.name;
-    let mapper = Mapper::new(&table.columns, None)?;
-    match &table.target {
-        Target::Postgres { upsert } => {
-            PostgresSink::connect(remote, String::new(), name, upsert, mapper).await.map(drop)
-        }
-        Target::ClickHouse => ClickHouseSink::connect(remote, name, mapper).await.map(drop),
-        Target::InfluxDb { tags } => {
-            InfluxDbSink::connect(remote, name, *tags, mapper).await.map(drop)
-        }
-        Target::Parquet(files) => {
-            parquet::open_log(remote, "probe".to_owned(), files).await.map(drop)
-        }
+/// The records with which a sink is tested.
+#[derive(Debug, Default)]
+pub(crate) struct Samples {
+    pub(crate) batch: Vec<Outgoing>,
+    pub(crate) decoder: PayloadDecoder,
+    /// `true` if the sink exists, so that it can already have written these records.
+    pub(crate) can_be_stored: bool,
+}
+
+/// What a remote system has answered to a test.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// The samples that would become dead letters.
+    pub(crate) rejections: Rejections,
+    /// The sentences about what was not checked.
+    pub(crate) unchecked: Vec<&'static str>,
+    /// The columns with the types of the target, if it has any.
+    pub(crate) mapper: Option<Mapper>,
+}
+
+impl Findings {
+    /// Returns the row of a record as a JSON object. If the target could not be opened, its values have
+    /// their own types.
+    pub(crate) fn row(
+        &mut self,
+        table: &Table,
+        decoder: &PayloadDecoder,
+        input: &InputRecord,
+    ) -> Result<String, Reason> {
+        let mapper = match &mut self.mapper {
+            Some(mapper) => mapper,
+            absent => {
+                let mut mapper =
+                    Mapper::new(&table.columns, decoder.clone()).map_err(|error| error.0)?;
+                mapper.assign_types(|_| None);
+                absent.insert(mapper)
+            }
+        };
+        // PostgreSQL gets most values as text, and parses them itself.
+        let shows_source = matches!(table.target, Target::Postgres { .. });
+        mapper.map_record(input, |row| Ok(row.to_json(shows_source).to_string()))
     }
 }
 
-/// Returns the row of a record as a JSON object. It knows neither the types of the target nor the schema
-/// of the stream.
-pub(crate) fn preview(table: &Table, input: &InputRecord) -> Result<String, String> {
-    let mut mapper = Mapper::new(&table.columns, None).map_err(|error| error.0)?;
-    mapper.assign_types(|_| None);
-
-    let value = |cell: &Cell<'_>| match cell {
-        Cell::Null => Json::Null,
-        Cell::Boolean(value) => Json::from(*value),
-        Cell::Long(value) => Json::from(*value),
-        Cell::Double(value) => Json::from(*value),
-        Cell::Text(text) => Json::from(&**text),
-        Cell::Bytes(bytes) => Json::from(String::from_utf8_lossy(bytes)),
-        Cell::Timestamp(micros) => Json::from(cell::rfc3339(*micros)),
-    };
-    mapper.map_record(input, |row| {
-        let fields = row.iter().map(|(column, cell)| (column.name.clone(), value(cell)));
-        Ok(fields.collect::<Json>().to_string())
-    })
+/// Opens the target as a sink does, and tries the rows of a batch without storing them.
+pub(crate) async fn test(
+    definition: &Definition,
+    table: &Table,
+    samples: &Samples,
+) -> Result<Findings, TaskError> {
+    let Samples { batch, decoder, .. } = samples;
+    let Definition { remote, state_name, .. } = definition;
+    let name = &table.name;
+    let mapper = Mapper::new(&table.columns, decoder.clone())?;
+    match &table.target {
+        Target::Postgres { upsert } => {
+            let id = format!("{state_name}-test");
+            let sink = PostgresSink::connect(remote, id, name, upsert.as_ref(), mapper).await?;
+            sink.test(batch, samples.can_be_stored).await
+        }
+        Target::ClickHouse => {
+            ClickHouseSink::connect(remote, name, mapper).await?.test(batch).await
+        }
+        Target::InfluxDb { tags } => {
+            InfluxDbSink::connect(remote, name, *tags, mapper).await?.test(batch).await
+        }
+        Target::Parquet(files) => parquet::test(remote, files, mapper, batch).await,
+    }
 }

@@ -4,6 +4,7 @@
 use std::io;
 
 use rustls::pki_types::ServerName;
+use service::AllowedHosts;
 use tokio::io::{AsyncRead, AsyncWrite};
 #[cfg(not(test))]
 use tokio::net::TcpStream;
@@ -38,7 +39,7 @@ pub(crate) async fn start_tls(
 /// Like [`open_stream`], without TLS.
 pub(crate) async fn open_tcp(remote: &Remote, address: &str) -> io::Result<TcpStream> {
     let address = address.to_owned();
-    let stream = match remote.allowed_hosts.clone() {
+    let stream = match allowed_hosts(remote) {
         Some(allowed) => {
             let found = tokio::task::spawn_blocking(move || allowed.resolve(&address)).await??;
             TcpStream::connect(&found[..]).await?
@@ -62,8 +63,13 @@ pub(crate) fn http_agent(remote: &Remote) -> Agent {
     }
     #[cfg(test)]
     let config = config.middleware(http_middleware());
-    match &remote.allowed_hosts {
+    match allowed_hosts(remote) {
         Some(allowed) => allowed.http_agent(config.build()),
         None => config.build().new_agent(),
     }
+}
+
+/// Returns the hosts that are allowed now, or `None` if the connector is not confined.
+fn allowed_hosts(remote: &Remote) -> Option<AllowedHosts> {
+    remote.allowed_hosts.as_ref().map(|current| current.borrow().clone())
 }

@@ -7,11 +7,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};
-use service::task::{InputRecord, Rejection, TaskError, TaskMonitor};
+use service::task::{InputRecord, PayloadDecoder, Rejection, TaskError, TaskMonitor};
 use service::{Backoff, now_ms};
 use ureq::Agent;
 use ureq::http::HeaderValue;
 
+use crate::connector_client::SchemaOrigin;
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::transport::http_agent;
 use crate::{Remote, WebhookFormat, WebhookHeaders};
@@ -35,6 +36,9 @@ pub(crate) struct WebhookSink<'a> {
     headers: &'a WebhookHeaders,
     agent: Agent,
     monitor: &'a TaskMonitor,
+    /// `None` unless the body has fields of the payload.
+    origin: Option<SchemaOrigin>,
+    decoder: PayloadDecoder,
     /// The number of failed requests for single records since the last success.
     failures: u32,
     /// `true` once the receiver has been available, so that a new attempt could repeat records.
@@ -54,9 +58,18 @@ impl<'a> WebhookSink<'a> {
             headers,
             agent: http_agent(remote),
             monitor,
+            origin: None,
+            decoder: PayloadDecoder::default(),
             failures: 0,
             has_receiver_answered: false,
         }
+    }
+
+    /// Lets the placeholders of the body read the payloads that have a schema.
+    pub(crate) fn reading(self, origin: SchemaOrigin) -> Self {
+        let reads_fields =
+            matches!(self.format, WebhookFormat::Template(body) if body.reads_fields());
+        Self { origin: reads_fields.then_some(origin), ..self }
     }
 
     /// Sends a batch, with retries. Returns `None` if the receiver accepts it, or else its
@@ -123,7 +136,7 @@ impl<'a> WebhookSink<'a> {
             let content_type =
                 if body.is_json { "application/json" } else { "text/plain; charset=utf-8" };
             request = request.header("content-type", content_type);
-            match body.render(input) {
+            match body.render(input, &self.decoder) {
                 Ok(text) => Bytes::from(text),
                 Err(reason) => return Ok(Some(Rejection::Invalid(reason))),
             }
@@ -174,6 +187,10 @@ impl<'a> WebhookSink<'a> {
 
 impl Sink for WebhookSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
+        if let Some(origin) = &self.origin {
+            origin.update(&mut self.decoder).await?;
+        }
+
         if batch.len() > 1 && matches!(self.format, WebhookFormat::Json) {
             let rejection = self.deliver(batch).await?;
             if rejection.is_none() {

@@ -20,6 +20,6 @@ mod sync;
 pub use error::CopyError;
 pub use sources::{SourceService, SourceTotals};
 pub use sync::{
-    GroupError, Hub, HubSettings, RemoveError, Schedule, Site, SiteSettings, SyncAlarms,
-    fuzz_frame, is_site_name,
+    GroupError, GroupPreview, Hub, HubSettings, LAYERS_MAX, Layer, RemoveError, Schedule,
+    SettingsChange, Site, SiteSettings, SyncAlarms, fuzz_frame, is_site_name,
 };

@@ -16,6 +16,8 @@
 //! selections  the offsets that the filters of the downloads select
 //! groups    the settings that a hub has for its sites
 //! health    the report of a site about its downloads and settings
+//! conditions  the rules and the alarms of a site, and the pace of their reports
+//! replies   carries reply addresses to the other server, and the replies back
 //! alarms    the conditions that need an operator
 //! schedule  the times at which a site uploads
 //! position  the part of a buffer that the hub has not received
@@ -23,6 +25,7 @@
 //! ```
 
 mod alarms;
+mod conditions;
 mod download;
 mod feed;
 mod fitting;
@@ -34,6 +37,7 @@ mod location;
 mod parts;
 mod position;
 mod received;
+mod replies;
 mod retained;
 mod schedule;
 mod selections;
@@ -43,7 +47,7 @@ mod upload;
 
 pub use alarms::SyncAlarms;
 pub use frame::{fuzz_frame, is_site_name};
-pub use groups::{GroupError, HubSettings};
+pub use groups::{GroupError, GroupPreview, HubSettings, LAYERS_MAX, Layer, SettingsChange};
 pub use hub::{Hub, RemoveError};
 pub use schedule::Schedule;
 pub use site::{Site, SiteSettings};

@@ -5,7 +5,7 @@
 //! reference, chunk_index        the references to large values, and the index of their chunks
 //! store, environment            durable state and permission checks
 //! registration, registry        agents and tools, their liveness and capacity
-//! tool_schema                   the check of a tool's JSON Schema
+//! tool_schema                   the JSON Schemas of tools and agents
 //! discovery                     search by capability, text and meaning
 //! progress, stored_task         the data of one task
 //! task_index, idempotency       the list of tasks, and the keys that make a repeated request safe
@@ -59,7 +59,7 @@ use std::time::Duration;
 
 use admin_api::{
     Agent, AgentMatches, AgentQuery, AgentTask, NewWorkflowRun, RawJson, RunInput, RunRetry,
-    RunStepData, TaskAnswer, TaskPage, TaskQuery, Tool, Workflow, WorkflowRun,
+    RunStepData, TaskAnswer, TaskPage, TaskQuery, TaskStepResult, Tool, Workflow, WorkflowRun,
 };
 use security::Action;
 use service::{Backoff, Caller, ServiceContext};
@@ -79,6 +79,7 @@ use self::store::Store;
 pub use self::stored_task::{AgentReply, Invocation};
 use self::stored_task::{split_reply_subject, strip_reply_prefix};
 use self::tasks::Tasks;
+pub use self::tool_schema::agent_arguments_schema;
 use self::usage::Usage;
 use self::values::SharedChunks;
 pub use self::values::{CHUNK_BYTES, LARGE_BYTES_MAX, Values};
@@ -112,7 +113,7 @@ impl Agents {
         let system = mailboxes.system();
         let context = context.for_tenant(&system.tenant);
         let client = context.connect_privileged(&system.tenant, "mq9").ok_or_else(closed)?;
-        let store = Store::new(client, mailboxes.clone());
+        let store = Store::new(context.clone(), client, mailboxes.clone());
         Values::load(&store).await?;
         let mut recovered = Recovered::load(&store).await?;
 
@@ -159,7 +160,7 @@ impl Agents {
             outputs,
             unfinished_tasks,
             finished_tasks,
-            saved_steps,
+            mut saved_steps,
             ..
         } = recovered;
 
@@ -169,7 +170,12 @@ impl Agents {
         }
         workflows.into_values().for_each(|found| self.workflows.restore(found));
 
-        for (key, FinishedTask { finished_ms, run, invoker }) in finished_tasks {
+        for (key, FinishedTask { finished_ms, run, invoker, keeps_steps }) in finished_tasks {
+            let id = key.trim_start_matches(tasks::KEY_PREFIX);
+            if keeps_steps && let Some(steps) = saved_steps.remove(id) {
+                steps.retain(&self.env, &invoker, finished_ms);
+            }
+
             // A result expires some time after its task has finished. For a step of a workflow,
             // that time starts only when the whole run has finished.
             let run = run.and_then(|id| runs.get(&run_state::key(&id)));
@@ -422,16 +428,23 @@ impl Agents {
         self.env.complete(async move { tasks.invoke(&caller, invocation).await }).await
     }
 
-    /// Starts a new task with the target and the input of one that has ended.
+    /// Starts a new task with the target and the input of one that has ended. Unless that task has
+    /// completed, the new one keeps its saved steps. A repeated call with the same idempotency key
+    /// returns the first retry.
     ///
     /// # Errors
     ///
     /// Fails if the caller cannot read the task, if it has not ended, or as [`Self::invoke`] does.
-    pub async fn retry(&self, caller: &Caller, id: &str) -> Result<TaskHandle> {
+    pub async fn retry(
+        &self,
+        caller: &Caller,
+        id: &str,
+        idempotency_key: Option<String>,
+    ) -> Result<TaskHandle> {
         let tasks = self.tasks.clone();
         let caller = caller.clone();
         let id = id.to_owned();
-        self.env.complete(async move { tasks.retry(&caller, &id).await }).await
+        self.env.complete(async move { tasks.retry(&caller, &id, idempotency_key).await }).await
     }
 
     /// Answers the question of an agent. The handle omits the earlier partial results.
@@ -470,7 +483,7 @@ impl Agents {
         caller: &Caller,
         rest: &str,
         reply: AgentReply,
-    ) -> Result<Option<RawJson>> {
+    ) -> Result<Option<TaskStepResult>> {
         let (id, token) = split_reply_subject(rest);
         self.values.admit(caller, &reply, &self.shared_chunks, Some(id))?;
         self.tasks.reply(caller, id, token, reply).await
@@ -501,6 +514,16 @@ impl Agents {
     /// Fails if the task does not exist or the caller cannot read it.
     pub async fn task(&self, caller: &Caller, id: &str) -> Result<AgentTask> {
         Ok(self.watch(caller, id).await?.details())
+    }
+
+    /// Returns the saved result of a step of a task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the task has no such result, or if the caller neither owns the agent that has saved
+    /// it nor can consume that agent.
+    pub async fn task_step(&self, caller: &Caller, id: &str, step: &str) -> Result<TaskStepResult> {
+        self.tasks.step(caller, id, step).await
     }
 
     /// Cancels a task and removes it from the agent's mailbox.

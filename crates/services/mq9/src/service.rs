@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use model::record::Record;
 use model::render;
 use security::{Action, ResourceKind};
-use service::{Caller, Service, ServiceContext};
+use service::{Caller, MemoryCharge, Service, ServiceContext};
 use tokio::sync::watch;
 
 use crate::agents::{self, AgentMetrics, AgentOptions, AgentStats, Agents};
@@ -24,6 +24,8 @@ use crate::{commands, json};
 /// The longest time for which the server is not ready because it loads mailboxes. An unavailable
 /// object store must not take the other protocols out of service.
 const LOADING_MAX: Duration = Duration::from_secs(60);
+/// The size in bytes beyond which a response is sent only while the memory has room for it.
+const SMALL_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The state of one tenant. It is cheap to clone.
 #[derive(Clone, Debug)]
@@ -209,6 +211,16 @@ impl Mq9 {
     }
 }
 
+/// Fails if the memory has no room for a large response. A client that does not read could otherwise
+/// have a copy of one large task in its output for each of its requests.
+fn admit_response(caller: &Caller, response: Record) -> Result<Record> {
+    if response.size() > SMALL_RESPONSE_BYTES_MAX {
+        // The connection charges its output from here on.
+        MemoryCharge::new(caller.memory.clone()).try_add(response.size())?;
+    }
+    Ok(response)
+}
+
 impl Service for Mq9 {
     fn name(&self) -> &'static str {
         "mq9"
@@ -218,7 +230,9 @@ impl Service for Mq9 {
         Box::pin(async move {
             // A subscription reports the text of an error, and a request gets it as JSON.
             let is_poll = call.operation.starts_with(b"poll ");
-            self.dispatch(&caller, call).await.unwrap_or_else(|error| match is_poll {
+            let response = self.dispatch(&caller, call).await;
+            let response = response.and_then(|response| admit_response(&caller, response));
+            response.unwrap_or_else(|error| match is_poll {
                 true => Record { value: Some(error.message.into()), ..Record::default() },
                 false => json::failure(&error),
             })

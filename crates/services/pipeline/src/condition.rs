@@ -29,13 +29,13 @@ impl Condition {
     ///
     /// Returns the reason why the expression has no boolean result for this record.
     pub fn matches(&self, input: &InputRecord) -> Result<bool, String> {
-        let mut scope = Scope::new(input, &self.variables)?;
+        let mut scope = Scope::new(input, None, &self.variables).map_err(|reason| reason.text)?;
         if self.variables.contains("sparkplug") {
             scope.bind(
                 "sparkplug",
                 Births::default().decode(&input.subject, &input.record.payload())?,
             );
         }
-        self.expression.condition(&scope)
+        self.expression.condition(&scope).map_err(|reason| reason.text)
     }
 }

@@ -15,7 +15,7 @@ use cel::objects::{Key, OptionalValue};
 use cel::{Context, ExecutionError, IdedExpr, Value};
 use model::record::Header;
 use serde_json::Value as Json;
-use service::task::InputRecord;
+use service::task::{InputRecord, Reason};
 
 use crate::cost::{self, DEPTH_MAX, Steps};
 use crate::functions::{self, ENVIRONMENT, NAMESPACES};
@@ -84,7 +84,7 @@ impl Expression {
         Ok(Self { source: source.to_owned(), root, size })
     }
 
-    fn evaluate(&self, scope: &Scope) -> Result<Value, String> {
+    fn evaluate(&self, scope: &Scope) -> Result<Value, Reason> {
         self.run(scope, || Value::resolve(&self.root, &scope.context))
     }
 
@@ -92,45 +92,64 @@ impl Expression {
         &self,
         scope: &Scope,
         evaluate: impl FnOnce() -> Result<T, ExecutionError>,
-    ) -> Result<T, String> {
+    ) -> Result<T, Reason> {
         // A record that makes the interpreter panic must not stop the pipeline for good.
         match scope.steps.count(self.size, || catch_unwind(AssertUnwindSafe(evaluate))) {
-            Some(Ok(result)) => result.map_err(|error| self.failed(&error.to_string())),
+            Some(Ok(result)) => result.map_err(|error| self.explain(&error)),
             Some(Err(_)) => Err(self.failed("internal error")),
             None => Err(self.failed(&cost::limit_reached())),
         }
     }
 
-    fn failed(&self, reason: &str) -> String {
-        format!(
-            "failed to evaluate {:.QUOTED_CHARS_MAX$}: {reason:.REASON_CHARS_MAX$}",
-            self.source
-        )
+    /// Returns the reason for a failure with a cause that quotes nothing from the record.
+    fn failed(&self, cause: &str) -> Reason {
+        let source = &self.source;
+        format!("failed to evaluate {source:.QUOTED_CHARS_MAX$}: {cause:.REASON_CHARS_MAX$}").into()
     }
 
-    pub(crate) fn condition(&self, scope: &Scope) -> Result<bool, String> {
+    /// Returns the reason for an error of the interpreter, most of which quote values.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the library can add variants")]
+    fn explain(&self, error: &ExecutionError) -> Reason {
+        let whole = self.failed(&error.to_string());
+        let cause = match error {
+            // A key that the expression does not spell out comes from the record.
+            ExecutionError::NoSuchKey(key) if self.source.contains(key.as_str()) => return whole,
+            ExecutionError::NoSuchOverload(_) | ExecutionError::UnexpectedType { .. } => {
+                return whole;
+            }
+            ExecutionError::NoSuchKey(_) => "a key is missing".to_owned(),
+            ExecutionError::IndexOutOfBounds(_) => "an index is out of bounds".to_owned(),
+            ExecutionError::FunctionError { function, .. } => {
+                format!("the function {function} refuses its argument")
+            }
+            _ => "a value has the wrong type or is out of range".to_owned(),
+        };
+        Reason::with_summary(self.failed(&cause).text, whole.text)
+    }
+
+    pub(crate) fn condition(&self, scope: &Scope) -> Result<bool, Reason> {
         let Value::Bool(result) = self.evaluate(scope)? else {
             return Err(self.failed("the result is not a bool"));
         };
         Ok(result)
     }
 
-    pub(crate) fn number(&self, scope: &Scope) -> Result<f64, String> {
+    pub(crate) fn number(&self, scope: &Scope) -> Result<f64, Reason> {
         self.json(scope)?.as_f64().ok_or_else(|| self.failed("the result is not a finite number"))
     }
 
     /// Returns a string result as it is, and any other result as JSON text.
-    pub(crate) fn text(&self, scope: &Scope) -> Result<String, String> {
+    pub(crate) fn text(&self, scope: &Scope) -> Result<String, Reason> {
         let json = self.json(scope)?;
         Ok(json.as_str().map_or_else(|| json.to_string(), str::to_owned))
     }
 
-    pub(crate) fn json(&self, scope: &Scope) -> Result<Json, String> {
+    pub(crate) fn json(&self, scope: &Scope) -> Result<Json, Reason> {
         self.convert(&self.evaluate(scope)?)
     }
 
     /// Like [`Self::json`], but the result is null if the expression needs a value that is missing or null.
-    pub(crate) fn json_or_null(&self, scope: &Scope) -> Result<Json, String> {
+    pub(crate) fn json_or_null(&self, scope: &Scope) -> Result<Json, Reason> {
         let value = self.run(scope, || match Value::resolve(&self.root, &scope.context) {
             Err(ExecutionError::NoSuchKey(_) | ExecutionError::IndexOutOfBounds(_)) => {
                 Ok(Value::Null)
@@ -148,12 +167,12 @@ impl Expression {
         self.convert(&value?)
     }
 
-    fn convert(&self, value: &Value) -> Result<Json, String> {
+    fn convert(&self, value: &Value) -> Result<Json, Reason> {
         to_json(value).ok_or_else(|| self.failed("the result has no JSON form"))
     }
 
     /// Returns the items of a list, or an object with `key` and `value` for each field of a map.
-    pub(crate) fn items(&self, scope: &Scope) -> Result<Vec<Json>, String> {
+    pub(crate) fn items(&self, scope: &Scope) -> Result<Vec<Json>, Reason> {
         let entry =
             |(key, value): (String, Json)| serde_json::json!({ "key": key, "value": value });
         match self.json(scope)? {
@@ -171,7 +190,7 @@ impl Expression {
     }
 
     /// Returns a time in milliseconds since the Unix epoch. `unit_ns` is the unit of a number.
-    pub(crate) fn time_ms(&self, scope: &Scope, unit_ns: Option<u32>) -> Result<i64, String> {
+    pub(crate) fn time_ms(&self, scope: &Scope, unit_ns: Option<u32>) -> Result<i64, Reason> {
         let time = self.json(scope)?;
         match (unit_ns.map(i128::from), time.as_i64(), time.as_f64()) {
             (Some(unit), Some(whole), _) => {
@@ -272,13 +291,18 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Binds the variables in `used`, except `sparkplug` and `item`. Only `value` parses the payload.
-    pub(crate) fn new(input: &InputRecord, used: &Variables) -> Result<Self, String> {
+    /// Binds the variables in `used`, except `sparkplug` and `item`. Only `value` parses the payload,
+    /// or else its JSON form `decoded`.
+    pub(crate) fn new(
+        input: &InputRecord,
+        decoded: Option<&[u8]>,
+        used: &Variables,
+    ) -> Result<Self, Reason> {
         let mut context = Context::with_env(ENVIRONMENT.clone());
         let record = &input.record;
         for name in used {
             let value: Box<dyn Val> = match *name {
-                "value" => from_json(parse_payload(input)?),
+                "value" => from_json(parse_json(decoded.unwrap_or(payload(input)?))?),
                 "payload" => string(payload(input)?),
                 "subject" => string(input.subject.as_bytes()),
                 "tokens" => {
@@ -318,7 +342,8 @@ impl Scope {
     }
 }
 
-fn payload(input: &InputRecord) -> Result<&[u8], String> {
+/// Returns the payload of a record, unless it is too large for an expression.
+pub(crate) fn payload(input: &InputRecord) -> Result<&[u8], String> {
     let payload = input.record.value.as_deref().unwrap_or_default();
     if payload.len() > PAYLOAD_BYTES_MAX {
         return Err(format!("the payload exceeds the limit of {PAYLOAD_BYTES_MAX} bytes"));
@@ -326,13 +351,13 @@ fn payload(input: &InputRecord) -> Result<&[u8], String> {
     Ok(payload)
 }
 
-/// Parses the payload of a record as JSON.
-pub(crate) fn parse_payload(input: &InputRecord) -> Result<Json, String> {
-    let payload = payload(input)?;
+/// Parses a payload as JSON.
+pub(crate) fn parse_json(payload: &[u8]) -> Result<Json, Reason> {
     // Firmware in C often sends the terminator of its string.
     let payload = payload.strip_suffix(b"\0").unwrap_or(payload);
     model::json_memory::check_keys(payload).map_err(|error| error.to_string())?;
-    serde_json::from_slice(payload).map_err(|error| format!("the payload is not JSON: {error}"))
+    serde_json::from_slice(payload)
+        .map_err(|error| Reason::with_detail("the payload is not JSON", error))
 }
 
 fn null() -> Box<dyn Val> {

@@ -1,5 +1,7 @@
 //! The items of a record that have failed. The reason of the dead letter lists them for a replay.
 
+use service::task::Reason;
+
 /// Maximum number of ranges, so that the list fits into a header. The last one covers all further failures.
 const RANGES_MAX: usize = 24;
 
@@ -7,12 +9,12 @@ const RANGES_MAX: usize = 24;
 pub(crate) struct FailedItems {
     /// The first and the last index of each range.
     ranges: Vec<(usize, usize)>,
-    first_reason: Option<String>,
+    first_reason: Option<Reason>,
 }
 
 impl FailedItems {
     /// Adds an item after the previous ones.
-    pub(crate) fn push(&mut self, index: usize, reason: String) {
+    pub(crate) fn push(&mut self, index: usize, reason: Reason) {
         self.first_reason.get_or_insert(reason);
         let is_full = self.ranges.len() == RANGES_MAX;
         match self.ranges.last_mut() {
@@ -26,12 +28,13 @@ impl FailedItems {
     }
 
     /// Returns the reason for the dead letter, if an item has failed.
-    pub(crate) fn describe(self) -> Option<String> {
+    pub(crate) fn describe(self) -> Option<Reason> {
         let reason = self.first_reason?;
         let ranges = self.ranges.iter().map(|(first, last)| {
             if first == last { first.to_string() } else { format!("{first}-{last}") }
         });
-        Some(format!("failed items {}: {reason}", Vec::from_iter(ranges).join(",")))
+        let text = format!("failed items {}: {reason}", Vec::from_iter(ranges).join(","));
+        Some(Reason::with_summary(reason.summary(), text))
     }
 
     /// Reads the list in a result of [`Self::describe`].

@@ -14,6 +14,7 @@
 //! sample      runs a processor on sample records
 //! retirement  requests to forget a group that is watched for silence
 //! task        reads the input, and commits position, state and output together
+//! trial       asks the streams whether they would store the results of a test
 //! ```
 
 mod clock;
@@ -33,6 +34,7 @@ mod state;
 mod task;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod window;
 
 pub use condition::Condition;
@@ -41,8 +43,9 @@ pub use definition::{
 };
 pub use plan::{Plan, find_cycle};
 pub use retirement::ForgetGroupError;
-pub use sample::run_samples;
-pub use task::Pipeline;
+pub use sample::{Sample, SampleRun, run_samples};
+pub use task::{Pipeline, find_output_stream};
+pub use trial::{check_destinations, check_results};
 
 /// The stack of a thread that compiles or evaluates the expressions of clients. It is twice that of the
 /// sandbox process that has compiled them first. Only the pages that are used take memory.

@@ -152,6 +152,11 @@ impl Plan {
         self.variables.contains("client_id") || self.variables.contains("user")
     }
 
+    /// Returns `true` if an expression uses the fields of the payload.
+    pub(crate) fn reads_fields(&self) -> bool {
+        self.variables.contains("value")
+    }
+
     /// Returns `true` if an expression uses the decoded Sparkplug payload.
     pub(crate) fn decodes_sparkplug(&self) -> bool {
         self.variables.contains("sparkplug")
@@ -195,7 +200,7 @@ fn example(definition: &Definition, input: &str) -> Result<Subject, String> {
 }
 
 /// Returns a typical output subject for each filter of the input.
-fn example_outputs(definition: &Definition) -> Result<Vec<Subject>, String> {
+pub(crate) fn example_outputs(definition: &Definition) -> Result<Vec<Subject>, String> {
     let filters = definition.input.filter.iter();
     filters
         .map(|filter| example(definition, &filter.to_string().replace(['+', '#'], "_")))

@@ -15,11 +15,11 @@ use model::record::{DeliveryGuarantee, Record};
 use model::subject::Subject;
 use serde_json::{Map, Value as Json};
 use service::MemoryCharge;
-use service::task::{InputRecord, Rejected};
+use service::task::{InputRecord, Reason, Rejected};
 
 use crate::SilenceDefinition;
 use crate::clock::{GroupClock, StepRemedy};
-use crate::expression::{Scope, parse_payload};
+use crate::expression::{Scope, parse_json, payload};
 use crate::failed_items::FailedItems;
 use crate::plan::{ALL_FIELDS, Plan, WINDOW_FIELDS, WindowPlan};
 use crate::sparkplug::{self, Birth};
@@ -80,6 +80,9 @@ impl Output {
         self.records.push((subject, record));
     }
 }
+
+/// The JSON form of a payload that has a schema, or the reason why it cannot be decoded.
+pub(crate) type Decoded = Option<Result<Vec<u8>, String>>;
 
 /// The fate of an input record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +166,7 @@ impl Processor {
     }
 
     /// Starts to watch for silence, after the state is restored. Fails if a named group is not allowed.
-    pub(crate) fn watch_silence(&mut self, now_ms: i64) -> Result<(), String> {
+    pub(crate) fn watch_silence(&mut self, now_ms: i64) -> Result<(), Reason> {
         let plan = self.plan.clone();
         let Some(silence) = &plan.definition.silence else { return Ok(()) };
         let clock_ms = now_ms + self.state.clock.lead_ms;
@@ -267,19 +270,16 @@ impl Processor {
     }
 
     /// Processes a record, after [`Self::advance`] to its timestamp. `now_ms` is the wall clock.
-    pub(crate) fn push(&mut self, input: InputRecord, now_ms: i64, output: &mut Output) -> Outcome {
-        self.push_items(input, None, now_ms, output)
-    }
-
-    /// Like [`Self::push`], but a replay can limit `for_each` to the items that have failed.
-    pub(crate) fn push_items(
+    /// A replay can limit `for_each` to `only` the items that have failed.
+    pub(crate) fn push(
         &mut self,
         input: InputRecord,
+        decoded: Decoded,
         only: Option<&FailedItems>,
         now_ms: i64,
         output: &mut Output,
     ) -> Outcome {
-        self.process(&input, only, now_ms, output).unwrap_or_else(|reason| {
+        self.process(&input, decoded, only, now_ms, output).unwrap_or_else(|reason| {
             output.bytes += input.record.size();
             output.rejected.push(input.reject(reason));
             Outcome::Rejected
@@ -291,16 +291,18 @@ impl Processor {
     fn process(
         &mut self,
         input: &InputRecord,
+        decoded: Decoded,
         replayed_items: Option<&FailedItems>,
         now_ms: i64,
         output: &mut Output,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Reason> {
         let plan = self.plan.clone();
         if plan.decodes_sparkplug() && model::system_subjects::is_birth(input.subject.as_bytes()) {
-            self.remember_birth(&input.subject, &input.record)?;
+            let remembered = self.remember_birth(&input.subject, &input.record);
+            remembered.map_err(|text| Reason::with_summary("the birth cannot be stored", text))?;
         }
 
-        let mut scope = Scope::new(input, &plan.variables)?;
+        let mut scope = Scope::new(input, decoded.transpose()?.as_deref(), &plan.variables)?;
         if plan.decodes_sparkplug() {
             let decoded = self.state.births.decode(&input.subject, &input.record.payload());
             match decoded.and_then(sparkplug::require_names) {
@@ -312,7 +314,10 @@ impl Processor {
                     if is_record_filtered(&plan, &scope) == Ok(true) {
                         return Ok(Outcome::Filtered);
                     }
-                    return Err(reason);
+                    return Err(Reason::with_summary(
+                        "the Sparkplug payload cannot be decoded",
+                        reason,
+                    ));
                 }
             }
         }
@@ -338,7 +343,7 @@ impl Processor {
         only: Option<&FailedItems>,
         now_ms: i64,
         output: &mut Output,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Reason> {
         // The record is dropped if any item is, and filtered only if all items are.
         let mut outcome = Outcome::Filtered;
         let mut failures = FailedItems::default();
@@ -347,7 +352,7 @@ impl Processor {
                 continue;
             }
             if self.reaches_commit_limits(output, ITEMS_FACTOR) {
-                failures.push(index, "the results do not fit into one commit".to_owned());
+                failures.push(index, "the results do not fit into one commit".into());
                 continue;
             }
 
@@ -374,7 +379,7 @@ impl Processor {
         input: &InputRecord,
         now_ms: i64,
         output: &mut Output,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Reason> {
         let plan = self.plan.clone();
         if let Some(filter) = &plan.filter
             && plan.filters_items
@@ -489,11 +494,14 @@ impl Processor {
         self.state.births.0.insert(subject, birth);
     }
 
-    fn output_subject(&self, subject: &str, group: &str) -> Result<Subject, String> {
+    fn output_subject(&self, subject: &str, group: &str) -> Result<Subject, Reason> {
         let definition = &self.plan.definition;
         let to = definition.to.render(subject, group)?;
         if definition.input.filter.matches(&to) && definition.can_loop() {
-            return Err(format!("the output subject {to} matches the pipeline's own input"));
+            return Err(Reason::with_detail(
+                "the output subject matches the pipeline's own input",
+                to,
+            ));
         }
         Ok(to)
     }
@@ -583,7 +591,7 @@ impl Processor {
         silence: &SilenceDefinition,
         name: &str,
         output: &mut Output,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Reason> {
         // For example, `client_id` is empty or null for a record without a known sender.
         let has_group = !matches!(name, "" | "null");
         let is_watched = silence.groups.is_empty() || silence.groups.contains(name);
@@ -644,7 +652,7 @@ impl Processor {
         name: &str,
         time: i64,
         output: &mut Output,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Reason> {
         let values = aggregate_values(plan, scope, time)?;
 
         // Check the limit before the group is borrowed. It matters only if the windows grow.
@@ -682,7 +690,8 @@ impl Processor {
                 if plan.drop_late {
                     return Ok(Outcome::Dropped);
                 }
-                return Err(format!("the record is late: the window of time {time} is closed"));
+                let detail = format!("the window of time {time} is closed");
+                return Err(Reason::with_detail("the record is late", detail));
             }
             None => time,
         };
@@ -835,7 +844,7 @@ fn aggregate_values(
     plan: &WindowPlan,
     scope: &Scope,
     time: i64,
-) -> Result<Vec<Accumulator>, String> {
+) -> Result<Vec<Accumulator>, Reason> {
     let mut values = Vec::with_capacity(plan.fields.len());
     for ((_, argument), function) in plan.fields.iter().zip(&plan.functions) {
         values.push(match argument {
@@ -852,7 +861,7 @@ fn aggregate_values(
 
 /// Returns the object with the fields of `select`.
 #[inline]
-fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, String> {
+fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, Reason> {
     let mut fields = Map::new();
     for (name, expression) in &plan.select {
         let value = expression.json_or_null(scope)?;
@@ -861,7 +870,7 @@ fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, String> {
         } else if let Json::Object(object) = value {
             fields.extend(object);
         } else if !value.is_null() {
-            return Err("the value of \"*\" in `select` is not an object".to_owned());
+            return Err("the value of \"*\" in `select` is not an object".into());
         }
     }
     Ok(Json::Object(fields))
@@ -870,7 +879,7 @@ fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, String> {
 /// Returns `true` if the filter rejects a whole record. A filter that uses `item` never does,
 /// because it runs for each item.
 #[inline]
-fn is_record_filtered(plan: &Plan, scope: &Scope) -> Result<bool, String> {
+fn is_record_filtered(plan: &Plan, scope: &Scope) -> Result<bool, Reason> {
     match &plan.filter {
         Some(filter) if !plan.filters_items => filter.condition(scope).map(|passes| !passes),
         Some(_) | None => Ok(false),
@@ -878,7 +887,7 @@ fn is_record_filtered(plan: &Plan, scope: &Scope) -> Result<bool, String> {
 }
 
 /// Returns the result for a record or for one of its items, in a pipeline without windows.
-fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, String> {
+fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, Reason> {
     let Record { key, headers, timestamp_ms, .. } = &input.record;
     let record = if let Some(text) = &plan.text {
         Record {
@@ -893,7 +902,7 @@ fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, St
     } else {
         // A batch is a JSON array, so each payload must be valid JSON.
         if plan.definition.batch.is_some() {
-            parse_payload(input)?;
+            parse_json(payload(input)?)?;
         }
         let mut record = input.record.clone();
         if let Some(properties) = &mut record.properties {
@@ -919,16 +928,16 @@ fn event_time(
     scope: &Scope,
     input: &InputRecord,
     latest_ms: i64,
-) -> Result<i64, String> {
+) -> Result<i64, Reason> {
     let time = match &plan.time {
         Some(time) => time.time_ms(scope, plan.time_unit_ns)?,
         None => input.record.timestamp_ms,
     };
     if !(0..=latest_ms).contains(&time) {
-        return Err(format!(
-            "the event time {time} is negative or more than a minute ahead of the server's clock; \
-             check `time_unit`"
-        ));
+        let fault =
+            "is negative or more than a minute ahead of the server's clock; check `time_unit`";
+        let text = format!("the event time {time} {fault}");
+        return Err(Reason::with_summary(format!("the event time {fault}"), text));
     }
     Ok(time)
 }

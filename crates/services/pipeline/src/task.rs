@@ -7,6 +7,7 @@
 //! record or a result that the stream refuses. A replay processes dead letters again. A trial write
 //! (`OutputCheck`) asks whether the stream would accept a result, and stores nothing.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    BookmarkSlot, Commit, CopyTask, Creator, DeadLetters, Destination, ReadPosition, Refusals,
-    Rejected, Rejections, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
-    default_partition, encode_position, set_retained,
+    BookmarkSlot, Commit, CopyTask, Creator, DeadLetters, Destination, InputRecord, PayloadDecoder,
+    ReadPosition, Refusals, Rejected, Rejections, ReplayBatch, StreamReader, Target as _,
+    TaskError, TaskMonitor, copy, default_partition, encode_position, set_retained,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::oneshot;
@@ -29,7 +30,7 @@ use tokio::time::Instant;
 use crate::Plan;
 use crate::failed_items::FailedItems;
 use crate::output_check::{OutputCheck, refusal};
-use crate::processor::{Outcome, Output, Processor};
+use crate::processor::{Decoded, Outcome, Output, Processor};
 use crate::retirement::{ForgetGroupError, RetirementReply, Retirements};
 use crate::sparkplug::birth_subject;
 use crate::state::{BIRTH, Entries, GROUP, InputClock};
@@ -182,8 +183,11 @@ struct Attempt {
     /// The privileged client that finds streams and stores the bookmarks without records.
     system: Arc<LocalClient>,
     reader: StreamReader,
+    decoder: PayloadDecoder,
     processor: Processor,
     output: Output,
+    /// The number of input records that have contributed to `output` or to the state.
+    used: usize,
     slot: BookmarkSlot,
     /// The id of the output stream.
     target: [u8; 16],
@@ -216,6 +220,8 @@ struct Attempt {
 /// The results of one commit, with the position and the state after them.
 struct PipelineBatch {
     output: Output,
+    /// The number of input records that were used, less the results that the stream has refused.
+    accepted: usize,
     position: ReadPosition,
     bookmark: Bytes,
     entries: Entries,
@@ -234,13 +240,7 @@ impl Attempt {
     ) -> Result<Self, TaskError> {
         let definition = &plan.definition;
         let system = monitor.connect_system()?;
-        let target = find_partition(&system, &plan.example_output).await?;
-        if target.partitions > 1 {
-            return Err(TaskError(format!(
-                "stream {} captures the output but has several partitions; use a stream with one",
-                String::from_utf8_lossy(&target.name)
-            )));
-        }
+        let target = find_output_stream(&system, &plan).await?;
 
         let (mut slot, mut stored) = read_bookmark(&system, target.reference(), &key).await?;
         if stored.is_none() {
@@ -269,7 +269,9 @@ impl Attempt {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
             commits_dead_letters: dead_letter_partition.id == target.id,
             processor,
+            decoder: PayloadDecoder::default(),
             output: Output::default(),
+            used: 0,
             target: target.id,
             committed: None,
             commit_began: Instant::now(),
@@ -404,24 +406,27 @@ impl Attempt {
             destinations.iter().any(covers) && !plan.definition.input.filter.matches(to)
         };
 
+        self.update_decoder();
         while !self.processor.is_commit_full(&self.output)
             && let Some(letter) = replay.pop()
         {
             let began = Instant::now();
             // A dead letter without a position is a result that the output stream has refused.
             let to = letter.local_subject().filter(|to| letter.position.is_none() && is_output(to));
-            let items = FailedItems::parse(&letter.reason);
+            let items = FailedItems::parse(&letter.reason.text);
             let outcome = if let Some(to) = to {
                 let retain = false;
                 self.output.push(to, letter.record, retain);
                 Outcome::Used
             } else if let Some(input) = letter.into_input(&plan.definition.input) {
                 self.look_up_birth(&input.subject, now_ms());
-                self.processor.push_items(input, items.as_ref(), now_ms(), &mut self.output)
+                let decoded = self.decode(&input);
+                self.processor.push(input, decoded, items.as_ref(), now_ms(), &mut self.output)
             } else {
                 Outcome::Filtered
             };
 
+            self.used += usize::from(outcome == Outcome::Used);
             self.monitor.count_dropped(usize::from(outcome == Outcome::Dropped), "they were late");
             self.monitor.update(|status| {
                 status.received += 1;
@@ -433,6 +438,20 @@ impl Attempt {
         }
 
         self.replay = Some(replay);
+    }
+
+    /// Takes the current schemas of the input, if the pipeline needs any.
+    fn update_decoder(&mut self) {
+        if self.plan.reads_fields() {
+            self.decoder.update(&self.system, &self.client, self.reader.stream_names());
+        }
+    }
+
+    fn decode(&self, input: &InputRecord) -> Decoded {
+        match self.decoder.to_json(input) {
+            Ok(Cow::Borrowed(json)) if json.len() == input.record.payload().len() => None,
+            decoded => Some(decoded.map(Cow::into_owned)),
+        }
     }
 
     /// Returns the wall clock, and tells the processor about its steps.
@@ -460,6 +479,7 @@ impl Attempt {
         let mut filtered = 0;
         let mut late = 0;
 
+        self.update_decoder();
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
             // Advance before taking the record, so that a commit at this point does not include it.
             if !self.try_advance_clock(timestamp_ms.min(now_ms)) {
@@ -469,10 +489,12 @@ impl Attempt {
 
             received += 1;
             self.look_up_birth(&input.subject, timestamp_ms);
-            match self.processor.push(input, now_ms, &mut self.output) {
+            let decoded = self.decode(&input);
+            match self.processor.push(input, decoded, None, now_ms, &mut self.output) {
                 Outcome::Filtered => filtered += 1,
                 Outcome::Dropped => late += 1,
-                Outcome::Used | Outcome::Rejected => {}
+                Outcome::Used => self.used += 1,
+                Outcome::Rejected => {}
             }
 
             if began.elapsed() >= TIME_SLICE {
@@ -604,7 +626,7 @@ impl Attempt {
     }
 
     /// Updates the backlog and the counters after a commit, and finishes any replay in it.
-    fn report_commit(&mut self, output: &Output) {
+    fn report_commit(&mut self, PipelineBatch { output, accepted, .. }: &PipelineBatch) {
         self.reader.report_position();
         if let Some(replay) = self.replay.take() {
             replay.finish();
@@ -614,7 +636,8 @@ impl Attempt {
             // The caller can have stopped waiting.
             let _ = reply.send(Ok(()));
         }
-        self.dead_letters.count(output.rejected.len());
+        self.dead_letters.count(&output.rejected);
+        self.monitor.end_batch(*accepted);
         self.monitor.update(|status| status.sent += output.records.len() as u64);
     }
 
@@ -656,7 +679,16 @@ impl CopyTask for Attempt {
         let bookmark = encode_position(&saved)?;
         let position = saved.position;
         let has_separate_letters = !self.commits_dead_letters;
-        Ok(PipelineBatch { output, position, bookmark, entries, has_separate_letters, began })
+        let accepted = std::mem::take(&mut self.used);
+        Ok(PipelineBatch {
+            output,
+            accepted,
+            position,
+            bookmark,
+            entries,
+            has_separate_letters,
+            began,
+        })
     }
 
     fn batch_bytes(&self, batch: &PipelineBatch) -> usize {
@@ -725,6 +757,7 @@ impl CopyTask for Attempt {
             refused = self.output_check().send(records).await?;
         }
 
+        batch.accepted = batch.accepted.saturating_sub(refused.len());
         move_to_dead_letters(&mut batch.output, refused);
         batch.has_separate_letters = true;
         Ok(())
@@ -737,7 +770,7 @@ impl CopyTask for Attempt {
         let has_stored_result = !batch.output.records.is_empty();
         self.refusals.clear(has_stored_result);
 
-        self.report_commit(&batch.output);
+        self.report_commit(&batch);
         self.commit_began = batch.began;
         self.commit_delay = delay_after_writing(&batch.entries);
 
@@ -858,13 +891,33 @@ async fn take_former_bookmark(
     Ok(None)
 }
 
-async fn read_bookmark(
+pub(crate) async fn read_bookmark(
     client: &LocalClient,
     partition: PartitionRef,
     key: &str,
 ) -> Result<(BookmarkSlot, Option<Bytes>), TaskError> {
     let read = BookmarkSlot::read(client, partition, key.to_owned().into()).await;
     read.map_err(|error| TaskError::failed("read the checkpoint", error))
+}
+
+/// Returns the partition that stores the results and the bookmark of a pipeline. `system` is a
+/// privileged client.
+///
+/// # Errors
+///
+/// Fails if its stream has other partitions, because one commit cannot cover them.
+pub async fn find_output_stream(
+    system: &LocalClient,
+    plan: &Plan,
+) -> Result<TargetPartition, TaskError> {
+    let target = find_partition(system, &plan.example_output).await?;
+    if target.partitions > 1 {
+        return Err(TaskError(format!(
+            "stream {} captures the output but has several partitions; use a stream with one",
+            String::from_utf8_lossy(&target.name)
+        )));
+    }
+    Ok(target)
 }
 
 async fn find_partition(client: &LocalClient, to: &Subject) -> Result<TargetPartition, TaskError> {

@@ -13,7 +13,8 @@ use crate::failed_items::FailedItems;
 use crate::processor::{Output, Processor};
 use crate::state::InputClock;
 use crate::{
-    BatchDefinition, Definition, Plan, SilenceDefinition, WindowDefinition, find_cycle, run_samples,
+    BatchDefinition, Definition, Plan, Sample, SilenceDefinition, WindowDefinition, find_cycle,
+    run_samples,
 };
 
 const NOW_MS: i64 = 1_000_000;
@@ -93,7 +94,8 @@ fn reading(name: &str, arrival_ms: i64, time_ms: i64, value: f64) -> InputRecord
 /// Returns the results and the reasons of the dead letters.
 fn run(definition: Definition, records: Vec<InputRecord>) -> (Vec<Json>, Vec<String>) {
     let plan = Arc::new(Plan::compile(definition).unwrap());
-    let all = run_samples(&plan, records, NOW_MS).unwrap().records;
+    let samples = records.into_iter().map(|input| Sample { input, decoded: None }).collect();
+    let all = run_samples(&plan, samples, NOW_MS).unwrap().report.records;
     let results = all.iter().filter(|one| one.error.is_none());
     let results = results.map(|one| serde_json::from_str(&one.payload).unwrap()).collect();
     (results, all.into_iter().filter_map(|one| one.error).collect())
@@ -208,7 +210,13 @@ fn state_stays_within_its_limit() {
     let mut output = Output::default();
     for length in [1, 4_000] {
         for group in 0..100 {
-            processor.push(record(&group.to_string(), 1, &"x".repeat(length)), NOW_MS, &mut output);
+            processor.push(
+                record(&group.to_string(), 1, &"x".repeat(length)),
+                None,
+                None,
+                NOW_MS,
+                &mut output,
+            );
         }
     }
     assert!(processor.state_bytes() < 69 << 10);
@@ -230,7 +238,7 @@ fn restoring_the_state_after_every_record_changes_no_result() {
             let name = (step * step % 7).to_string();
             let input = reading(&name, arrival_ms, arrival_ms + step * 37 % 900, step as f64 / 7.0);
             assert!(processor.advance(arrival_ms, &mut output));
-            processor.push(input, NOW_MS, &mut output);
+            processor.push(input, None, None, NOW_MS, &mut output);
             if restores {
                 let bytes = processor.state_bytes();
                 let (clock, entries) = processor.take_changes().unwrap();
@@ -315,7 +323,7 @@ fn reading_changes_only_the_entry_of_its_group() {
     let plan = Arc::new(Plan::compile(windowed(1_000, 1_000, 0)).unwrap());
     let mut processor = Processor::new(plan, InputClock::default(), None);
     for name in ["a", "b", "a"] {
-        processor.push(reading(name, 1, 1, 1.0), NOW_MS, &mut Output::default());
+        processor.push(reading(name, 1, 1, 1.0), None, None, NOW_MS, &mut Output::default());
         let names =
             Vec::from_iter(processor.take_changes().unwrap().1.into_iter().map(|one| one.0));
         assert_eq!(names, [format!("gin/{name}")]);
@@ -432,7 +440,7 @@ fn replay_takes_only_the_failed_items() {
     let errors = run(Definition { filter: Some("item".to_owned()), ..each() }, vec![input()]).1;
     let items = FailedItems::parse(&errors[0]);
     let mut output = Output::default();
-    processor(each()).push_items(input(), items.as_ref(), NOW_MS, &mut output);
+    processor(each()).push(input(), None, items.as_ref(), NOW_MS, &mut output);
     assert_eq!(Vec::from_iter(output.records.iter().map(|one| one.1.payload())), ["0", "2", "3"]);
 }
 
@@ -450,7 +458,7 @@ fn later_certificate_invalidates_aliases_unless_the_input_has_the_births() {
         processor.forget_stale_aliases(&birth, certificate_ms);
         let mut data = record("a", 2, &"\x12\x04\x10\x01\x50\x07");
         data.subject = subject("spBv1.0/g/NDATA/n");
-        processor.push(data, NOW_MS, &mut output);
+        processor.push(data, None, None, NOW_MS, &mut output);
         assert_eq!(output.rejected.len(), letters, "{from}");
     }
 }
@@ -475,9 +483,9 @@ fn silence_survives_a_restart_but_the_downtime_makes_no_group_silent() {
     let mut output = Output::default();
     let mut first = Processor::new(plan.clone(), InputClock::default(), None);
     first.watch_silence(0).unwrap();
-    first.push(record("other", 0, &1), 0, &mut output);
+    first.push(record("other", 0, &1), None, None, 0, &mut output);
     first.advance(90, &mut output);
-    first.push(record("alive", 90, &1), 90, &mut output);
+    first.push(record("alive", 90, &1), None, None, 90, &mut output);
     first.advance(150, &mut output);
 
     let (clock, entries) = first.take_changes().unwrap();
@@ -509,7 +517,41 @@ fn start_and_end_of_a_silence_need_a_commit_even_without_output() {
     processor.take_changes().unwrap();
     assert!(!processor.has_silence_changes());
 
-    processor.push(record("a", 100, &1), 100, &mut output);
+    processor.push(record("a", 100, &1), None, None, 100, &mut output);
     assert!(processor.has_silence_changes());
     assert!(output.is_empty());
+}
+
+#[test]
+fn summary_of_a_reason_quotes_no_value_of_the_record() {
+    for (source, cause) in [
+        ("value.temp > 1", "No such key: temp"),
+        ("{'a': true}[value.word]", "a key is missing"),
+        ("value.word / 2.0 > 1", "failed to evaluate"),
+        ("int(value.word) > 1", "failed to evaluate"),
+        ("value.word < value", "failed to evaluate"),
+    ] {
+        let definition = Definition { filter: Some(source.to_owned()), ..plain() };
+        let mut output = Output::default();
+        let input = record("a", 1, &json!({ "word": "sesame" }));
+        Processor::new(Plan::compile(definition).unwrap().into(), InputClock::default(), None)
+            .push(input, None, None, NOW_MS, &mut output);
+
+        let summary = output.rejected[0].reason.summary();
+        assert!(summary.contains(cause) && !summary.contains("sesame"), "{summary}");
+    }
+}
+
+#[test]
+fn filter_reads_the_decoded_payload_and_passes_on_the_original() {
+    let definition = Definition { filter: Some("value.v > 1".to_owned()), ..plain() };
+    let plan = Arc::new(Plan::compile(definition).unwrap());
+    let samples = [Ok(r#"{"v":1}"#), Ok(r#"{"v":2}"#), Err("no schema")].map(|decoded| Sample {
+        input: record("a", 1, &"binary"),
+        decoded: Some(decoded.map(str::to_owned).map_err(str::to_owned)),
+    });
+
+    let records = run_samples(&plan, samples.into(), NOW_MS).unwrap().report.records;
+    let found = Vec::from_iter(records.iter().map(|it| (it.payload.as_str(), it.error.as_deref())));
+    assert_eq!(found, [("binary", None), ("binary", Some("no schema"))]);
 }

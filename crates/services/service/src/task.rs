@@ -12,11 +12,15 @@
 //! stream_input reads one of them
 //! bookmark   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
+//! reason       why a record is rejected, with and without its content
+//! outcomes     counts the reasons, and decides whether a task rejects most records
 //! refusals     decides whether a refused record becomes a dead letter
 //! replay       gives its dead letters to a task again
 //! health       the alarms of a pipeline or connector
 //! retained     sets the retained messages of a batch
 //! recent       reads the last records of an input, for a test
+//! trial_write  asks whether a stream would store a record, for a test
+//! decoder      converts payloads with a registered schema to JSON
 //! creator      the user with whose permissions a task runs
 //! monitor      pauses and restarts a task, and reports its state and backlog
 //! template     builds output subjects
@@ -26,6 +30,10 @@ mod bookmark;
 mod copy_loop;
 mod creator;
 mod dead_letter;
+#[cfg(feature = "schemas")]
+mod decoder;
+#[cfg(not(feature = "schemas"))]
+mod decoder_without_schemas;
 mod error;
 mod filter_set;
 mod gap_alarm;
@@ -33,8 +41,10 @@ mod gaps;
 mod health;
 mod input;
 mod monitor;
+mod outcomes;
 mod position;
 mod reader;
+mod reason;
 mod recent;
 mod refusals;
 mod removals;
@@ -42,11 +52,16 @@ mod replay;
 mod retained;
 mod stream_input;
 mod template;
+mod trial_write;
 
 pub use bookmark::{BookmarkSlot, Commit, default_partition, encode_position};
 pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use creator::{Creator, Destination, authorize_input};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error};
+#[cfg(feature = "schemas")]
+pub use decoder::PayloadDecoder;
+#[cfg(not(feature = "schemas"))]
+pub use decoder_without_schemas::PayloadDecoder;
 pub use error::TaskError;
 pub use filter_set::FilterSet;
 pub use gap_alarm::{GapAlarm, is_recent, log_lost_position, log_origin_gap};
@@ -56,9 +71,11 @@ pub use input::{Input, InputRecord, Start, check_merged_partitions, find_streams
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, History, Span};
 pub use reader::{ReadPosition, RecordLocation, StreamReader};
+pub use reason::Reason;
 pub use recent::recent_messages;
 pub use refusals::{Deliverable, Delivery, Refusals, Rejection, Rejections, Target};
 pub use removals::{Missed, RemovalRules, SeenOffsets, count_removals};
 pub use replay::{ReplayBatch, ReplayInbox, forget_replays, start_replay};
 pub use retained::set_retained;
 pub use template::SubjectTemplate;
+pub use trial_write::check_destination;

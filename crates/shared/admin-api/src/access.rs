@@ -195,6 +195,29 @@ pub struct CreatedToken {
 
 debug_without_secrets!(CreatedToken, id);
 
+/// A request for a ticket, with which a page follows either a filter or a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NewTicket {
+    /// The subject or filter whose stored and new messages the page can read.
+    pub filter: Option<String>,
+    /// The id of the task whose partial results, states and output the page can read.
+    pub task: Option<String>,
+    /// Lifetime in seconds (default 3,600, at most 86,400).
+    pub expires_in: Option<u32>,
+}
+
+/// A newly created ticket.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Ticket {
+    /// The path and the query of the server-sent events, including the ticket.
+    pub url: String,
+    /// The expiry in milliseconds since the Unix epoch.
+    pub expires_ms: i64,
+}
+
+debug_without_secrets!(Ticket, expires_ms);
+
 /// The metadata of a token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Token {

@@ -42,6 +42,10 @@ pub struct Agent {
     /// Data that the agent has registered for its callers.
     #[schema(value_type = Option<Value>)]
     pub metadata: Option<RawJson>,
+    /// The JSON Schema of the input, if the agent has registered one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Value>)]
+    pub input_schema: Option<RawJson>,
     /// The number of tasks in the agent's mailbox or in progress.
     pub active_tasks: u32,
     /// The number of tasks for this agent by name that wait because of `max_concurrency`.

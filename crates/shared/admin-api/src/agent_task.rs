@@ -76,8 +76,30 @@ pub struct TaskTurn {
     pub created_ms: u64,
 }
 
-/// One invocation of an agent or a tool. Only the detailed form has `task`, `input`, `metadata` and
-/// `history`.
+/// A step whose result the handler of a task has saved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TaskStep {
+    /// The name. The SDKs append the number of its use, as in `outline#1`.
+    pub name: String,
+    /// The task that has executed the step. It is an earlier one if a retry has kept the step.
+    pub task_id: String,
+    /// The time at which the result was saved, in Unix milliseconds.
+    pub saved_ms: u64,
+}
+
+/// The saved result of a step of a task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TaskStepResult {
+    /// The result.
+    pub result: RawJson,
+    /// Data that the handler has attached. The SDKs describe the types of the result in it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Value>)]
+    pub metadata: Option<RawJson>,
+}
+
+/// One invocation of an agent or a tool. Only the detailed form has `task`, `input`, `metadata`,
+/// `history` and `steps`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AgentTask {
     /// The id.
@@ -111,6 +133,11 @@ pub struct AgentTask {
     /// The number of steps whose results the handler has saved.
     #[serde(default)]
     pub saved_steps: usize,
+    /// The number of times that the handler has repeated a step after an error.
+    #[serde(default)]
+    pub step_retries: u32,
+    /// The name of the last repeated step, and its error.
+    pub last_step_error: Option<String>,
     /// The result of a completed task.
     #[schema(value_type = Option<Value>)]
     pub output: Option<RawJson>,
@@ -146,6 +173,9 @@ pub struct AgentTask {
     /// The questions and answers, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<TaskTurn>,
+    /// The saved steps, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<TaskStep>,
 }
 
 /// An invocation. Exactly one of `agent`, `capability` and `tool` must be set.
@@ -162,10 +192,10 @@ pub struct NewAgentTask {
     pub task: String,
     /// The input, or the arguments of a tool.
     pub input: RawJson,
-    /// The time limit in milliseconds, including the time in the mailbox. The default is the
-    /// registered timeout of the agent or tool, or else 60,000.
+    /// The time limit in milliseconds, including the time in the mailbox. Without it, only the time
+    /// without progress counts, up to the registered timeout of the agent or tool, or else 60,000.
     pub timeout_ms: Option<u64>,
-    /// `true` if each partial result starts the time limit again.
+    /// `true` if `timeout_ms` counts only the time without progress.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub extend_on_progress: bool,
     /// The time for which a question waits for its answer, in milliseconds (default 24 hours).

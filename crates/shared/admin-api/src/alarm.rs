@@ -13,7 +13,7 @@ pub struct Alarm {
     /// `backup_failed`, `certificate` or `open_files`, and in a cluster
     /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader`, `slow_node`,
     /// `discarded_writes`, `relay_backlog`, `move_stalled`, `standby_lag` or `clock_skew`.
-    /// Edge sync adds `sync_drops`, `site_silent` and `duplicate_site`.
+    /// Edge sync adds `sync_drops`, `site_silent`, `site_alarm` and `duplicate_site`.
     /// Mirrors, sources, pipelines and connectors add `unknown_gaps`, and the last two also
     /// `rule_failing`, `rule_dead_letters` and `rule_backlog`. A pipeline with `silent_after` adds
     /// `silence`.

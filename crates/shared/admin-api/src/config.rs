@@ -61,3 +61,21 @@ pub struct ConfigRollback {
     /// The number of the last change to keep; 0 undoes all changes.
     pub to: u64,
 }
+
+/// The keys that the definition of a pipeline or of a connector can have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RuleKeys {
+    /// The keys, in the order of the configuration reference.
+    pub keys: Vec<RuleKeyDescription>,
+}
+
+/// A key of a pipeline or connector.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RuleKeyDescription {
+    /// The name.
+    pub name: String,
+    /// The description, in Markdown.
+    pub description: String,
+    /// A description of the valid values.
+    pub expected: String,
+}

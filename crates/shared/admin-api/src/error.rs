@@ -23,6 +23,19 @@ pub struct ApiError {
     /// `true` if the request needs an administrator, but no user exists yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub setup_required: bool,
+    /// The entry that an administrator must add, if a connector names a host or a location that is not
+    /// allowed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_entry: Option<AllowListEntry>,
+}
+
+/// An entry of `security.allowed_hosts` or `security.allowed_stores`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AllowListEntry {
+    /// The configuration key of the list.
+    pub key: String,
+    /// The host with its port, or the URL of the location.
+    pub entry: String,
 }
 
 /// Error codes. Each maps to one HTTP status.

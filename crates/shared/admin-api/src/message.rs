@@ -39,15 +39,42 @@ pub struct Publish {
     /// Deliver the message to current subscribers only. It is not stored unless a stream captures
     /// its subject.
     pub transient: bool,
+    /// An id by which the stream of the subject recognizes a repeated message, and skips it. The
+    /// header `Idempotency-Key` has the same effect.
+    pub message_id: Option<String>,
 }
 
-/// The receivers of a published message.
+/// The destination and the options of a message whose payload is the body of the request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct PublishQuery {
+    /// The subject to publish the body to.
+    pub subject: Option<String>,
+    /// The queue to publish the body to.
+    pub queue: Option<String>,
+    /// The key.
+    pub key: Option<String>,
+    /// An id by which the stream of the subject recognizes a repeated message, and skips it.
+    pub message_id: Option<String>,
+    /// Store the message as the retained message of its subject.
+    pub retain: Option<bool>,
+    /// Deliver the message to current subscribers only, unless a stream captures its subject.
+    pub transient: Option<bool>,
+}
+
+/// The result of a publish. A message with an id has `duplicate` instead of the counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Published {
     /// Number of matching subscriptions, sessions and queues.
-    pub matched: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub matched: Option<u32>,
     /// Number of matching queues.
-    pub queues: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u32>,
+    /// Whether the stream has skipped the message, because it has one with the same id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duplicate: Option<bool>,
 }
 
 /// Parameters of a request that waits for a reply.
@@ -70,6 +97,23 @@ pub struct SubscribeQuery {
     /// Send the matching retained messages first.
     #[serde(default)]
     pub retained: bool,
+    /// The first message of server-sent events, unless they resume. The default is `next`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[param(inline)]
+    pub from: Option<EventStart>,
+}
+
+/// The stored message with which server-sent events begin.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum EventStart {
+    /// The oldest message.
+    First,
+    /// The newest message of each partition.
+    Last,
+    /// The next message that is published.
+    #[default]
+    Next,
 }
 
 /// A delivered message.

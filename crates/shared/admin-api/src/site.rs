@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::StreamTaskState;
+
 /// A server that uploads to a hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Site {
@@ -29,7 +31,7 @@ pub struct Site {
     pub installations: u64,
     /// The time of the last contact, in milliseconds since the Unix epoch.
     pub last_seen_ms: Option<i64>,
-    /// The reason why the synchronization has stopped, other than a missing connection.
+    /// The reason why the synchronization or a rule fails, other than a missing connection.
     pub error: Option<String>,
     /// The version of the site's server.
     pub version: Option<String>,
@@ -39,6 +41,34 @@ pub struct Site {
     pub download: SiteDirection,
     /// The settings from the hub, if the site is in a group or still has those of one.
     pub settings: Option<SiteSettingsStatus>,
+    /// The pipelines and connectors of the site's default tenant. A hub shows the site's last report.
+    pub rules: Vec<SiteRule>,
+    /// The active alarms of the site. A hub shows the site's last report.
+    pub alarms: Vec<SiteAlarm>,
+}
+
+/// A pipeline or connector that runs at a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SiteRule {
+    /// The name.
+    pub name: String,
+    /// `pipeline`, or the kind of a connector, such as `postgres_sink`.
+    pub kind: String,
+    /// The state.
+    pub state: StreamTaskState,
+    /// The reason why the rule fails, or rejects most records.
+    pub error: Option<String>,
+}
+
+/// An active alarm of a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SiteAlarm {
+    /// The alarm type, such as `disk_space`.
+    pub kind: String,
+    /// The condition.
+    pub message: String,
+    /// The time when the alarm was raised, in milliseconds since the Unix epoch on the site's clock.
+    pub raised_ms: i64,
 }
 
 /// The uploads or the downloads of a site.
@@ -57,7 +87,8 @@ pub struct SiteDirection {
 /// The settings that a site has from its hub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SiteSettingsStatus {
-    /// The group of the site. Only the hub knows it.
+    /// The most specific group of the site, or its own name if it has only settings of its own. Only
+    /// the hub knows it.
     pub group: Option<String>,
     /// Whether the site has the current settings of its group.
     pub state: SettingsState,
@@ -111,8 +142,40 @@ pub struct PutSiteGroup {
     /// and a new group has the site of its own name.
     #[serde(default)]
     pub sites: Vec<String>,
-    /// The keys `up`, `urgent`, `down` and `bandwidth` of `[sync]`, and `[[pipeline]]` tables, in TOML.
+    /// The keys `up`, `urgent`, `down` and `bandwidth` of `[sync]`, `[[pipeline]]` tables and
+    /// `skip_pipelines`, in TOML. `${site}` stands for the name of each site.
     pub settings: String,
+}
+
+/// The settings that result for one site from all its groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MergedSiteSettings {
+    /// The name of the site.
+    pub site: String,
+    /// The groups in the order in which they apply. One with the name of the site has its own settings.
+    pub groups: Vec<String>,
+    /// The settings in TOML. They are empty if there is an error.
+    pub settings: String,
+    /// The reason why the settings of the groups do not fit together. The site then rejects them.
+    pub error: Option<String>,
+}
+
+/// The effect that a change of a group would have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SiteGroupPreview {
+    /// The number of known sites that are in the group before or after the change.
+    pub affected_sites: u64,
+    /// Up to 20 of them, starting with those in the most groups. Without any, it has an example.
+    pub changes: Vec<SiteSettingsChange>,
+}
+
+/// The settings of one site before and after a change of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SiteSettingsChange {
+    /// The current settings.
+    pub before: MergedSiteSettings,
+    /// The settings after the change.
+    pub after: MergedSiteSettings,
 }
 
 /// The state of the connection between a site and its hub.
@@ -125,7 +188,7 @@ pub enum SiteState {
     Paused,
     /// The site is connected, but records have waited for more than five minutes.
     Behind,
-    /// The site is connected, but has an error.
+    /// The site is connected, but its synchronization or one of its rules has an error.
     Failing,
     /// The site is not connected.
     #[default]

@@ -14,6 +14,8 @@ pub enum StreamTaskState {
     Starting,
     /// It processes records as they arrive.
     Running,
+    /// It runs, but most of its recent records have become dead letters.
+    Rejecting,
     /// It has failed or its destination refuses every record, and it tries again after a delay.
     Retrying,
     /// An operator has paused it.
@@ -26,9 +28,10 @@ pub enum StreamTaskState {
 
 impl StreamTaskState {
     /// All states with their names.
-    pub const ALL: [(Self, &'static str); 6] = [
+    pub const ALL: [(Self, &'static str); 7] = [
         (Self::Starting, "starting"),
         (Self::Running, "running"),
+        (Self::Rejecting, "rejecting"),
         (Self::Retrying, "retrying"),
         (Self::Paused, "paused"),
         (Self::Invalid, "invalid"),
@@ -49,8 +52,10 @@ pub struct StreamTaskStatus {
     pub tenant: String,
     /// The state.
     pub state: StreamTaskState,
-    /// The reason for the states `retrying` and `invalid`.
+    /// The cause of the states `rejecting`, `retrying` and `invalid`. It quotes no record.
     pub error: Option<String>,
+    /// Up to five reasons for the dead letters, starting with the most frequent one.
+    pub reasons: Vec<RejectionReason>,
     /// The filter or topic from which records are read.
     pub from: String,
     /// The subject or topic to which records are written; empty for a webhook.
@@ -103,6 +108,30 @@ pub struct StreamTaskStatus {
     pub definition: Option<String>,
 }
 
+/// A reason for which a pipeline or connector has rejected records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RejectionReason {
+    /// The reason, without the parts that quote a record.
+    pub reason: String,
+    /// The number of dead letters with this reason.
+    pub count: u64,
+    /// The time of the last one in milliseconds since the Unix epoch.
+    pub last_at_ms: i64,
+    /// A recent one of the records; `null` unless the caller can consume the dead letters.
+    pub example: Option<RejectedRecord>,
+}
+
+/// A record that has become a dead letter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RejectedRecord {
+    /// The original subject or topic.
+    pub subject: String,
+    /// The first 512 bytes of the payload, as text.
+    pub payload: String,
+    /// The whole reason.
+    pub error: String,
+}
+
 /// A request to create or change a pipeline or connector.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -124,14 +153,17 @@ pub struct PromoteConnector {
     pub force: bool,
 }
 
-/// A request to check a connector without creating it. No message is sent or received.
+/// A request to check a connector without creating it. Nothing stays in the remote system.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConnectorTest {
     /// The definition, as in a request that creates the connector. The default is the stored one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub definition: Option<String>,
-    /// The number of the most recent stored messages that a sink is tested on, at most 1,000.
+    /// The samples that a sink is tested on. With `recent`, there can be at most 1,000.
+    #[serde(default)]
+    pub records: Vec<PipelineSample>,
+    /// The number of the most recent stored messages of a sink's input that precede `records`.
     #[serde(default)]
     pub recent: u32,
 }
@@ -145,10 +177,14 @@ debug_without_secrets!(ConnectorTest);
 /// The result of a [`ConnectorTest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConnectorTestResult {
-    /// The reason why the server could not connect to the remote system; `null` if it could.
+    /// The error with which the whole connector would fail, for example because of the connection, a
+    /// permission or a missing table; `null` if the test has found none.
     pub connection_error: Option<String>,
-    /// The records that a sink would send, each with its remote topic or else its local subject.
+    /// The records that a sink would send, each with its remote topic or else its local subject, and
+    /// its dead letters.
     pub records: Vec<PipelineOutput>,
+    /// What the test could not check, as sentences.
+    pub unchecked: Vec<String>,
 }
 
 /// A request to run a pipeline on sample records. Nothing is written to a stream.
@@ -174,7 +210,7 @@ pub struct PipelineTest {
 pub struct PipelineSample {
     /// The subject.
     pub subject: String,
-    /// The payload.
+    /// The payload. For a stream with a schema, it is the JSON form.
     pub payload: String,
     /// The key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -204,6 +240,8 @@ pub struct PipelineTestResult {
     pub filtered: u64,
     /// The number of samples that were dropped because they were late.
     pub dropped: u64,
+    /// What the test could not check, as sentences.
+    pub unchecked: Vec<String>,
 }
 
 /// A record that a pipeline would publish, or that a connector would send.

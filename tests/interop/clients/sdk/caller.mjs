@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { connect, ExactNumber, InputRequired } from "@robustmq/agents";
+import { connect, ExactNumber, InputRequired, RetryLater } from "@robustmq/agents";
 import { z } from "zod";
 
 const client = await connect();
@@ -140,6 +140,55 @@ test("a schema describes, checks and converts the arguments of a tool", async ()
   assert.equal(await client.call({ tool: "trim" }, { text: " bee " }), "bee");
   await assert.rejects(client.call({ tool: "trim" }, { text: "b" }), /input\.text/);
   await assert.rejects(client.call({ tool: "trim" }, {}), { code: 400 });
+});
+
+test("a step returns its types, also when it is read again", async () => {
+  class Money {
+    constructor(cents) {
+      this.cents = cents;
+    }
+  }
+  const output = z.object({ cents: z.number() }).transform(({ cents }) => new Money(cents));
+  const value = {
+    at: [new Date(5), undefined, 7n, new URL("https://example.com/a")],
+    files: new Map([[1, new Set([Buffer.from([255])])]]),
+    raw: [new Uint8Array([1]), new Uint8Array([2]).buffer, new Float32Array([0.1])],
+  };
+  const seen = [];
+  await register("typed-steps");
+  client.serve("typed-steps", async (task) => {
+    const isFirst = task.deliveries === 1;
+    seen.push(await task.step("value", () => isFirst && value));
+    seen.push(await task.step("money", () => isFirst && new Money(3), { output }));
+    if (isFirst) throw new RetryLater(0);
+  });
+  await client.call("typed-steps");
+  assert.deepEqual(seen, [value, new Money(3), value, new Money(3)]);
+});
+
+test("a step is not repeated after an error that retryOn rejects, and a retried task runs it again", async () => {
+  let calls = 0;
+  const run = () => (++calls === 1 ? Promise.reject(new Error("invalid key")) : calls);
+  await register("selective");
+  client.serve("selective", (task) => task.step("s", run, { retries: 3, retryOn: () => false }), { onError() {} });
+  const task = await client.submit("selective");
+  await assert.rejects(task.result(), /invalid key/);
+  assert.equal(await (await task.retry()).result(), 2);
+});
+
+test("the schema of an agent is registered, and its bytes and dates are decoded", async () => {
+  const file = z.object({ content: z.instanceof(Uint8Array), at: z.date(), name: z.string() });
+  const input = z.object({ files: z.array(file), options: z.object({}).optional() });
+  await register("files");
+  client.serve("files", (task) => task.input, { input, onError() {} });
+
+  const value = { files: [{ content: Buffer.from([251, 255]), at: new Date(5), name: "abcd" }] };
+  assert.deepEqual(await client.call("files", value, { output: input }), value);
+  await assert.rejects(client.call("files", { ...value, options: "abcd" }), /^TaskFailed: TypeError: input\.options/);
+
+  const agents = await client.discover(undefined, { limit: 100 });
+  const { content, at } = agents.find(({ name }) => name === "files").input_schema.properties.files.items.properties;
+  assert.deepEqual([content.contentEncoding, at.format], ["base64", "date-time"]);
 });
 
 test("a mailbox keeps messages until they are acknowledged", async () => {

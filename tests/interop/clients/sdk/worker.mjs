@@ -6,6 +6,7 @@ import { connect, RetryLater } from "@robustmq/agents";
 
 const name = process.argv[2];
 const client = await connect();
+const calls = {};
 
 async function handle(task) {
   switch (task.instruction) {
@@ -38,6 +39,23 @@ async function handle(task) {
       if (task.deliveries > 1) return task.step("input", () => null);
       await task.step("input", () => task.input);
       throw new RetryLater(0);
+    case "flaky": {
+      calls[task.contextId] ??= [];
+      const own = calls[task.contextId];
+      const model = (name, failures) => {
+        own.push(name);
+        if (own.filter((other) => other === name).length <= failures) throw new Error("overloaded");
+      };
+      const essay = async () => {
+        await task.step("title", () => model("title", 0));
+        model("essay", task.input);
+      };
+      await task.step("outline", () => model("outline", 0));
+      await task.step("essay", essay, { retries: 2, retryDelayMs: 10 });
+      return own;
+    }
+    case "chart":
+      return ["A chart", { type: "image", mimeType: "image/png", data: Buffer.alloc(2 * task.input, "fbff", "hex") }];
     case "context":
       return [task.traceparent, task.contextId, task.metadata];
     case "delegate":

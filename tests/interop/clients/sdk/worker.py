@@ -11,6 +11,7 @@ from pathlib import Path
 from robustmq_agents import RetryLater, connect
 
 NAME = sys.argv[1]
+CALLS = []
 
 
 async def handle(client, task):
@@ -45,6 +46,22 @@ async def handle(client, task):
             raise RetryLater(0)
         case "save":
             return await task.step("input", lambda: None)
+        case "flaky":
+            # The model is overloaded `task.input` times, in all executions together.
+            def model(name, failures):
+                CALLS.append((task.context_id, name))
+                if CALLS.count((task.context_id, name)) <= failures:
+                    raise RuntimeError("overloaded")
+
+            async def essay():
+                await task.step("title", model, "title", 0)
+                model("essay", task.input)
+
+            await task.step("outline", model, "outline", 0)
+            await task.step("essay", essay, retries=2, retry_delay=0.01)
+            return [name for context_id, name in CALLS if context_id == task.context_id]
+        case "chart":
+            return ["A chart", {"type": "image", "mimeType": "image/png", "data": b"\xfb\xff" * task.input}]
         case "context":
             return [task.traceparent, task.context_id, task.metadata]
         case "delegate":

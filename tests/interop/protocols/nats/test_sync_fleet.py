@@ -145,6 +145,40 @@ def test_site_applies_keeps_and_gives_up_the_settings_of_its_hub(network):
     assert Api(site).get("streams/sync-up")["filters"] == ["store/#"]
 
 
+def test_site_gets_the_settings_of_its_group_and_then_its_own(network):
+    hub, site = network.hub(stream("prices")), network.site(**MANAGED)
+    operator = Operator(hub)
+    operator.configure('sync.down = ["prices/${site}"]' + PIPELINE, "stores", "--sites", "s*")
+    operator.file.write_text('sync.bandwidth = "64KiB"')
+
+    preview = operator.ctl.json("site", "configure", "s1", "--file", str(operator.file), "--dry-run")
+    assert operator.ctl.json("site", "settings", "s1") == preview["changes"][0]["before"]
+    assert operator.answer('sync.bandwidth = "64KiB"', "applied")["group"] == "stores"
+
+    merged = operator.ctl.json("site", "settings", "s1")
+    assert merged == preview["changes"][0]["after"] and merged["groups"] == ["stores", "s1"]
+    assert Api(site).get("streams/sync-down")["filters"] == ["prices/s1"]
+    await_site(operator.api, rules=[{"name": "p", "kind": "pipeline", "state": "running", "error": None}])
+    operator.answer('skip_pipelines = ["p"]', "applied")
+    await_site(operator.api, rules=[])
+
+
+def test_hub_shows_the_rejections_and_the_alarm_of_a_pipeline_at_a_site(network):
+    hub, site = network.hub(), network.site(**MANAGED, more=stream("raw", partitions=1))
+    operator = Operator(hub)
+    Streams(site).publish("raw.p", *['{"celsius": 9}'] * 10)
+
+    operator.answer(PIPELINE + 'filter = "value.temp > 8"', "applied")
+
+    assert "temp" in await_site(operator.api, state="failing")["error"]
+
+    def alarms():
+        return [alarm["message"] for alarm in operator.api.get("alarms?raised=true")["items"]]
+
+    wait_until(lambda: any("rule_dead_letters" in text for text in alarms()), "the hub raises site_alarm", 30)
+    assert "rule_dead_letters" in [alarm["kind"] for alarm in operator.api.get("sites/s1")["alarms"]]
+
+
 def test_site_returns_to_its_previous_settings(network):
     hub, site = network.hub(), network.site(**MANAGED, more=table("stream", name="w", filters=["raw/w"], partitions=2))
     operator = Operator(hub)

@@ -45,7 +45,8 @@ class SecureHub:
         password = init_admin(network.home("hub"))
         self.server = network.hub()
         self.api = Api(self.server, "admin", password)
-        self.js = Streams(self.server, **{"user": "admin", "pass": password})
+        self.login = {"user": "admin", "pass": password}
+        self.js = Streams(self.server, **self.login)
         self.grant(*grants)
         set_password(self.server, password, "s1", "s1-secret")
 

@@ -16,6 +16,7 @@ pub(crate) mod rules;
 pub(crate) mod samples;
 mod search;
 mod shards;
+pub(crate) mod storing_stream;
 pub(crate) mod subject_receivers;
 pub(crate) mod tenant;
 pub(crate) mod usage;

@@ -35,8 +35,13 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
         ["connectors", _] | ["connectors", _, "test"] => {
             cx.require_alter("connector-definitions").map(|_| true)?
         }
-        ["site-groups", _] => cx.require_alter("sites").map(|_| true)?,
+        ["site-groups", _] | ["site-groups", _, "preview"] => {
+            cx.require_alter("sites").map(|_| true)?
+        }
         ["access-checks"] => cx.require_describe("users").map(|_| true)?,
+        ["messages"] if has_grant(cx, &[Subject, Stream, Queue]) => {
+            return Ok(BodyLimit::Message(cx.services()?.config.node().limits.max_message_bytes));
+        }
         ["bindings" | "groups" | "messages" | "queues" | "streams" | "views", ..] => {
             has_grant(cx, &[Subject, Stream, Queue, Exchange, Group])
         }
@@ -57,8 +62,10 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
             can_change
         }
         // The owner of a mailbox or an agent, and a sender to a public mailbox, need no grant.
-        ["agent-runs" | "agent-tasks" | "agent-tools" | "agents", ..]
-        | ["a2a" | "agent-workflows" | "mailboxes" | "mcp", ..] => true,
+        ["a2a" | "agent-runs" | "agent-tasks" | "mcp", ..] | ["agent-workflows", _, "runs"] => {
+            return Ok(BodyLimit::Message(cx.services()?.config.node().limits.max_message_bytes));
+        }
+        ["agent-tools" | "agent-workflows" | "agents" | "mailboxes", ..] => true,
         _ => return Ok(BodyLimit::Small),
     };
     Ok(if is_authorized { BodyLimit::Large } else { BodyLimit::Unauthorized })

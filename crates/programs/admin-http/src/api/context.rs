@@ -2,10 +2,11 @@
 //!
 //! A request with credentials runs as the authenticated user. Until the first user exists, a local
 //! request without credentials is anonymous and can also read everything. To prevent cross-site
-//! requests and DNS rebinding, a foreign `Origin` is always rejected, and a foreign `Host` is
-//! rejected for anonymous requests.
+//! requests and DNS rebinding, a foreign `Origin` is rejected unless `http.allowed_origins` has it,
+//! and a foreign `Host` is rejected for anonymous requests.
 //!
-//! A request without an `Authorization` header can have the cookie of a login session instead.
+//! A request without an `Authorization` header can have the cookie of a login session instead. A
+//! request for server-sent events can have a ticket.
 //!
 //! The `Tenant` header selects another tenant. The context then has two broker clients: one for
 //! that tenant's data, and one in the caller's own tenant for checking `admin` grants.
@@ -13,16 +14,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::{Code, WhoAmI};
-use axum::extract::{ConnectInfo, FromRequestParts};
+use admin_api::{Code, SubscribeQuery, WhoAmI};
+use axum::extract::{ConnectInfo, FromRequestParts, Query};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use broker::{Actor, AuditKind, AuthResult, BanTarget, TenantBroker, TenantHandle};
 use broker_api::{
-    AccessRequest, Call, ConnId, CoordinatorCommand, Credentials, PeerInfo, Request, RequestError,
-    Secret,
+    AccessRequest, Call, ConnId, CoordinatorCommand, Credentials, Notice, PeerInfo, Request,
+    RequestError, Secret,
 };
 use bytes::Bytes;
 use driver::CallError;
@@ -31,9 +32,11 @@ use security::{Action, Grant, Identity, LoginMethod};
 
 use super::audit_hook::{self, AuditedAction};
 use super::response_memory::PagePermit;
+use super::sse::{self, EventRoute};
+use super::ticket::{self, Resource, TicketError};
 use super::{ApiResult, HttpError, RequestLimits, ServerStatus, body_access, browser};
 use crate::login_sessions::LoginSession;
-use crate::{Peer, Services};
+use crate::{Peer, Services, cross_origin};
 
 /// The prefix of a WebSocket subprotocol name that carries a bearer token.
 const BEARER: &str = "base64url.bearer.authorization.robustmq.";
@@ -141,7 +144,8 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             return cx.map(|cx| cx.note_caller_for_audit(parts));
         }
 
-        let (services, peer) = admit(status, parts)?;
+        let (services, peer) = admit_address(status, parts)?;
+        let is_cross_origin = admit_origin(services, &parts.headers)?;
         // Handlers read the brokers directly, and a deposed leader must not answer from them.
         if !services.local_clients.confirm().await {
             let text = "this node no longer leads the cluster; retry later";
@@ -159,13 +163,25 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
                 .admit_request(parts);
         }
 
+        if let Some(identity) = redeem_ticket(services, peer, parts)? {
+            let cx = Self::connect(status, peer, identity)?;
+            return cx.note_caller_for_audit(parts).in_tenant_of(parts).await?.admit_request(parts);
+        }
+
         let header_credentials = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
             None => websocket_token(&parts.headers)?,
         };
         let is_bearer = matches!(header_credentials, Some(Credentials::Token(_)));
-        let cookie_session = browser::find_session(status, peer, &parts.headers);
-        let session = if header_credentials.is_none() { cookie_session } else { None };
+
+        // A browser adds its cookies and its saved password even to the requests of other origins.
+        if is_cross_origin && header_credentials.is_some() && !is_bearer {
+            let text = "a page of another origin cannot authenticate with a password";
+            return Err(HttpError::new(Code::PermissionDenied, text).hint("send a Bearer token"));
+        }
+        let can_use_cookie = header_credentials.is_none() && !is_cross_origin;
+        let session =
+            if can_use_cookie { browser::find_session(status, peer, &parts.headers) } else { None };
 
         // An MCP endpoint also accepts the OAuth tokens that were issued for its own URL.
         #[cfg(feature = "standard")]
@@ -190,12 +206,19 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
     }
 }
 
-/// Checks what all requests must satisfy, with or without credentials: the server has started, the
-/// address is not banned, and the origin is not foreign.
+/// Admits a request about a login session, which no page of another origin can have.
 pub(super) fn admit<'a>(
     status: &'a ServerStatus,
     parts: &Parts,
 ) -> ApiResult<(&'a Services, Peer)> {
+    let admitted = admit_address(status, parts)?;
+    check_origin(&parts.headers)?;
+    Ok(admitted)
+}
+
+/// Checks what all requests must satisfy, with or without credentials: the server has started, and
+/// the address is not banned.
+fn admit_address<'a>(status: &'a ServerStatus, parts: &Parts) -> ApiResult<(&'a Services, Peer)> {
     let services = status.services.get().ok_or_else(HttpError::not_ready)?;
     let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
         return Err(HttpError::new(Code::Internal, "the peer address of the request is unknown"));
@@ -203,8 +226,58 @@ pub(super) fn admit<'a>(
     if !services.local_clients.is_address_allowed(peer.address.ip()) {
         return Err(HttpError::new(Code::PermissionDenied, "the caller's address is banned"));
     }
-    check_origin(&parts.headers)?;
     Ok((services, peer))
+}
+
+/// Rejects a page of another origin unless that is allowed. Returns `true` for an allowed one.
+fn admit_origin(services: &Services, headers: &HeaderMap) -> ApiResult<bool> {
+    let Err(error) = check_origin(headers) else { return Ok(false) };
+    let origin = header(headers, &header::ORIGIN)?.unwrap_or_default();
+    let allowed_origins = &services.config.at_startup().http.allowed_origins;
+    if cross_origin::is_listed(allowed_origins, origin.as_bytes()) {
+        return Ok(true);
+    }
+    Err(error.hint(
+        "add the origin to http.allowed_origins; a reverse proxy must pass the Host header unchanged",
+    ))
+}
+
+/// Returns the identity of the request's ticket, if it has one, and selects the ticket's tenant.
+fn redeem_ticket(
+    services: &Services,
+    peer: Peer,
+    parts: &mut Parts,
+) -> ApiResult<Option<Identity>> {
+    let authorization = header(&parts.headers, &header::AUTHORIZATION)?;
+    let Some(sent) = authorization.and_then(|text| text.strip_prefix(ticket::SCHEME)) else {
+        return Ok(None);
+    };
+
+    let resource = match sse::followed(&parts.method, &parts.uri, &parts.headers) {
+        Some(EventRoute::Messages) => {
+            let query = Query::<SubscribeQuery>::try_from_uri(&parts.uri);
+            Resource::Filter(query.map_err(|error| HttpError::invalid(error.body_text()))?.0.filter)
+        }
+        Some(EventRoute::Task(id)) => {
+            Resource::Task(percent_encoding::percent_decode_str(id).decode_utf8_lossy().into())
+        }
+        None => return Err(TicketError::Invalid.into()),
+    };
+    // A ticket stands for a token, so it needs a listener that accepts those.
+    let now_ms = service::now_ms();
+    let verified = match peer.login_methods.allows(LoginMethod::Builtin) {
+        true => ticket::verify(sent, &resource, &services.broker.policy(), now_ms),
+        false => Err(TicketError::Invalid),
+    };
+    let (claims, identity) = verified.inspect_err(|_| {
+        services.broker.deny_login(None, peer.address.ip().to_canonical(), now_ms);
+    })?;
+
+    parts.headers.remove(TENANT);
+    if let Some(tenant) = claims.tenant {
+        parts.headers.insert(TENANT, tenant.parse().map_err(|_| TicketError::Invalid)?);
+    }
+    Ok(Some(identity))
 }
 
 /// Connects a broker client for an authenticated identity. Fails if the user is banned or disabled.
@@ -263,6 +336,9 @@ impl ApiContext {
         self.limits = parts.extensions.get().cloned();
         if let Some(limits) = &self.limits {
             limits.admit(&self.identity.user, body_access::authorize(&self, parts)?)?;
+            if sse::followed(&parts.method, &parts.uri, &parts.headers).is_some() {
+                limits.reserve_reader(sse::READER_BYTES)?;
+            }
         }
         Ok(self)
     }
@@ -553,7 +629,17 @@ impl ApiContext {
                 return event;
             }
         }
-        driver::LocalEvent::Notice(broker_api::Notice::Kicked)
+        driver::LocalEvent::Notice(Notice::Kicked)
+    }
+
+    /// Completes when the caller has lost its access, or its broker stops. It discards all other
+    /// events, and is cancel safe.
+    pub(super) async fn ended(&self) {
+        use Notice::{BrokerClosed, Draining, Kicked};
+        while !matches!(
+            self.next().await,
+            driver::LocalEvent::Notice(Kicked | BrokerClosed | Draining)
+        ) {}
     }
 
     /// Starts a change in the selected tenant, which is recorded in the audit log when it ends.

@@ -92,7 +92,7 @@ pub(super) fn failure(message: &Message) -> Option<Failure> {
             remote: rejected.is_remote,
             partition: rejected.position.map(|(partition, _)| partition),
             offset: rejected.position.map(|(_, offset)| offset),
-            reason: Some(rejected.reason),
+            reason: Some(rejected.reason.text),
             attempts: None,
         },
     })

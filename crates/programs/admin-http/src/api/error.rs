@@ -6,6 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use broker_api::{Limit, RequestError};
 use driver::CallError;
+use node::registry::rules::InvalidRule;
 use tokio::task::JoinError;
 
 /// The result of a handler.
@@ -21,7 +22,13 @@ pub(crate) struct HttpError {
 
 impl HttpError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        let body = ApiError { code, message: message.into(), hint: None, setup_required: false };
+        let body = ApiError {
+            code,
+            message: message.into(),
+            hint: None,
+            setup_required: false,
+            missing_entry: None,
+        };
         Self { body: Box::new(body), cause: None }
     }
 
@@ -29,6 +36,11 @@ impl HttpError {
     #[cfg(feature = "standard")]
     pub(super) fn into_body(self) -> ApiError {
         *self.body
+    }
+
+    /// Returns the body of the response, for an error that occurs after its start.
+    pub(super) fn into_response_body(self) -> ErrorResponse {
+        ErrorResponse { error: *self.body }
     }
 
     /// Adds a hint on how to resolve the error.
@@ -139,6 +151,21 @@ impl IntoResponse for HttpError {
 impl From<ApiError> for HttpError {
     fn from(body: ApiError) -> Self {
         Self { body: Box::new(body), cause: None }
+    }
+}
+
+impl From<InvalidRule> for HttpError {
+    fn from(InvalidRule { reason, missing_entry }: InvalidRule) -> Self {
+        let mut error = Self::invalid(reason);
+        if let Some(missing) = &missing_entry {
+            // The quotes keep a shell from interpreting the entry, which has no quote itself.
+            error = error.hint(format!(
+                "an administrator of the server can run `robust-ctl config allow '{}'`",
+                missing.entry
+            ));
+        }
+        error.body.missing_entry = missing_entry;
+        error
     }
 }
 

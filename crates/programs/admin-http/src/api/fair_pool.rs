@@ -11,6 +11,8 @@ use model::log_throttle::LogThrottle;
 /// second is larger, so that small requests still work for a user whose large ones are rejected.
 const DATA_EIGHTHS: usize = 6;
 const REQUEST_EIGHTHS: usize = 7;
+/// The same for readers of events. It is the smallest, because their user must still be able to publish.
+const READER_EIGHTHS: usize = 5;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
@@ -82,6 +84,13 @@ impl FairPool {
         let (total, own) = self.usage(user);
         own.bytes < share(self.limit, total.bytes, own.bytes, REQUEST_EIGHTHS)
             && own.charges < share(requests_max, total.charges, own.charges, REQUEST_EIGHTHS)
+    }
+
+    /// Returns `true` if an admitted request of the user can become a reader that needs `bytes`.
+    pub(super) fn admits_reader(&self, user: &str, bytes: usize, requests_max: usize) -> bool {
+        let (total, own) = self.usage(user);
+        own.bytes + bytes <= share(self.limit, total.bytes, own.bytes, READER_EIGHTHS)
+            && own.charges <= share(requests_max, total.charges, own.charges, READER_EIGHTHS)
     }
 
     /// Charges `bytes` until the result is dropped. The caller enforces the limit.

@@ -4,9 +4,7 @@
 use std::sync::Arc;
 
 use admin_api::{Code, PageQuery, RawJson};
-use agent_gateway::{
-    AdminView, Endpoint, INLINE_BYTES_MAX, Listing, Rejection, RequestBody, Session,
-};
+use agent_gateway::{AdminView, Endpoint, Listing, Rejection, RequestBody, Session};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::request::Parts;
@@ -39,6 +37,8 @@ const METADATA_PATH: &str = "/.well-known/oauth-protected-resource";
 /// The part of a body's charge that the user's share does not hold while a call waits. The gateway
 /// charges the body to the tenant, and limits the number of calls.
 const SMALL_BODY_CHARGE: usize = 32 << 10;
+/// The room for the fields that the message of a task has beside its input, in bytes.
+const TASK_FIELDS_BYTES: usize = 4 << 10;
 /// The size of the parts in which a large body counts against the rate quotas, in bytes.
 const METERED_BYTES: usize = 2 << 20;
 
@@ -120,8 +120,11 @@ async fn read_body(
     let unreadable =
         |error: axum::Error| HttpError::invalid(format!("cannot read the request: {error}"));
     let content_length = body.size_hint().exact();
-    if content_length.is_some_and(|length| length <= INLINE_BYTES_MAX as u64) {
-        let body = axum::body::to_bytes(body, INLINE_BYTES_MAX).await.map_err(unreadable)?;
+    // A worker without an SDK gets a value itself if a NATS client could have sent it too.
+    let payload_bytes = view.cx.services()?.config.node().limits.payload_limit().bytes;
+    let inline_bytes = payload_bytes.saturating_sub(TASK_FIELDS_BYTES);
+    if content_length.is_some_and(|length| length <= inline_bytes as u64) {
+        let body = axum::body::to_bytes(body, inline_bytes).await.map_err(unreadable)?;
         view.cx.admit_message(body.len()).await?;
         return Ok(body);
     }
@@ -129,7 +132,7 @@ async fn read_body(
     // This lifts the usual limits on the size and the duration of a body. The loop has its own.
     limits.stream_body();
     let mut parts = body.into_data_stream();
-    let mut request = RequestBody::new(endpoint);
+    let mut request = RequestBody::new(endpoint, inline_bytes);
     let mut received = 0_usize;
     // The received bytes that have not been charged to the user's rate quotas yet.
     let mut unmetered_bytes = 0_usize;

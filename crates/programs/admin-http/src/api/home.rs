@@ -180,7 +180,7 @@ async fn forward(
         HttpError::new(Code::Unavailable, text).hint("`robust-ctl cluster status` shows its state")
     })?;
 
-    // A WebSocket ends with the login session, which only this kernel knows.
+    // A WebSocket or a stream of events ends with the login session, which only this kernel knows.
     let is_end = |event| matches!(event, LocalEvent::Notice(Notice::Kicked | Notice::BrokerClosed));
     let revoked = async move { while !is_end(cx.next().await) {} };
     let is_safe = request.method().is_safe();

@@ -49,6 +49,8 @@ pub(super) enum BodyLimit {
     Unauthorized,
     /// The body can have the maximum size.
     Large,
+    /// The body has a value that can be as large as a message of this many bytes.
+    Message(usize),
 }
 
 impl BodyLimit {
@@ -66,6 +68,8 @@ struct Progress {
     body: BodyLimit,
     /// The handler passes each part of the body on, and builds no large response.
     is_streamed: bool,
+    /// The body is a payload, which the handler does not parse.
+    is_raw: bool,
     /// The reason why the body was cut off.
     rejection: Option<HttpError>,
 }
@@ -185,6 +189,21 @@ impl RequestLimits {
         }
     }
 
+    /// Declares that the body is not parsed, so that it is neither checked nor charged as JSON.
+    pub(super) fn expect_raw_body(&self) {
+        self.lock().is_raw = true;
+    }
+
+    /// Charges a reader of events. Readers stay for long, so they must leave their user both memory
+    /// and connections for its other requests.
+    pub(super) fn reserve_reader(&self, bytes: usize) -> ApiResult<()> {
+        let user = self.user();
+        if !self.0.pool.admits_reader(&user, bytes, self.0.requests_max) {
+            return Err(self.overloaded(&user));
+        }
+        self.reserve(bytes)
+    }
+
     pub(super) fn is_streamed(&self) -> bool {
         self.lock().is_streamed
     }
@@ -228,11 +247,15 @@ impl RequestLimits {
     /// Fails if the caller may not send a body of this length.
     pub(super) fn check_length(&self, bytes: usize) -> ApiResult<()> {
         let body = self.lock().body;
-        let limit = if body == BodyLimit::Large { BODY_BYTES_MAX } else { SMALL_BODY_BYTES_MAX };
+        let limit = match body {
+            BodyLimit::Small | BodyLimit::Unauthorized => SMALL_BODY_BYTES_MAX,
+            BodyLimit::Large => BODY_BYTES_MAX,
+            BodyLimit::Message(bytes) => BODY_BYTES_MAX.max(bytes + SMALL_BODY_BYTES_MAX),
+        };
         match body {
             _ if bytes <= limit => Ok(()),
             BodyLimit::Unauthorized => Err(BodyLimit::denial()),
-            BodyLimit::Small | BodyLimit::Large => Err(HttpError::new(
+            BodyLimit::Small | BodyLimit::Large | BodyLimit::Message(_) => Err(HttpError::new(
                 Code::TooLarge,
                 format!("the request body exceeds {limit} bytes"),
             )),
@@ -257,13 +280,16 @@ impl LimitedBody {
     fn accept(&mut self, part: &[u8]) -> Result<(), axum::Error> {
         self.bytes += part.len();
         let rest = usize::try_from(self.body.size_hint().lower()).unwrap_or(usize::MAX);
-        let keys = self.keys.check(part).map_err(|error| HttpError::invalid(error.to_string()));
+        let is_raw = self.limits.lock().is_raw;
+        let keys = if is_raw { Ok(()) } else { self.keys.check(part) };
+        let keys = keys.map_err(|error| HttpError::invalid(error.to_string()));
         let mut outcome = self.limits.check_length(self.bytes.saturating_add(rest)).and(keys);
 
         let is_admitted = self.limits.lock().charge.is_some();
         if outcome.is_ok() && !part.is_empty() {
             if is_admitted {
-                let parsed = self.json.add(part).saturating_mul(HANDLER_COPIES);
+                let one_copy = if is_raw { part.len() } else { self.json.add(part) };
+                let parsed = one_copy.saturating_mul(HANDLER_COPIES);
                 outcome = self.limits.reserve(parsed.saturating_add(PART_BYTES));
             } else {
                 // The small body of an unknown caller counts as a buffer of its connection.

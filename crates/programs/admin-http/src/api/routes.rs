@@ -34,6 +34,7 @@ mod login;
 #[cfg(feature = "standard")]
 pub(super) mod mailboxes;
 mod members;
+mod message_events;
 mod messages;
 mod moves;
 mod node;
@@ -57,6 +58,8 @@ mod retained_deletion;
 #[cfg(feature = "standard")]
 mod rocketmq_groups;
 mod roles;
+#[cfg(feature = "standard")]
+mod rule_keys;
 mod rules;
 #[cfg(feature = "standard")]
 mod schemas;
@@ -73,9 +76,12 @@ mod subject;
 mod subject_tree;
 mod subjects;
 mod subscriptions;
+#[cfg(feature = "standard")]
+mod task_events;
 mod tenant;
 mod tenants;
-mod tokens;
+mod tickets;
+pub(super) mod tokens;
 mod trace;
 mod transactions;
 mod usage;
@@ -154,6 +160,8 @@ const RESOURCES: &[Resource] = &[
     #[cfg(feature = "standard")]
     ("connectors", connectors::routes),
     #[cfg(feature = "standard")]
+    ("pipelines", rule_keys::routes),
+    #[cfg(feature = "standard")]
     ("objects", buckets::routes),
     #[cfg(feature = "standard")]
     ("key-value", key_values::routes),
@@ -174,6 +182,7 @@ const RESOURCES: &[Resource] = &[
     ("access", bans::routes),
     ("access", quotas::routes),
     ("access", tokens::routes),
+    ("access", tickets::routes),
     ("access", roles::routes),
     ("access", access_policy::routes),
     ("access", audit::routes),

@@ -53,8 +53,10 @@ pub(super) struct Verdicts {
 
 impl Candidate {
     pub(super) fn of(message: &Message) -> Self {
-        let record = &message.record;
-        let subject = message.subject();
+        Self::new(message.subject(), &message.record)
+    }
+
+    pub(super) fn new(subject: Option<&Subject>, record: &Record) -> Self {
         Self {
             subject: subject.map(|it| text(it.as_bytes())).unwrap_or_default(),
             time_ms: record.timestamp_ms,

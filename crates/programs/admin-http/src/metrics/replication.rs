@@ -50,7 +50,7 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
     let sum = |read: fn(&Site) -> u64| {
         sites.iter().map(|(_, site)| read(site)).fold(0, u64::saturating_add)
     };
-    let help = "Sites whose synchronization has stopped because of an error.";
+    let help = "Sites whose synchronization or one of whose rules has an error.";
     out.gauge("sync_sites_failing", help, sum(|site| site.error.is_some().into()))?;
     let help = "Records of all sites that are not uploaded, as last reported.";
     out.gauge("sync_backlog_records", help, sum(|site| site.backlog_records))?;

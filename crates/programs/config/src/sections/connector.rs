@@ -115,8 +115,12 @@ section! {
         /// `tokens[1]` or `timestamp`, or a list of field names of the payload. In a database, the
         /// name `"*"` stands for all fields of its source.
         pub(crate) columns: Fields = Fields::default(),
-        /// Columns of a unique key in PostgreSQL. A row then replaces the one with the same key.
+        /// Columns of a unique key in PostgreSQL. A message then changes the row with its key, in the
+        /// columns for which it has a value.
         pub(crate) upsert: Vec<String> = Vec::new(),
+        /// Column that orders the messages of an `upsert`, such as the time of a reading. A message with
+        /// a lower value than its row is skipped. An empty value selects the order of arrival.
+        pub(crate) order_by: String = String::new(),
         /// Tags in InfluxDB, in the form of `columns`.
         pub(crate) tags: Fields = Fields::default(),
         /// Types of the columns for which neither the database nor the stream's schema has one:

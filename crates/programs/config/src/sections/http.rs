@@ -29,6 +29,9 @@ section! {
         /// Path below which a reverse proxy forwards requests unchanged, such as `/mq`. All endpoints
         /// are then served both below this path and without it.
         pub path_prefix: String = String::new(),
+        /// Origins whose pages can call the API, such as `https://app.example`. They authenticate
+        /// with a token or a ticket. All nodes of a cluster need the same list.
+        pub allowed_origins: Vec<String> = Vec::new(),
     }
 }
 
@@ -38,4 +41,32 @@ pub fn is_path_prefix(path: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let is_segment = |text: &str| !matches!(text, "" | "." | "..") && text.bytes().all(is_plain);
     path.len() <= 255 && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment))
+}
+
+/// Returns `true` for an origin as browsers send it (RFC 6454 §6.2): a scheme and a host, with a port
+/// unless that is the default one.
+pub(crate) fn is_origin(text: &str) -> bool {
+    let Some((scheme, host)) = text.split_once("://") else { return false };
+    let consists_of = |part: &str, signs: &[u8]| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || signs.contains(&byte);
+        !part.is_empty() && part.bytes().all(is_allowed)
+    };
+    let port = host.rsplit_once(':').map(|(_, port)| port);
+    let has_default_port = matches!((scheme, port), ("http", Some("80")) | ("https", Some("443")));
+    consists_of(scheme, b"+-.") && consists_of(host, b"-._:[]") && !has_default_port
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_origin;
+
+    #[test]
+    fn origin_is_rejected_if_no_browser_would_send_it() {
+        for origin in ["https://app.example", "http://localhost:3000", "http://[::1]:8000"] {
+            assert!(is_origin(origin), "{origin}");
+        }
+        for other in ["*", "null", "a.b", "https://*.a.b", "https://a.b/", "https://a.b:443"] {
+            assert!(!is_origin(other), "{other}");
+        }
+    }
 }

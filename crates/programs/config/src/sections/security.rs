@@ -46,7 +46,7 @@ section! {
         pub connector_ca_file: String = String::new(),
         /// Locations such as `s3://lake/` or `file:///srv/lake/` below which a connector that is
         /// created at run time can write Parquet files, with the access of `[object_store]`.
-        pub allowed_stores: Vec<String> = Vec::new(),
+        pub allowed_stores: AllowedStores = AllowedStores::default(),
         /// Random key of at least 32 characters, without spaces or commas, that encrypts the stored
         /// secrets of connectors, access keys and push notifications.
         pub encryption_key: Secret = Secret::default(),
@@ -61,6 +61,10 @@ section! {
         pub ignore_unreadable_secrets: bool = false,
     }
 }
+
+/// A list of URLs of directories and of locations in object stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllowedStores(pub Vec<String>);
 
 /// A list of ports with the names of their tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -121,6 +125,18 @@ impl ConfigValue for AllowedHosts {
     fn to_toml(&self) -> String {
         self.entries().to_toml()
     }
+}
+
+list_value!(
+    AllowedStores,
+    "a list of URLs such as [\"s3://lake/\", \"file:///srv/lake/\"]",
+    store_location,
+    String::clone
+);
+
+fn store_location(item: &str) -> Option<String> {
+    let starts = ["s3://", "gs://", "az://", "file:///"];
+    starts.iter().any(|start| item.starts_with(start)).then(|| item.to_owned())
 }
 
 list_value!(

@@ -12,7 +12,7 @@ use connectors::{
 use model::system_subjects::ALARMS;
 use service::task::{Input, SubjectTemplate};
 
-use super::table_sink::{self, DefinedBy, Store};
+use super::table_sink::{self, Store};
 use super::{choice, dead_letter, input, start, template};
 use crate::sections::stream::is_stream_name;
 use crate::spelling;
@@ -65,8 +65,7 @@ const SCHEMES: [(&str, (System, u16, bool)); 19] = [
 pub fn connector_definitions(config: &Config) -> Result<Vec<Definition>, ConfigError> {
     let complete = |table: &Connector| {
         let mut definition = definition(table)?;
-        table_sink::complete(&mut definition, table, config, DefinedBy::Operator)
-            .map(|()| definition)
+        table_sink::complete(&mut definition, table, config).map(|()| definition)
     };
     config.connectors.iter().map(complete).collect()
 }

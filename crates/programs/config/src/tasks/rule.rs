@@ -121,11 +121,12 @@ impl RuleText {
         super::plan(&table).map_err(|error| error.message)
     }
 
-    /// Validates a connector, and confines it to what `[security]` allows. It can block.
+    /// Validates a connector. It can block. The caller must confine the result to the allowed hosts and
+    /// stores, which can change at run time.
     ///
     /// # Errors
     ///
-    /// Returns the first key that is invalid or not allowed.
+    /// Returns the first invalid key.
     #[cfg(feature = "standard")]
     pub fn connector(
         &self,
@@ -135,18 +136,16 @@ impl RuleText {
         let mut table = self.table::<ConnectorConfig>()?;
         tenant.clone_into(&mut table.values.tenant);
         table.values.ca_file.clone_from(&config.security.connector_ca_file);
-        self.confined_connector(&table, config).map_err(|error| error.message)
+        self.convert_connector(&table, config).map_err(|error| error.message)
     }
 
-    /// Converts the table of a connector that can use only the allowed hosts and stores.
+    /// Converts the table of a connector, which must not name files or variables of the server.
     #[cfg(feature = "standard")]
-    fn confined_connector(
+    fn convert_connector(
         &self,
         table: &Table<ConnectorConfig>,
         config: &crate::Config,
     ) -> Result<connectors::Definition, crate::ConfigError> {
-        use super::table_sink::{self, DefinedBy};
-
         // These checks precede the conversion, which would read the files.
         let is_reference = |key: &str| {
             let mut secrets = self.secrets.iter();
@@ -160,22 +159,9 @@ impl RuleText {
                 "only the configuration file can name local files and environment variables";
             return Err(table.invalid(key, message));
         }
+
         let mut definition = super::connector::definition(table)?;
-
-        let mut remotes = vec![("url", &mut definition.remote)];
-        if let connectors::Kind::TopicCopies { registry: Some(registry), .. } = &mut definition.kind
-        {
-            remotes.push(("schema_registry", &mut **registry));
-        }
-        let allowed = &config.security.allowed_hosts;
-        for (key, remote) in remotes {
-            for address in &remote.addresses {
-                allowed.check(address).map_err(|message| table.invalid(key, message))?;
-            }
-            remote.allowed_hosts = Some(allowed.clone());
-        }
-
-        table_sink::complete(&mut definition, table, config, DefinedBy::Client)?;
+        super::table_sink::complete(&mut definition, table, config)?;
         Ok(definition)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use connectors::{COLUMNS_MAX, Column, ColumnType, Definition, Files, Kind, Table, Target};
+use connectors::{COLUMNS_MAX, Column, ColumnType, Definition, Files, Kind, Table, Target, Upsert};
 
 use super::choice;
 use crate::sections::pipeline::Fields;
@@ -12,23 +12,14 @@ use crate::{Config, ConfigError, ConnectorConfig};
 type Connector = crate::tables::Table<ConnectorConfig>;
 
 /// The keys that only these sinks have.
-pub(super) const KEYS: [&str; 7] =
-    ["table", "columns", "upsert", "tags", "types", "flush_interval", "flush_bytes"];
+pub(super) const KEYS: [&str; 8] =
+    ["table", "columns", "upsert", "order_by", "tags", "types", "flush_interval", "flush_bytes"];
 /// The number of records in a batch, unless `batch_size` is set.
 pub(super) const BATCH_SIZE: u32 = 5_000;
 /// Maximum number of columns of a sink that have the same source. It limits the size of a row.
 const COLUMNS_PER_SOURCE_MAX: usize = 4;
 /// Maximum length of the name of a sink's table or column, which some formats repeat in each row.
 const TABLE_NAME_BYTES_MAX: usize = 255;
-
-/// The author of a connector.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DefinedBy {
-    /// The operator, in the configuration file.
-    Operator,
-    /// A client, at run time.
-    Client,
-}
 
 /// The kind of system that stores the rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,7 +94,7 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
         table.forbid(&["tags"], "except with InfluxDB")?;
     }
     if store != Store::Postgres {
-        table.forbid(&["upsert"], "except with PostgreSQL")?;
+        table.forbid(&["upsert", "order_by"], "except with PostgreSQL")?;
     }
 
     let has_field =
@@ -128,13 +119,31 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
     let target = match store {
         Store::Postgres => {
             table.require(&["user"])?;
-            Target::Postgres { upsert: keys.upsert.clone() }
+            Target::Postgres { upsert: upsert(table)? }
         }
         Store::ClickHouse => Target::ClickHouse,
         Store::InfluxDb => Target::InfluxDb { tags: keys.tags.0.len() },
         Store::Parquet => Target::Parquet(files(table)?),
     };
     Ok(Table { target, name: keys.table.clone(), columns: columns(table)? })
+}
+
+fn upsert(table: &Connector) -> Result<Option<Upsert>, ConfigError> {
+    let keys = &table.values;
+    if keys.upsert.is_empty() {
+        table.forbid(&["order_by"], "without `upsert`")?;
+        return Ok(None);
+    }
+
+    let order_by = Some(keys.order_by.clone()).filter(|name| !name.is_empty());
+    let is_listed = |name: &String| name != "*" && keys.columns.0.iter().any(|(it, _)| it == name);
+    if let Some(name) = order_by.as_ref().filter(|name| !is_listed(name)) {
+        return Err(table.invalid("order_by", format!("{name:?} is not in `columns`")));
+    }
+    if !keys.upsert.iter().all(is_listed) {
+        return Err(table.invalid("upsert", "expected the names of columns, and not \"*\""));
+    }
+    Ok(Some(Upsert { key: keys.upsert.clone(), order_by }))
 }
 
 fn files(table: &Connector) -> Result<Files, ConfigError> {
@@ -191,41 +200,17 @@ fn columns(table: &Connector) -> Result<Vec<Column>, ConfigError> {
     Ok(columns)
 }
 
-/// Gives a Parquet sink the server's access to object stores. A connector that is created at run time
-/// gets it only below a URL of `security.allowed_stores`.
+/// Gives a Parquet sink the server's access to object stores.
 pub(super) fn complete(
     definition: &mut Definition,
     table: &Connector,
     config: &Config,
-    defined_by: DefinedBy,
 ) -> Result<(), ConfigError> {
     let Kind::TableSink { table: Table { target: Target::Parquet(files), .. }, .. } =
         &mut definition.kind
     else {
         return Ok(());
     };
-
-    // All tenants share the server's credentials for the store, so each named tenant is confined to
-    // its own subdirectory of an allowed URL.
-    let directory = match table.values.tenant.as_str() {
-        "" => String::new(),
-        // The escapes make each name a single, distinct path segment.
-        tenant => format!("/{}", tenant.replace('_', "__").replace('/', "_-")),
-    };
-    let is_below = |allowed: &String| {
-        let base = allowed.strip_suffix('/').unwrap_or(allowed);
-        let Some(rest) = table.values.url.strip_prefix(&format!("{base}{directory}")) else {
-            return false;
-        };
-        let ends_at_segment = rest.is_empty() || rest.starts_with('/');
-        ends_at_segment && allowed.contains("://")
-    };
-    if defined_by == DefinedBy::Client && !config.security.allowed_stores.iter().any(is_below) {
-        let message = format!(
-            "the location must be below URL{directory} for a URL of security.allowed_stores"
-        );
-        return Err(table.invalid("url", message));
-    }
 
     files.store = Some(config.object_store.access().map_err(|why| table.invalid("url", why))?);
     Ok(())

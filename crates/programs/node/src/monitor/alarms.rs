@@ -81,6 +81,8 @@ pub enum AlarmKind {
     DuplicateSite,
     /// A site of this hub has been offline for long.
     SiteSilent,
+    /// A site of this hub has an active alarm.
+    SiteAlarm,
     /// An `async` stream, a mirror, a source, a pipeline or a connector has a gap of unknown size.
     UnknownGaps,
     /// A pipeline or connector keeps failing, or its destination refuses every record.
@@ -122,6 +124,7 @@ impl AlarmKind {
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::SiteSilent
+                | Self::SiteAlarm
                 | Self::UnknownGaps
                 | Self::RuleFailing
                 | Self::RuleDeadLetters
@@ -190,6 +193,7 @@ impl AlarmKind {
             | Self::MoveStalled
             | Self::StandbyLag
             | Self::SlowNode
+            | Self::SiteAlarm
             | Self::RuleFailing => Duration::from_secs(2 * 60),
             // These causes must last for up to ten minutes, or are events that must occur again.
             Self::BackgroundDelay
@@ -215,6 +219,7 @@ impl AlarmKind {
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::SiteSilent
+                | Self::SiteAlarm
                 | Self::UnknownGaps
                 | Self::RuleFailing
                 | Self::RuleDeadLetters
@@ -267,7 +272,7 @@ pub struct Alarms {
     updated: watch::Sender<()>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     last: u64,
     /// The active alarms, indexed by kind.
@@ -275,6 +280,14 @@ struct State {
     history: VecDeque<Alarm>,
     /// The time of the last [`Alarms::note_leader_change`].
     leader_changed_ms: Option<i64>,
+}
+
+// An array of this length does not implement `Default`.
+impl Default for State {
+    fn default() -> Self {
+        let raised = std::array::from_fn(|_| None);
+        Self { last: 0, raised, history: VecDeque::new(), leader_changed_ms: None }
+    }
 }
 
 #[derive(Debug)]

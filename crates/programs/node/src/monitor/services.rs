@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
+use admin_api::{SiteAlarm, SiteRule};
 use mirror::{Hub, Site, SyncAlarms};
 use service::task::{GapAlarm, TaskAlarm};
 
-use super::{AlarmKind, AlarmSample};
+use super::{AlarmKind, AlarmSample, Alarms};
 use crate::registry::rules::Rules;
 use crate::registry::services::RunningServices;
 
@@ -63,6 +64,32 @@ pub(super) fn samples(
     samples
 }
 
+/// Passes the rules and the active alarms to the site, if this server is one.
+pub(super) fn report_to_hub(kernels: &[WatchedServices], alarms: &Alarms) {
+    for kernel in kernels {
+        let Some((site, rules)) = kernel.site.upgrade().zip(kernel.rules.upgrade()) else {
+            continue;
+        };
+
+        // A site belongs to the default tenant, so its hub does not see the rules of other tenants.
+        let statuses = rules.monitors().into_iter().map(|monitor| monitor.status());
+        let rules = statuses.filter(|status| status.tenant.is_empty()).map(|status| SiteRule {
+            name: status.name,
+            kind: status.kind,
+            state: status.state,
+            error: status.error,
+        });
+
+        let active = alarms.all().into_iter().filter(|alarm| alarm.cleared_ms.is_none());
+        let active = active.map(|alarm| SiteAlarm {
+            kind: alarm.kind.name().to_owned(),
+            message: alarm.message,
+            raised_ms: alarm.raised_ms,
+        });
+        site.report_conditions(rules.collect(), active.collect());
+    }
+}
+
 fn sync_alarms(kernels: &[WatchedServices]) -> SyncAlarms {
     let mut all = SyncAlarms::default();
     for kernel in kernels {
@@ -72,11 +99,12 @@ fn sync_alarms(kernels: &[WatchedServices]) -> SyncAlarms {
         all.dropping.extend(alarms.dropping);
         all.silent.extend(alarms.silent);
         all.duplicated.extend(alarms.duplicated);
+        all.alarmed.extend(alarms.alarmed);
     }
     all
 }
 
-fn sync_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
+fn sync_samples(kernels: &[WatchedServices]) -> [AlarmSample; 4] {
     let sample = |kind, sites: Vec<String>, problem: &str, remedy: &str| {
         let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
         let (load, message) = match sites.len() {
@@ -108,6 +136,12 @@ fn sync_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
             alarms.silent,
             "stayed offline for longer than sync.silent_after",
             "check their power and their links, or remove them with `robust-ctl site delete`",
+        ),
+        sample(
+            AlarmKind::SiteAlarm,
+            alarms.alarmed,
+            "reported alarms of their own",
+            "see `robust-ctl site show`",
         ),
     ]
 }

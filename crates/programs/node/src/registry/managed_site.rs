@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::StreamTaskState;
 use config::{ManagedSettings, RuleText, SyncConfig};
 use leafnode::LeafLinks;
 use mirror::{HubSettings, Site};
@@ -50,7 +51,11 @@ impl OnError {
 /// Waits until a pipeline has started or has failed to.
 async fn wait_for_start(rule: &Rule, on_error: OnError) -> Result<(), String> {
     rule.monitor.wait_until_started().await;
-    if let Some(error) = rule.monitor.status().error {
+
+    // A pipeline that rejects its records has started. Its settings stay, and its state shows the cause.
+    let status = rule.monitor.status();
+    let has_failed = matches!(status.state, StreamTaskState::Retrying | StreamTaskState::Invalid);
+    if has_failed && let Some(error) = status.error {
         on_error.reject_or_log(format!("{} does not start: {error}", rule.key))?;
     }
     Ok(())
@@ -109,19 +114,17 @@ impl ManagedSite {
         }
     }
 
-    /// Reports a pipeline of the running settings that fails or was deleted at the site.
+    /// Reports a pipeline of the running settings that was deleted at the site.
     async fn watch_pipelines(&self, applied: &HubSettings) -> Infallible {
-        let pipelines = ManagedSettings::parse(&applied.text).map(|settings| settings.pipelines);
-        let names: Vec<String> = pipelines.unwrap_or_default().into_keys().collect();
+        let settings = ManagedSettings::of_site(applied, &self.file.site).unwrap_or_default();
+        let names: Vec<String> = settings.pipelines.into_keys().collect();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let rules = self.rules.all().await;
             let error = names.iter().cloned().find_map(|name| {
                 let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: String::new() };
-                Some(match rules.iter().find(|rule| rule.key == key) {
-                    Some(rule) => format!("{key}: {}", rule.monitor.status().error?),
-                    None => format!("{key} is missing at the site; save its group again"),
-                })
+                let is_missing = rules.iter().all(|rule| rule.key != key);
+                is_missing.then(|| format!("{key} is missing at the site; save its group again"))
             });
             self.site.report_pipelines(error.as_deref());
         }
@@ -136,8 +139,8 @@ impl ManagedSite {
 
     /// Applies the hub's settings to the site's synchronization and to its pipelines.
     async fn apply(&self, offered: &HubSettings, on_error: OnError) -> Result<(), String> {
-        let managed = ManagedSettings::parse(&offered.text)?;
-        let file_only_settings = ManagedSettings::parse("")?.for_site(&self.file)?;
+        let managed = ManagedSettings::of_site(offered, &self.file.site)?;
+        let file_only_settings = ManagedSettings::default().for_site(&self.file)?;
         let mut settings = match managed.for_site(&self.file) {
             Ok(settings) => settings,
             Err(error) => {
@@ -200,7 +203,8 @@ impl ManagedSite {
         let mut changes = Vec::new();
         for (name, text) in managed.pipelines {
             let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: String::new() };
-            let compiled = self.rules.compile(&key, &text).await?;
+            let compiled =
+                self.rules.compile(&key, &text).await.map_err(|invalid| invalid.reason)?;
             if let Some(plan) = compiled.plan()
                 && let Err(error) = ManagedSettings::check_pipeline(plan, &self.file)
             {

@@ -15,7 +15,7 @@ fn managed_settings(context: &ServiceContext, config: &Config) -> Option<SiteSet
         return None;
     }
     let stored = context.block_on(Duration::from_secs(5), HubSettings::read(context))?.ok()?;
-    ManagedSettings::parse(&stored.text).ok()?.for_site(&config.sync).ok()
+    ManagedSettings::of_site(&stored, &config.sync.site).ok()?.for_site(&config.sync).ok()
 }
 
 /// Starts a site with the last settings from its hub, or else with those of the file.

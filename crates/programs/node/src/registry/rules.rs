@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use admin_api::{StreamTaskState, StreamTaskStatus};
+use admin_api::{AllowListEntry, StreamTaskState, StreamTaskStatus};
 use broker::{CallerInfo, StoredRule, TenantBroker};
 use config::{Config, RuleText};
 use model::subject::Subject;
@@ -22,6 +22,9 @@ use service::task::{
 };
 use tokio::sync::watch;
 
+use super::ServerState;
+#[cfg(feature = "standard")]
+use super::allow_list::{AllowList, AllowListChange, AllowListChanges};
 use super::secrets::SecretKeys;
 
 /// Maximum number of pipelines and connectors of a tenant that are created at run time.
@@ -87,6 +90,21 @@ pub enum RuleError {
     Unavailable(String),
 }
 
+/// A definition is invalid, or names a host or a location that is not allowed.
+#[derive(Debug)]
+pub struct InvalidRule {
+    /// The key and what is wrong with it.
+    pub reason: String,
+    /// The entry of an allow list with which the key would be accepted.
+    pub missing_entry: Option<AllowListEntry>,
+}
+
+impl From<String> for InvalidRule {
+    fn from(reason: String) -> Self {
+        Self { reason, missing_entry: None }
+    }
+}
+
 /// A valid definition.
 #[derive(Debug)]
 pub enum Compiled {
@@ -120,7 +138,8 @@ impl Compiled {
         }
     }
 
-    pub(super) fn plan(&self) -> Option<&Arc<Plan>> {
+    /// Returns the definition of a pipeline.
+    pub fn plan(&self) -> Option<&Arc<Plan>> {
         match self {
             Self::Pipeline(plan) => Some(plan),
             #[cfg(feature = "standard")]
@@ -130,7 +149,7 @@ impl Compiled {
 }
 
 /// The stored form of a rule without its secrets, as JSON.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Row {
     kind: RuleKind,
     name: String,
@@ -155,7 +174,7 @@ enum Task {
 /// What only a rule has that was created at run time.
 #[derive(Debug)]
 struct Stored {
-    state_name: String,
+    row: Row,
     text: RuleText,
     /// A tenant that is deleted and created again has another broker.
     tenant: Weak<TenantBroker>,
@@ -181,7 +200,7 @@ impl Rule {
         stored: Option<(Stored, Creator)>,
     ) -> Self {
         let (stored, creator) = stored.unzip();
-        let state_name = stored.as_ref().map_or(&key.name, |stored| &stored.state_name);
+        let state_name = stored.as_ref().map_or(&key.name, |stored| &stored.row.state_name);
 
         let (monitor, task) = match compiled {
             Compiled::Pipeline(plan) => {
@@ -209,7 +228,8 @@ impl Rule {
             remote: (key.kind == RuleKind::Connector).then(String::new),
             ..StreamTaskStatus::default()
         };
-        let monitor = TaskMonitor::new(context, key.kind.noun(), status, &stored.state_name, None);
+        let monitor =
+            TaskMonitor::new(context, key.kind.noun(), status, &stored.row.state_name, None);
         Self { key, monitor, task: Task::Invalid, stored: Some(stored) }
     }
 
@@ -301,9 +321,11 @@ impl Rule {
 pub struct Rules {
     context: ServiceContext,
     keys: Arc<SecretKeys>,
-    /// The configuration at the start, which has the allowed hosts.
+    /// The configuration at the start, which has the access to object stores.
     #[cfg(feature = "standard")]
     config: Arc<Config>,
+    #[cfg(feature = "standard")]
+    allow_list: Arc<AllowList>,
     rules: Mutex<BTreeMap<RuleKey, Arc<Rule>>>,
     /// `true` once the stored rules have started.
     is_loaded: watch::Sender<bool>,
@@ -320,13 +342,15 @@ impl Rules {
     pub fn start(
         context: &ServiceContext,
         config: &Config,
-        keys: Arc<SecretKeys>,
+        state: &ServerState,
     ) -> Result<Arc<Self>, config::ConfigError> {
         let rules = Arc::new(Self {
             context: context.clone(),
-            keys,
+            keys: state.secrets.clone(),
             #[cfg(feature = "standard")]
             config: Arc::new(config.clone()),
+            #[cfg(feature = "standard")]
+            allow_list: state.allow_list.clone(),
             rules: Mutex::default(),
             is_loaded: watch::Sender::new(false),
             changes: tokio::sync::Mutex::new(()),
@@ -350,6 +374,9 @@ impl Rules {
             let tenant = definition.tenant.clone();
             start(RuleKind::Connector, name, tenant, Compiled::Connector(Box::new(definition)));
         }
+
+        #[cfg(feature = "standard")]
+        context.spawn(Self::watch_allow_list(Arc::downgrade(&rules), state.allow_list.changes()));
 
         let tenants = context.tenants().into_iter().filter_map(|name| context.broker(&name));
         let stored: Vec<_> = tenants
@@ -381,6 +408,46 @@ impl Rules {
         }
     }
 
+    /// Applies each change of the allowed hosts and locations to the stored connectors.
+    #[cfg(feature = "standard")]
+    async fn watch_allow_list(rules: Weak<Self>, mut changes: AllowListChanges) {
+        while let Some(change) = changes.next().await {
+            let Some(rules) = rules.upgrade() else { return };
+            let _guard = rules.changes.lock().await;
+            for rule in rules.all().await {
+                Box::pin(rules.apply_allow_list(&rule, change)).await;
+            }
+        }
+    }
+
+    /// Starts a stored connector again if a change of the allow list can affect it. One that is no longer
+    /// allowed becomes invalid, and keeps its position.
+    #[cfg(feature = "standard")]
+    async fn apply_allow_list(&self, rule: &Rule, change: AllowListChange) {
+        let Some(stored) = &rule.stored else { return };
+        let is_affected = match &rule.task {
+            Task::Pipeline(_) => false,
+            Task::Invalid => rule.key.kind == RuleKind::Connector,
+            Task::Connector(connector) => {
+                let definition = connector.definition();
+                // An open connection can lead to a host that the definition does not name, such as
+                // another broker of a Kafka cluster.
+                let must_reconnect =
+                    change.has_removed_host && !definition.remote.addresses.is_empty();
+                must_reconnect || self.allow_list.check(definition).is_err()
+            }
+        };
+        if !is_affected {
+            return;
+        }
+
+        // The tenant can have been deleted meanwhile, which also stops its rules.
+        let Some(tenant) = stored.tenant.upgrade() else { return };
+        let compiled = self.compile(&rule.key, &stored.text).await;
+        rule.monitor.stop();
+        self.start_stored(&tenant, stored.row.clone(), stored.text.clone(), compiled);
+    }
+
     /// Compiles and starts the stored rules. If the secrets of a rule cannot be decrypted, it is
     /// compiled without them.
     async fn load(self: Arc<Self>, stored: Vec<(Arc<TenantBroker>, StoredRule)>) {
@@ -407,7 +474,7 @@ impl Rules {
             let text =
                 RuleText { public: row.definition.clone(), secrets: secrets.unwrap_or_default() };
             let compiled = self.compile(&key, &text).await;
-            self.start_stored(&tenant, key, row, text, compiled);
+            self.start_stored(&tenant, row, text, compiled);
         }
         self.finish_loading();
     }
@@ -428,13 +495,18 @@ impl Rules {
     fn start_stored(
         &self,
         tenant: &Arc<TenantBroker>,
-        key: RuleKey,
         row: Row,
         text: RuleText,
-        compiled: Result<Compiled, String>,
+        compiled: Result<Compiled, InvalidRule>,
     ) -> Arc<Rule> {
-        let Row { state_name, user, creator, .. } = row;
-        let stored = Stored { state_name, text, tenant: Arc::downgrade(tenant) };
+        let Row { kind, name, user, creator, .. } = row.clone();
+        let key = RuleKey { kind, name, tenant: tenant.tenant().to_string() };
+        let stored = Stored { row, text, tenant: Arc::downgrade(tenant) };
+
+        // The allow list can have changed since the definition was compiled.
+        #[cfg(feature = "standard")]
+        let compiled = compiled.and_then(|compiled| self.confine(compiled));
+        let compiled = compiled.map_err(|invalid| invalid.reason);
         let ready = compiled.and_then(|compiled| {
             let creator = Creator::restore(tenant, creator.into(), compiled.destinations());
             Ok((compiled, creator.ok_or("its creator cannot be read; save it again")?))
@@ -448,6 +520,15 @@ impl Rules {
         };
         rule.monitor.update(|status| status.creator = Some(user));
         self.insert(rule)
+    }
+
+    /// Confines a connector to the allowed hosts and locations.
+    #[cfg(feature = "standard")]
+    fn confine(&self, mut compiled: Compiled) -> Result<Compiled, InvalidRule> {
+        if let Compiled::Connector(definition) = &mut compiled {
+            self.allow_list.confine(definition)?;
+        }
+        Ok(compiled)
     }
 
     fn insert(&self, rule: Rule) -> Arc<Rule> {
@@ -510,7 +591,7 @@ impl Rules {
     /// # Errors
     ///
     /// Returns the first key that is invalid or not allowed.
-    pub async fn compile(&self, key: &RuleKey, text: &RuleText) -> Result<Compiled, String> {
+    pub async fn compile(&self, key: &RuleKey, text: &RuleText) -> Result<Compiled, InvalidRule> {
         let RuleKey { kind, tenant, .. } = key.clone();
         let text = text.clone();
         #[cfg(feature = "standard")]
@@ -529,7 +610,11 @@ impl Rules {
         let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
         let started = thread.name("rule".to_owned()).spawn(move || drop(sender.send(compile())));
         started.map_err(|error| format!("failed to start a thread: {error}"))?;
-        result.await.unwrap_or_else(|_| Err("internal error".to_owned()))
+        let compiled = result.await.unwrap_or_else(|_| Err("internal error".to_owned()))?;
+
+        #[cfg(feature = "standard")]
+        let compiled = self.confine(compiled)?;
+        Ok(compiled)
     }
 
     /// Creates or replaces a rule, which then has the permissions of `creator`. The future must not be
@@ -555,7 +640,7 @@ impl Rules {
 
         // The rule's read position is saved under this name, so a changed rule keeps it.
         let state_name = match old.and_then(|old| old.stored.as_ref()) {
-            Some(stored) => stored.state_name.clone(),
+            Some(stored) => stored.row.state_name.clone(),
             None => format!("{}.{:08x}", key.name, getrandom::u32().map_err(unavailable)?),
         };
         let row = Row {
@@ -570,7 +655,7 @@ impl Rules {
         store(tenant, &key, Some(stored)).await?;
 
         let Some(old) = old else {
-            return Ok(self.start_stored(tenant, key, row, text, Ok(compiled)));
+            return Ok(self.start_stored(tenant, row, text, Ok(compiled)));
         };
 
         old.monitor.stop();
@@ -578,7 +663,7 @@ impl Rules {
         if let Some(plan) = compiled.plan() {
             old.release_position(Some(plan)).await;
         }
-        let rule = self.start_stored(tenant, key, row, text, Ok(compiled));
+        let rule = self.start_stored(tenant, row, text, Ok(compiled));
         // Delete the old position if the kind of connector has changed, because a position is valid
         // only for its kind.
         if old.monitor.status().kind != rule.monitor.status().kind {
@@ -689,11 +774,22 @@ fn check_conflicts(
         ));
     }
 
-    let Some(plan) = compiled.plan() else { return Ok(()) };
+    compiled.plan().map_or(Ok(()), |plan| check_cycle(key, plan, others))
+}
+
+/// Checks a new or changed pipeline against the `rules` of all tenants, which can include its old version.
+///
+/// # Errors
+///
+/// Fails if the pipeline would read its own results through other ones.
+pub fn check_cycle(key: &RuleKey, plan: &Arc<Plan>, rules: &[Arc<Rule>]) -> Result<(), RuleError> {
+    let others = rules.iter().filter(|rule| rule.key.tenant == key.tenant && rule.key != *key);
     let mut plans = vec![plan.clone()];
-    plans.extend(of_tenant.filter_map(|rule| rule.plan()).cloned());
+    plans.extend(others.filter_map(|rule| rule.plan()).cloned());
     match pipeline::find_cycle(&plans) {
-        Some(_) => conflict("other pipelines feed the output back into this pipeline"),
+        Some(_) => Err(RuleError::Conflict(
+            "other pipelines feed the output back into this pipeline".to_owned(),
+        )),
         None => Ok(()),
     }
 }

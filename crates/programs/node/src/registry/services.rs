@@ -24,8 +24,7 @@ fn start_rules(
     // means that there already is one.
     #[cfg(feature = "standard")]
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    Rules::start(context, config, state.secrets.clone())
-        .map_err(|error| ServiceStartError(error.to_string()))
+    Rules::start(context, config, state).map_err(|error| ServiceStartError(error.to_string()))
 }
 
 /// Returns `true` if a pipeline or a connector of the configuration works for a tenant.

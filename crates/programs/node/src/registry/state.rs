@@ -9,6 +9,8 @@ use model::counter::Counter;
 use storage_journal::tier::ObjectTier;
 
 #[cfg(feature = "standard")]
+use super::allow_list::AllowList;
+#[cfg(feature = "standard")]
 use super::object_storage::{ObjectStorage, ObjectStorageError};
 use super::secrets::{SecretError, SecretKeys};
 use super::{leaf_links, protocols};
@@ -37,6 +39,9 @@ pub struct ServerState {
     /// The object tier and the backups.
     #[cfg(feature = "standard")]
     pub object_storage: Arc<ObjectStorage>,
+    /// The hosts and the locations that the connectors of clients can use.
+    #[cfg(feature = "standard")]
+    pub allow_list: Arc<AllowList>,
     /// The exports and imports between tenants.
     pub imports: Arc<imports::Registry>,
     /// The logins that were refused because of earlier failures.
@@ -59,6 +64,8 @@ impl ServerState {
             secrets: Arc::new(SecretKeys::load(&config.security)?),
             #[cfg(feature = "standard")]
             object_storage: Arc::new(ObjectStorage::open(config)?),
+            #[cfg(feature = "standard")]
+            allow_list: Arc::new(AllowList::new(&config.security)),
             imports: Arc::default(),
             throttled_logins: Arc::default(),
             searched_records: Counter::default(),

@@ -18,7 +18,7 @@ use ureq::tls::TlsConfig;
 
 use super::rpc::Version;
 use super::task::View;
-use crate::large_values::has_references;
+use crate::large_values::is_large;
 
 /// Maximum duration of the request for one push notification.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -154,8 +154,8 @@ impl PushSender {
             self.prepare(webhook).map_err(NotifyError::Rejected)?;
         let permit = self.requests.clone().acquire_owned().await;
 
-        // Leave out an output that refers to large values. The receiver gets it with `GetTask`.
-        let output = task.output.clone().filter(|output| !has_references(output));
+        // Leave out a large output. The receiver gets it with `GetTask`.
+        let output = task.output.clone().filter(|output| !is_large(output));
         let task = &AgentTask { output, ..task.clone() };
         let history_length = 0;
         let body = View { version, task }.task_event(history_length);

@@ -125,6 +125,10 @@ pub(super) struct RegisterAgent {
     /// Any further information.
     #[schemars(with = "Option<Map<String, Value>>")]
     pub(super) metadata: Option<RawObject>,
+    /// The JSON Schema of the input.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Map<String, Value>>")]
+    pub(super) input_schema: Option<RawJson>,
     /// The milliseconds without progress after which a task fails. The default is 60,000.
     pub(super) timeout_ms: Option<u64>,
     /// Maximum number of tasks that the agent gets at a time.
@@ -188,7 +192,7 @@ pub(super) struct InvokeAgent {
     #[serde(default)]
     #[schemars(with = "Value")]
     pub(super) input: RawJson,
-    /// The milliseconds after which the task fails. The default is the agent's own limit, or 60,000.
+    /// The milliseconds after which the task fails. By default, only a lack of progress ends it.
     pub(super) timeout_ms: Option<u64>,
     /// A conversation id, which is passed to the agent.
     pub(super) context_id: Option<String>,

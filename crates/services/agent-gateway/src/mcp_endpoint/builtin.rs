@@ -124,8 +124,12 @@ pub(super) fn find(name: &str) -> Option<&'static Builtin> {
 /// Returns `true` if the result of a tool can have the large values of tasks. In other results, a
 /// reference is a text that any user may have written.
 pub(super) fn returns_tasks(name: &str) -> bool {
-    name.ends_with("_task")
-        || matches!(name, "mq9_invoke_agent" | "mq9_fetch_messages" | "mq9_query_mailbox")
+    returns_one_task(name) || matches!(name, "mq9_fetch_messages" | "mq9_query_mailbox")
+}
+
+/// Returns `true` if the result of a tool can be a task with its output.
+pub(super) fn returns_one_task(name: &str) -> bool {
+    name.ends_with("_task") || name == "mq9_invoke_agent"
 }
 
 /// Returns the definitions of the tools that an endpoint offers.

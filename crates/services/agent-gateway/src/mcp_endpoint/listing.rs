@@ -5,7 +5,8 @@
 
 use std::collections::HashSet;
 
-use admin_api::{Agent, RawJson, Tool};
+use admin_api::{Agent, RawJson, RawObject, Tool};
+use mq9::agents::agent_arguments_schema;
 use rmcp::ErrorData;
 use serde::Serialize;
 
@@ -32,11 +33,30 @@ fn define_tool(tool: Tool) -> (Position, RawJson) {
     ((definition.get().len(), tool.name), definition)
 }
 
-fn define_agent(Agent { name, description, .. }: Agent) -> (Position, RawJson) {
-    let description = format!("Gives a task to the agent {name}. {description}");
-    let tool = rmcp::model::Tool::new(tool_name(&name), description, serde_json::Map::new());
-    let definition = RawJson::of(&tool.with_input_schema::<CallAgent>());
-    ((definition.get().len().max(AGENT_BYTES_MIN), tool_name(&name)), definition)
+fn define_agent(Agent { name, description, input_schema, .. }: Agent) -> (Position, RawJson) {
+    let description = &format!("Gives a task to the agent {name}. {description}");
+    let name = tool_name(&name);
+    let input_schema = &agent_schema(input_schema.as_ref());
+    let definition = RawJson::of(&Definition { name: &name, description, input_schema });
+    ((definition.get().len().max(AGENT_BYTES_MIN), name), definition)
+}
+
+/// Returns the schema of [`CallAgent`], with the agent's own schema for `input` if it has one.
+fn agent_schema(input: Option<&RawJson>) -> RawJson {
+    let tool = rmcp::model::Tool::new("", "", serde_json::Map::new());
+    let untyped = RawJson::of(&*tool.with_input_schema::<CallAgent>().input_schema);
+    let Some(input) = input else { return untyped };
+
+    let mut schema = untyped.fields().unwrap_or_default();
+    let mut typed = agent_arguments_schema(input);
+    let mut properties = RawObject::new();
+    for source in [&mut schema, &mut typed] {
+        properties
+            .extend(source.remove("properties").and_then(|it| it.fields()).unwrap_or_default());
+    }
+    schema.extend(typed);
+    schema.insert("properties".to_owned(), RawJson::of(&properties));
+    RawJson::of(&schema)
 }
 
 /// Returns the definitions of the registered tools and the agents that have a wanted name.

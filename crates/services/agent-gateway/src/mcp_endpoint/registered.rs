@@ -46,7 +46,6 @@ pub(super) async fn call(
         // Prefix the user, because models choose ids such as `1`, which must not join the
         // conversations of two users.
         context_id: context_id.map(|id| format!("{}:{id}", caller.user())),
-        extend_on_progress: true,
         traceparent: call.traceparent.clone(),
         ..Invocation::new(target, input)
     };
@@ -104,7 +103,7 @@ fn result_of(task: AgentTask, is_event_stream: bool) -> ToolResult {
 
     let output = task.output.unwrap_or_default();
     let is_large = output.get().len() > REPEATED_BYTES_MAX || has_references(&output);
-    match ToolResult::parse(&output) {
+    match ToolResult::parse(&output).or_else(|| ToolResult::with_media(&output)) {
         Some(result) => result,
         None if !is_object(&output) => ToolResult::text(&text_of(&output)),
         // Clients limit the size of an event, so a large output is not repeated as text.

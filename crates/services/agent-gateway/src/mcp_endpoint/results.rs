@@ -5,6 +5,7 @@ use rmcp::model::ContentBlock;
 use serde::{Deserialize, Serialize};
 
 use super::exact::is_object;
+use super::media;
 
 /// The result of a call. A tool's output can also have this form, to return images and other content.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -76,7 +77,72 @@ impl ToolResult {
         Some(result)
     }
 
+    /// Converts an output that has images or other media to content that a model can perceive.
+    /// Returns `None` for any other output.
+    pub(super) fn with_media(output: &RawJson) -> Option<Self> {
+        let mut found = Vec::new();
+        let rest = media::extract(output, &mut found)?;
+
+        // A block, or a list of blocks and texts, is the whole content.
+        let items = output.parse::<Vec<RawJson>>().unwrap_or_else(|| vec![output.clone()]);
+        let as_block = |item: &RawJson| match item.parse::<String>() {
+            Some(text) => Some(text_block(&text)),
+            None => media::block(item),
+        };
+        if let Some(content) = items.iter().map(as_block).collect() {
+            return Some(Self { content, is_error: Some(false), ..Self::default() });
+        }
+
+        let mut result =
+            if is_object(&rest) { Self::structured(rest) } else { Self::text(rest.get()) };
+        result.content.extend(found);
+        Some(result)
+    }
+
     pub(super) fn is_error(&self) -> bool {
         self.is_error == Some(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn image() -> Value {
+        json!({"type": "image", "mimeType": "image/png", "data": "iVBO+w=="})
+    }
+
+    fn convert(output: Value) -> Option<Value> {
+        RawJson::of(&ToolResult::with_media(&output.into())?).parse()
+    }
+
+    #[test]
+    fn blocks_and_texts_are_the_content_in_their_order() {
+        let text = json!({"type": "text", "text": "a"});
+        assert_eq!(convert(image()).unwrap()["content"], json!([image()]));
+
+        let result = convert(json!(["a", image(), text])).unwrap();
+        assert_eq!(result, json!({"content": [text, image(), text], "isError": false}));
+    }
+
+    #[test]
+    fn image_in_an_object_follows_the_other_fields() {
+        let result = convert(json!({"charts": [image()], "total": 2})).unwrap();
+        let rest = json!({"charts": [{"mimeType": "image/png", "type": "image"}], "total": 2});
+        assert_eq!(result["structuredContent"], rest);
+        assert_eq!(result["content"], json!([{"type": "text", "text": rest.to_string()}, image()]));
+    }
+
+    #[test]
+    fn object_stays_data_when_a_client_would_reject_it_or_lose_a_field() {
+        for (field, value) in
+            [("data", json!("not base64")), ("mimeType", json!(1)), ("width", json!(9))]
+        {
+            let mut output = image();
+            output[field] = value;
+            assert_eq!(convert(output), None, "{field}");
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! The Kafka sink. It produces with `acks=all`, and has one request in flight for each leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kafka_codec::messages::ProduceRequest;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -13,7 +14,7 @@ use storage::batch::{self, BuiltBy, EncodedRecord, put_varint};
 use tokio::time::Instant;
 
 use super::connection::Connection;
-use super::source::{MissingTopic, bootstrap, check_code, read_metadata};
+use super::source::{MissingTopic, bootstrap, check_code, find_metadata, read_metadata};
 use super::{REFRESH_INTERVAL, murmur2};
 use crate::Remote;
 use crate::sink::{Outgoing, Rejections, Sink};
@@ -36,6 +37,44 @@ const REJECTIONS: [ErrorCode; 4] = [
 
 /// A partition, and the indexes of its records in a batch.
 type PartitionRecords = (usize, Vec<usize>);
+
+/// Logs in at every leader of a topic, and checks that the user can write to it. Returns `false` if the
+/// topic does not exist, and does not create it.
+pub(crate) async fn probe_sink(
+    remote: &Remote,
+    client_id: &str,
+    topic: &str,
+) -> Result<bool, TaskError> {
+    let mut connection = bootstrap(remote, client_id).await?;
+    let metadata = find_metadata(&mut connection, topic, MissingTopic::Fail).await?;
+    let Some(metadata) = metadata else { return Ok(false) };
+
+    for address in BTreeSet::from_iter(metadata.leaders) {
+        let mut connection = Connection::open(remote, &address, client_id).await?;
+        // A broker checks the permission first. It then finds neither a partition nor a record.
+        let records = Some(empty_batch().into());
+        let partition_data = vec![PartitionProduceData { index: i32::MAX, records }];
+        let codes = Destination { remote, topic }.request(&mut connection, partition_data).await?;
+
+        let denied = ErrorCode::TopicAuthorizationFailed.number();
+        if codes.values().any(|code| *code == denied) {
+            check_code(&connection, topic, denied)?;
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the header of a batch of version 2 without records, whose checksum is invalid.
+fn empty_batch() -> Bytes {
+    const HEADER_BYTES: usize = 61;
+    const LENGTH_END: usize = 12;
+    const MAGIC_AT: usize = 16;
+
+    let mut header = vec![0; HEADER_BYTES];
+    header[LENGTH_END - 1] = (HEADER_BYTES - LENGTH_END) as u8;
+    header[MAGIC_AT] = 2;
+    header.into()
+}
 
 /// Produces to one topic.
 pub(crate) struct KafkaSink<'a> {
@@ -141,6 +180,26 @@ impl Destination<'_> {
             partition_data.push(PartitionProduceData { index: *partition as i32, records });
         }
 
+        let codes = self.request(connection, partition_data).await?;
+        let mut errors = Vec::new();
+        for (partition, _) in partitions {
+            let code = codes.get(&(*partition as i32));
+            let code = *code.ok_or_else(|| connection.failed("it has omitted a partition"))?;
+            let rejection = REJECTIONS.into_iter().find(|known| known.number() == code);
+            if rejection.is_none() {
+                check_code(connection, self.topic, code)?;
+            }
+            errors.push(rejection);
+        }
+        Ok(errors)
+    }
+
+    /// Sends one request, and returns the error code for each partition.
+    async fn request(
+        &self,
+        connection: &mut Connection<'_>,
+        partition_data: Vec<PartitionProduceData>,
+    ) -> Result<BTreeMap<i32, i16>, TaskError> {
         let topic =
             TopicProduceData { name: self.topic.into(), partition_data, ..Default::default() };
         let request = ProduceRequest {
@@ -153,19 +212,7 @@ impl Destination<'_> {
         let response = Box::pin(connection.call(&request, version)).await?;
 
         let answers = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-        let codes: BTreeMap<_, _> =
-            answers.map(|answer| (answer.index, answer.error_code)).collect();
-        let mut errors = Vec::new();
-        for (partition, _) in partitions {
-            let code = codes.get(&(*partition as i32));
-            let code = *code.ok_or_else(|| connection.failed("it has omitted a partition"))?;
-            let rejection = REJECTIONS.into_iter().find(|known| known.number() == code);
-            if rejection.is_none() {
-                check_code(connection, self.topic, code)?;
-            }
-            errors.push(rejection);
-        }
-        Ok(errors)
+        Ok(answers.map(|answer| (answer.index, answer.error_code)).collect())
     }
 }
 

@@ -103,15 +103,22 @@ pub(super) async fn bootstrap<'a>(
     result
 }
 
-/// Logs in at a bootstrap broker. With `topic`, it also checks that the topic exists.
-pub(crate) async fn probe(
+/// Logs in at every leader of a topic, and checks that the user can fetch from it.
+pub(crate) async fn probe_source(
     remote: &Remote,
     client_id: &str,
-    topic: Option<&str>,
+    topic: &str,
 ) -> Result<(), TaskError> {
     let mut connection = bootstrap(remote, client_id).await?;
-    let Some(topic) = topic else { return Ok(()) };
-    read_metadata(&mut connection, topic, MissingTopic::Fail).await.map(drop)
+    let metadata = read_metadata(&mut connection, topic, MissingTopic::Fail).await?;
+
+    let partitions: BTreeMap<_, _> = metadata.leaders.iter().zip(0..).collect();
+    for (address, partition) in partitions {
+        let connection = Connection::open(remote, address, client_id).await?;
+        let mut leader = Leader::new(connection, topic, metadata.id, vec![partition])?;
+        leader.fetch_batch(partition, 0).await?;
+    }
+    Ok(())
 }
 
 /// The effect of a request for the metadata of a topic that does not exist.
@@ -128,6 +135,16 @@ pub(super) async fn read_metadata(
     name: &str,
     if_missing: MissingTopic,
 ) -> Result<TopicMetadata, TaskError> {
+    let found = find_metadata(connection, name, if_missing).await?;
+    found.ok_or_else(|| topic_error(connection, name, ErrorCode::UnknownTopicOrPartition.number()))
+}
+
+/// Like [`read_metadata`], but returns `None` if the topic does not exist.
+pub(super) async fn find_metadata(
+    connection: &mut Connection<'_>,
+    name: &str,
+    if_missing: MissingTopic,
+) -> Result<Option<TopicMetadata>, TaskError> {
     let topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
     let allow_auto_topic_creation = if_missing == MissingTopic::Create;
     let request = MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() };
@@ -135,6 +152,9 @@ pub(super) async fn read_metadata(
     let response = connection.call(&request, version).await?;
 
     let mut topic = response.topics.into_iter().next().unwrap_or_default();
+    if topic.error_code == ErrorCode::UnknownTopicOrPartition.number() {
+        return Ok(None);
+    }
     check_code(connection, name, topic.error_code)?;
     let count = topic.partitions.len();
     if !(1..=PARTITIONS_MAX).contains(&count) {
@@ -156,7 +176,7 @@ pub(super) async fn read_metadata(
             }
         }
     }
-    Ok(TopicMetadata { id: topic.topic_id, leaders })
+    Ok(Some(TopicMetadata { id: topic.topic_id, leaders }))
 }
 
 /// Fails unless the error code of a topic or partition is 0.
@@ -199,7 +219,18 @@ struct Leader<'a> {
     partitions: Vec<usize>,
 }
 
-impl Leader<'_> {
+impl<'a> Leader<'a> {
+    fn new(
+        connection: Connection<'a>,
+        topic: &'a str,
+        topic_id: Uuid,
+        partitions: Vec<usize>,
+    ) -> Result<Self, TaskError> {
+        let version_max = if topic_id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
+        let fetch_version = connection.version(ApiKey::Fetch, version_max)?;
+        Ok(Self { connection, topic, topic_id, fetch_version, sends_epochs: true, partitions })
+    }
+
     /// Fetches from some partitions. The only error code that their results can have is
     /// `OFFSET_OUT_OF_RANGE`.
     async fn fetch(
@@ -471,15 +502,7 @@ impl<'a> KafkaSource<'a> {
         for (address, partitions) in partitions {
             let connection = Connection::open(self.remote, address, &self.client_id).await?;
             // A broker without topic ids reports zero, so the topic must be fetched by name.
-            let version_max = if *id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
-            self.leaders.push(Leader {
-                fetch_version: connection.version(ApiKey::Fetch, version_max)?,
-                connection,
-                topic: self.name,
-                topic_id: *id,
-                sends_epochs: true,
-                partitions,
-            });
+            self.leaders.push(Leader::new(connection, self.name, *id, partitions)?);
         }
 
         let known_id = self.topic_id.unwrap_or(Uuid::ZERO);
@@ -672,7 +695,7 @@ impl<'a> KafkaSource<'a> {
     }
 }
 
-fn subject_of(topic: &str) -> String {
+pub(crate) fn subject_of(topic: &str) -> String {
     let subject = model::render::kafka::parse(topic.as_bytes());
     subject.map_or_else(|_| topic.to_owned(), |subject| subject.to_string())
 }

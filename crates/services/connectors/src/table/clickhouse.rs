@@ -9,12 +9,14 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::json;
+use service::now_ms;
 use service::task::{Rejection, TaskError};
 
+use super::Findings;
 use super::cell::{Cell, ColumnType, RawField, date, rfc3339};
 use super::column::Column;
 use super::http::{Endpoint, Response};
-use super::lines::{self, Answer, Insert, TYPES_CHANGED};
+use super::lines::{self, Answer, Discard, Insert, TYPES_CHANGED};
 use super::mapper::{Mapper, Row};
 use crate::Remote;
 use crate::sink::{Outgoing, Rejections, Sink};
@@ -31,6 +33,13 @@ const LOGICAL_ERROR: u32 = 49;
 /// The times of `Date`, and those of `Date32` and `DateTime64`, in seconds since the Unix epoch.
 const DATE_SECONDS: RangeInclusive<i64> = 0..=5_662_310_399;
 const DATE32_SECONDS: RangeInclusive<i64> = -2_208_988_800..=10_413_791_999;
+
+/// The temporary table of a test, which exists only in its session.
+const TEST_TABLE: &str = "robustmq_test";
+const UNCHECKED_CONSTRAINTS: &str = "ClickHouse has parsed the rows in a temporary table, so the \
+                                     constraints and the materialized views were not checked.";
+const UNCHECKED_VALUES: &str = "ClickHouse did not allow a temporary table, so it has not parsed the \
+                                rows. It can still refuse a value such as an enum or a UUID.";
 
 /// Inserts rows into a table.
 #[derive(Debug)]
@@ -95,6 +104,46 @@ impl<'a> ClickHouseSink<'a> {
             return Err(endpoint.error(&operation, response.describe()));
         }
         Ok(Self { inserter: Inserter { endpoint, table, path }, mapper, fields, fillable })
+    }
+
+    /// Converts the records, and lets ClickHouse parse their rows in a temporary table if it can.
+    pub(super) async fn test(mut self, batch: &[Outgoing]) -> Result<Findings, TaskError> {
+        let (rejections, unchecked) = match self.insert_temporarily(batch).await {
+            Ok(rejections) => (rejections, UNCHECKED_CONSTRAINTS),
+            // The sink itself needs neither a session nor the permission for such a table.
+            Err(_) => {
+                let Self { mapper, fields, .. } = &mut self;
+                let format =
+                    |line: &mut String, row: Row<'_>, _: &Outgoing| format_row(line, row, fields);
+                (lines::deliver(&mut Discard, mapper, batch, format).await?, UNCHECKED_VALUES)
+            }
+        };
+        Ok(Findings { rejections, unchecked: vec![unchecked], mapper: Some(self.mapper) })
+    }
+
+    async fn insert_temporarily(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
+        let Self { inserter, mapper, fields, .. } = self;
+        let remote = inserter.endpoint.remote;
+        let mut columns = Vec::new();
+        for Description { name, r#type, .. } in describe(&inserter.endpoint, inserter.table).await?
+        {
+            if mapper.columns.iter().any(|column| column.name == name) {
+                columns.push(format!("{} {type}", quote(&name)));
+            }
+        }
+
+        // The table ends with the session, a few seconds after its last request.
+        let session = format!("&session_id={TEST_TABLE}_{}&session_timeout=3", now_ms());
+        let create = format!("CREATE TEMPORARY TABLE {TEST_TABLE} ({})", columns.join(", "));
+        let response =
+            inserter.endpoint.post(&(query_path(remote, "") + &session), create.into()).await?;
+        if !response.status.is_success() {
+            return Err(inserter.endpoint.error("create a temporary table", response.describe()));
+        }
+
+        let insert = format!("INSERT INTO {TEST_TABLE} FORMAT JSONEachRow");
+        inserter.path = query_path(remote, &insert) + &session;
+        lines::deliver(inserter, mapper, batch, |line, row, _| format_row(line, row, fields)).await
     }
 }
 

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use service::task::{Rejection, TaskError};
 
+use super::Findings;
 use super::cell::{Cell, ColumnType, NOT_A_TIME, RawField};
 use super::column::{ALL_FIELDS, COLUMNS_MAX};
 use super::http::{Endpoint, Response};
-use super::lines::{self, Answer, Insert, escape};
+use super::lines::{self, Answer, Discard, Insert, escape};
 use super::mapper::{Mapper, Row};
 use crate::Remote;
 use crate::sink::{Outgoing, Rejections, Sink};
@@ -22,6 +23,9 @@ use crate::sink::{Outgoing, Rejections, Sink};
 const TIME: &str = "time";
 /// The statuses that blame the content of a request.
 const REFUSING_STATUSES: [u16; 3] = [400, 413, 422];
+/// The phrases with which InfluxDB explains the frequent refusals.
+const REFUSAL_CAUSES: [&str; 3] =
+    ["field type conflict", "beyond retention policy", "unable to parse"];
 /// The characters that are escaped in the key of a tag or field, and in the value of a tag.
 const KEY_SPECIAL: &[u8] = b", =";
 /// The distance between the times of records that differ only in their partition, in nanoseconds.
@@ -29,6 +33,11 @@ const PARTITION_STEP_NS: i128 = 10_007;
 /// Maximum depth of the objects that `"*"` turns into fields, and maximum length of their names in bytes.
 const OBJECT_DEPTH_MAX: usize = 8;
 const FIELD_NAME_BYTES_MAX: usize = 255;
+
+const UNCHECKED_POINTS: &str = "InfluxDB cannot roll back, so it got no point. It can still refuse a \
+                                field that it has with another type, or a time outside its retention.";
+const UNCHECKED_DATABASE: &str =
+    "The server refuses a request without points, so the database or bucket was not checked.";
 
 /// Writes points of one measurement.
 #[derive(Debug)]
@@ -76,6 +85,21 @@ impl<'a> InfluxDbSink<'a> {
         }
         Ok(Self { writer, mapper, measurement, tags })
     }
+
+    /// Converts the records to points, and writes none.
+    pub(super) async fn test(self, batch: &[Outgoing]) -> Result<Findings, TaskError> {
+        let Self { writer, mut mapper, measurement, tags } = self;
+        let format = |line: &mut String, row: Row<'_>, _: &Outgoing| {
+            format_point(line, measurement, tags, row)
+        };
+        let rejections = lines::deliver(&mut Discard, &mut mapper, batch, format).await?;
+
+        let mut unchecked = vec![UNCHECKED_POINTS];
+        if writer.empty_refusal.is_some() {
+            unchecked.push(UNCHECKED_DATABASE);
+        }
+        Ok(Findings { rejections, unchecked, mapper: Some(mapper) })
+    }
 }
 
 impl Writer<'_> {
@@ -94,7 +118,10 @@ impl Writer<'_> {
         if response.status.is_success() {
             Ok(Answer::Accepted)
         } else if REFUSING_STATUSES.contains(&response.status.as_u16()) && !blames_settings {
-            let reason = "InfluxDB refused the point".to_owned();
+            // The response can quote the point, so the reason takes only a known phrase from it.
+            let cause = REFUSAL_CAUSES.into_iter().find(|cause| response.body.contains(cause));
+            let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+            let reason = format!("InfluxDB refused the point{cause}");
             Ok(Answer::Refused(Rejection::Refused { reason, detail: Some(response.describe()) }))
         } else {
             Err(self.endpoint.error("write points", response.describe()))

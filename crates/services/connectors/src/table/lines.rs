@@ -19,6 +19,15 @@ pub(super) enum Answer {
     TooMany(TaskError),
 }
 
+/// The target of a test that checks only the conversion of the rows.
+pub(super) struct Discard;
+
+impl Insert for Discard {
+    async fn insert(&mut self, _: Bytes) -> Result<Answer, TaskError> {
+        Ok(Answer::Accepted)
+    }
+}
+
 /// A target of rows.
 pub(super) trait Insert: Send {
     /// Inserts lines. Unless they are accepted, it must be harmless to send each of them again.

@@ -1,59 +1,45 @@
 //! Turns records into rows. The schema of their stream, if it has one, decodes the payloads and
 //! gives types to the columns.
 
-use std::any::Any;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use schema_registry::{FieldType, PayloadSchema, Registry};
-use security::Action;
-use service::LocalClient;
-use service::task::{Input, InputRecord, TaskError, find_streams};
+use schema_registry::{FieldType, PayloadSchema};
+use serde_json::Value as Json;
+use service::task::{InputRecord, PayloadDecoder, Reason, Rejection, TaskError};
 
-use super::cell::{Cell, ColumnType};
+use super::cell::{Cell, ColumnType, rfc3339};
 use super::column::{ALL_FIELDS, COLUMNS_MAX, Column, PathTree, Source};
-use crate::sink::{Outgoing, Rejections, invalid};
+use crate::connector_client::SchemaOrigin;
+use crate::sink::{Outgoing, Rejections};
 
 /// The columns of a sink, for one version of the stream's schema.
 #[derive(Debug)]
-pub(super) struct Mapper {
+pub(crate) struct Mapper {
     pub(super) columns: Vec<Column>,
     paths: PathTree,
-    /// `None` if no column depends on the schema.
+    /// `None` if no column depends on the schema, and in a test.
     origin: Option<SchemaOrigin>,
-    schema: Option<PayloadSchema>,
+    decoder: PayloadDecoder,
     /// The type that the schema or the source gives to each column.
     own_types: Vec<Option<ColumnType>>,
-}
-
-/// Finds the schema of the streams that a connector reads.
-#[derive(Debug)]
-pub(super) struct SchemaOrigin {
-    pub(super) input: Input,
-    pub(super) system: Arc<LocalClient>,
-    /// The client with the permissions of the connector.
-    pub(super) client: Arc<LocalClient>,
 }
 
 impl Mapper {
     /// Creates a mapper for the current schema, which fails when that changes.
     pub(super) async fn open(columns: &[Column], origin: SchemaOrigin) -> Result<Self, TaskError> {
-        // No column reads a field of the payload, so the schema does not matter.
-        if !columns.is_empty() && PathTree::new(columns).is_empty() {
-            return Self::new(columns, None);
+        let mut decoder = PayloadDecoder::default();
+        if !needs_schema(columns) {
+            return Self::new(columns, decoder);
         }
-        let schema = origin.find().await?;
-        Ok(Self { origin: Some(origin), ..Self::new(columns, schema)? })
+        origin.update(&mut decoder).await?;
+        Ok(Self { origin: Some(origin), ..Self::new(columns, decoder)? })
     }
 
     /// Without `columns`, a row has the subject, the timestamp, and the fields of the schema or else
     /// the payload.
-    pub(super) fn new(
-        columns: &[Column],
-        schema: Option<PayloadSchema>,
-    ) -> Result<Self, TaskError> {
-        let fields = schema.as_ref().map(PayloadSchema::fields).transpose();
+    pub(super) fn new(columns: &[Column], decoder: PayloadDecoder) -> Result<Self, TaskError> {
+        let schema = if needs_schema(columns) { common_schema(&decoder)? } else { None };
+        let fields = schema.map(PayloadSchema::fields).transpose();
         let fields = fields.map_err(|reason| unusable_schema(&reason))?.unwrap_or_default();
         let columns = if columns.is_empty() { default_columns(&fields)? } else { columns.to_vec() };
 
@@ -65,7 +51,7 @@ impl Mapper {
         };
         let paths = PathTree::new(&columns);
         let own_types = columns.iter().map(own_type).collect();
-        Ok(Self { columns, paths, origin: None, schema, own_types })
+        Ok(Self { columns, paths, origin: None, decoder, own_types })
     }
 
     /// Returns `true` if a column stands for all fields of its source.
@@ -95,7 +81,7 @@ impl Mapper {
                 "\"*\" must give 1 to {COLUMNS_MAX} columns; list them instead"
             )));
         }
-        Ok(Self { origin: self.origin, ..Self::new(&self.columns, self.schema)? })
+        Ok(Self { origin: self.origin, ..Self::new(&self.columns, self.decoder)? })
     }
 
     /// Completes the types of the columns. `in_target` returns the type of the column with an index,
@@ -117,19 +103,19 @@ impl Mapper {
         mut write: impl FnMut(usize, Row<'_>) -> Result<(), String> + Send,
     ) -> Result<Rejections, TaskError> {
         if let Some(origin) = &self.origin {
-            let current = origin.find().await?;
-            if current.as_ref().map(PayloadSchema::id)
-                != self.schema.as_ref().map(PayloadSchema::id)
-            {
+            let previous = self.decoder.clone();
+            origin.update(&mut self.decoder).await?;
+            let [old, new] = [common_schema(&previous)?, common_schema(&self.decoder)?];
+            if old.map(PayloadSchema::id) != new.map(PayloadSchema::id) {
                 return Err(TaskError("the schema of the stream has changed".to_owned()));
             }
-            self.schema = current;
         }
 
         let rejections = batch.iter().enumerate().filter_map(|(index, Outgoing { input, .. })| {
-            self.map_record(input, |row| write(index, row)).err().map(|reason| (index, reason))
+            let reason = self.map_record(input, |row| write(index, row)).err()?;
+            Some((index, Rejection::Invalid(reason)))
         });
-        Ok(invalid(rejections.collect()))
+        Ok(rejections.collect())
     }
 
     /// Converts one record to a row, and passes it to `write`.
@@ -137,30 +123,29 @@ impl Mapper {
         &self,
         input: &InputRecord,
         write: impl FnOnce(Row<'_>) -> Result<T, String>,
-    ) -> Result<T, String> {
-        let payload = input.record.value.as_deref().unwrap_or_default();
+    ) -> Result<T, Reason> {
         // `paths` has the JSON paths that the columns read. Without any, the payload is not
         // decoded.
-        let json = match &self.schema {
-            Some(schema) if !self.paths.is_empty() => schema.to_json(payload)?,
-            Some(_) | None => Cow::Borrowed(payload),
-        };
+        let json =
+            if self.paths.is_empty() { Cow::default() } else { self.decoder.to_json(input)? };
 
         let mut json_by_column = vec![None; self.columns.len()];
         if !self.paths.is_empty() {
             let found = self.paths.find(&json, &mut json_by_column);
-            found.map_err(|error| format!("failed to read the payload as JSON: {error}"))?;
+            found.map_err(|error| {
+                Reason::with_detail("failed to read the payload as JSON", error)
+            })?;
         }
         // Implied columns come from `"*"`. A payload that fills no column suggests a wrong path.
         if json_by_column.iter().all(Option::is_none)
             && self.columns.iter().any(|column| column.is_implied)
         {
-            return Err("no field has the name of a column; check the path of \"*\"".to_owned());
+            return Err("no field has the name of a column; check the path of \"*\"".into());
         }
 
         let mut cells = Vec::with_capacity(json_by_column.len());
-        for (column, column_json) in self.columns.iter().zip(json_by_column) {
-            let cell = match column.source.get(input, column_json) {
+        for (column, column_json) in self.columns.iter().zip(&json_by_column) {
+            let cell = match column.source.get(input, *column_json) {
                 Some(field) => {
                     field.convert(column.kind).map_err(|reason| column.refuse(reason))?
                 }
@@ -168,7 +153,7 @@ impl Mapper {
             };
             cells.push(cell);
         }
-        write(Row { input, columns: &self.columns, cells: &cells })
+        Ok(write(Row { input, columns: &self.columns, cells: &cells, parts: &json_by_column })?)
     }
 }
 
@@ -178,45 +163,53 @@ pub(super) struct Row<'a> {
     pub(super) input: &'a InputRecord,
     pub(super) columns: &'a [Column],
     pub(super) cells: &'a [Cell<'a>],
+    /// The JSON text of each column that is a part of the payload.
+    parts: &'a [Option<&'a str>],
 }
 
 impl<'a> Row<'a> {
     pub(super) fn iter(self) -> impl Iterator<Item = (&'a Column, &'a Cell<'a>)> {
         self.columns.iter().zip(self.cells)
     }
+
+    /// Returns `true` if the record lacks the source of a column, which differs from a JSON null.
+    pub(super) fn lacks(self, index: usize) -> bool {
+        self.cells[index] == Cell::Null
+            && self.columns[index].source.get(self.input, self.parts[index]).is_none()
+    }
+
+    /// Returns the row as a JSON object. With `shows_source`, a text has the type of its JSON source.
+    pub(super) fn to_json(self, shows_source: bool) -> Json {
+        let value = |cell: &Cell<'_>, part: Option<&str>| match cell {
+            Cell::Null => Json::Null,
+            Cell::Boolean(value) => Json::from(*value),
+            Cell::Long(value) => Json::from(*value),
+            Cell::Double(value) => Json::from(*value),
+            Cell::Text(text) => match part {
+                Some(json) if shows_source && !json.starts_with(['"', '[', '{']) => {
+                    serde_json::from_str(json).unwrap_or_else(|_| Json::from(json))
+                }
+                Some(_) | None => Json::from(&**text),
+            },
+            Cell::Bytes(bytes) => Json::from(String::from_utf8_lossy(bytes)),
+            Cell::Timestamp(micros) => Json::from(rfc3339(*micros)),
+        };
+        let cells = self.iter().zip(self.parts);
+        cells.map(|((column, cell), part)| (column.name.clone(), value(cell, *part))).collect()
+    }
+}
+
+/// Returns `true` if a column reads a field of the payload, or if the schema defines the columns.
+fn needs_schema(columns: &[Column]) -> bool {
+    columns.is_empty() || columns.iter().any(|column| matches!(column.source, Source::Value(_)))
+}
+
+fn common_schema(decoder: &PayloadDecoder) -> Result<Option<&PayloadSchema>, TaskError> {
+    decoder.common_schema().map_err(|reason| unusable_schema(&reason))
 }
 
 fn unusable_schema(reason: &str) -> TaskError {
     TaskError::failed("use the schema of the stream", reason)
-}
-
-impl SchemaOrigin {
-    /// Returns the schema that the streams require, if any. Fails if they name different subjects
-    /// of the schema registry, or if the connector may not describe that subject.
-    async fn find(&self) -> Result<Option<PayloadSchema>, TaskError> {
-        let streams = find_streams(&self.system, &self.input).await?;
-        let (mut schema_subjects, registry) = self.system.with_handle(|handle, conn| {
-            let schema_subjects = streams.iter().filter_map(|stream| {
-                handle.stream(conn, &stream.name)?.retention.rules?.schema.clone()
-            });
-            (BTreeSet::from_iter(schema_subjects), handle.schemas())
-        });
-        let registry = registry.and_then(|registry| {
-            let registry: Arc<dyn Any + Send + Sync> = registry;
-            registry.downcast::<Registry>().ok()
-        });
-        let Some(registry) = registry else { return Ok(None) };
-        let Some(subject) = schema_subjects.pop_first() else { return Ok(None) };
-
-        let permissions = self.client.with_handle(|handle, conn| handle.caller(conn).permissions);
-        let has_other_subjects = !schema_subjects.is_empty();
-        if has_other_subjects {
-            return Err(unusable_schema("the streams of `from` differ; choose one with `stream`"));
-        } else if !schema_registry::allows(&permissions, Action::Describe, &subject) {
-            return Err(unusable_schema(&format!("the connector may not describe {subject}")));
-        }
-        registry.payload_schema(subject).map(Some).map_err(|reason| unusable_schema(&reason))
-    }
 }
 
 /// Returns columns for the subject, the timestamp and each field of the schema. If there are no

@@ -1,26 +1,28 @@
 //! The sink for Parquet files. It collects rows in memory, and writes one file for each date.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType};
 use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DoubleType, Int64Type};
 use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::Type;
-use service::MemoryCharge;
 use service::task::{ReadPosition, TaskError};
+use service::{MemoryCharge, now_ms};
 use storage_object::StoreOptions;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::Files;
 use super::cell::{Cell, ColumnType, NOT_A_TIME, date, timestamp};
 use super::column::Column;
 use super::commit_log::{CommitLog, File};
 use super::mapper::{Mapper, Row};
+use super::{Files, Findings};
 use crate::Remote;
 use crate::sink::{ExactlyOnce, Outgoing, Rejections, Sink};
 
@@ -73,12 +75,9 @@ impl<'a> ParquetSink<'a> {
         mut mapper: Mapper,
         memory: Option<MemoryCharge>,
     ) -> Result<(Self, Option<ReadPosition>), TaskError> {
-        mapper.assign_types(|_| None);
-        let schema = file_schema(&mapper.columns);
-        let schema = schema.map_err(|reason| TaskError::failed("define the files", reason))?;
-
-        let (log, stored) = open_log(remote, id, settings).await?;
-        let schema = Arc::new(schema);
+        let schema = Arc::new(define_files(&mut mapper)?);
+        let store = open_store(remote, settings).await?;
+        let (log, stored) = CommitLog::open(store, remote.to_string(), id).await?;
         let days = BTreeMap::new();
         Ok((Self { settings, log, mapper, schema, days, bytes: 0, due_at: None, memory }, stored))
     }
@@ -141,19 +140,62 @@ impl ExactlyOnce for ParquetSink<'_> {
     }
 }
 
-/// Opens the store and the commits of a connector in it.
-pub(super) async fn open_log(
+/// Checks the columns, the records and the permission to write files, and leaves no file.
+pub(super) async fn test(
     remote: &Remote,
-    id: String,
     settings: &Files,
-) -> Result<(CommitLog, Option<ReadPosition>), TaskError> {
+    mut mapper: Mapper,
+    batch: &[Outgoing],
+) -> Result<Findings, TaskError> {
+    define_files(&mut mapper)?;
+    let rejections =
+        mapper.map(batch, |_, row| add_row(&mut BTreeMap::new(), row).map(drop)).await?;
+
+    // Opening a local store creates its directory.
+    let directory = (remote.scheme == "file").then(|| PathBuf::from(&remote.path));
+    let missing = spawn_blocking(move || missing_directories(directory.as_deref())).await;
+    let written = try_write(remote, settings).await;
+    let missing = missing.unwrap_or_default();
+    // A directory that a connector has begun to use is not empty, and stays.
+    let _ = spawn_blocking(move || missing.iter().try_for_each(std::fs::remove_dir)).await;
+
+    written.map(|()| Findings { rejections, unchecked: Vec::new(), mapper: Some(mapper) })
+}
+
+/// Returns a directory and its parents as far as they do not exist, starting with the innermost one.
+fn missing_directories(directory: Option<&Path>) -> Vec<PathBuf> {
+    let ancestors = directory.into_iter().flat_map(Path::ancestors);
+    ancestors.take_while(|path| !path.exists()).map(Path::to_owned).collect()
+}
+
+/// Lists the commits, and creates and deletes an empty file in the way of a commit.
+async fn try_write(remote: &Remote, settings: &Files) -> Result<(), TaskError> {
+    let store = open_store(remote, settings).await?;
+    CommitLog::open(store.clone(), remote.to_string(), "test".to_owned()).await?;
+
+    let path = format!("_robustmq-test-{}", now_ms()).into();
+    let written = async {
+        store.put_opts(&path, Vec::new().into(), PutMode::Create.into()).await?;
+        store.delete(&path).await
+    };
+    written.await.map_err(|error| {
+        TaskError::failed(format!("write a file in {remote}"), storage_object::describe(&error))
+    })
+}
+
+/// Completes the types of the columns, and returns the schema of the files.
+fn define_files(mapper: &mut Mapper) -> Result<Type, TaskError> {
+    mapper.assign_types(|_| None);
+    file_schema(&mapper.columns).map_err(|reason| TaskError::failed("define the files", reason))
+}
+
+async fn open_store(remote: &Remote, settings: &Files) -> Result<Arc<dyn ObjectStore>, TaskError> {
     let failed = |reason: String| TaskError::failed(format!("open {remote}"), reason);
     let options = settings.store.clone().ok_or_else(|| failed("it is not allowed".to_owned()))?;
     let options = StoreOptions { request_timeout: remote.timeout, ..options };
     let url = remote.to_string();
     let store = spawn_blocking(move || storage_object::open_plain(&url, &options)).await;
-    let store = store.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-    CommitLog::open(store, remote.to_string(), id).await
+    store.map_err(|error| failed(error.to_string()))?.map_err(failed)
 }
 
 /// Adds all cells of a row or none, and returns their size in bytes.

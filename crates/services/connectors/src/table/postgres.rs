@@ -27,7 +27,8 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 use super::cell::{Cell, ColumnType, rfc3339};
 use super::lines::{self, Answer, Insert, TYPES_CHANGED, escape};
 use super::mapper::{Mapper, Row};
-use super::upsert::{self, Fillable, quote};
+use super::upsert::{self, Fillable, SqlType, Statement, quote};
+use super::{Findings, Upsert};
 use crate::Remote;
 use crate::sink::{ExactlyOnce, FENCED, Outgoing, Rejections, Sink};
 use crate::transport::{Stream, open_tcp, start_tls};
@@ -44,14 +45,22 @@ const ROW_ERRORS: [&str; 6] = ["21", "22", "23", "54", "P0", "42601"];
 /// report invalid input as an internal error.
 const INPUT_ERRORS: [SqlState; 2] = [SqlState::INTERNAL_ERROR, SqlState::FEATURE_NOT_SUPPORTED];
 
+/// The types that get the text of a number, so that it keeps all its digits.
+const NUMBERS: [Type; 3] = [Type::FLOAT4, Type::FLOAT8, Type::NUMERIC];
+
+const POSITIONS_COLUMNS: &str =
+    "connector text PRIMARY KEY, commits bigint NOT NULL, position text NOT NULL";
+const UNCHECKED_DUPLICATES: &str = "A unique constraint has refused some rows. They count as valid, \
+                                    because the connector can already have stored their messages.";
+
 /// Copies rows into a table.
 pub(super) struct PostgresSink<'a> {
     database: Database<'a>,
     mapper: Mapper,
-    /// The type of each column when the connection was opened, and whether it is an array.
-    types: Vec<Type>,
-    arrays: Vec<bool>,
-    /// The columns that `"*"` could fill at that time, if the sink uses it.
+    /// The type of each column when the connection was opened.
+    types: Vec<SqlType>,
+    upsert: Option<&'a Upsert>,
+    /// The columns that `"*"` could fill at that time, if the sink uses it or `upsert`.
     fillable: Option<Fillable>,
     /// The quoted name of the table of positions, and the key of the connector in it.
     positions: String,
@@ -71,19 +80,21 @@ struct Database<'a> {
     /// The `COPY` statement.
     copy: String,
     /// The statement that takes its place in a sink with `upsert` or with defaults.
-    upsert: Option<String>,
-    /// The quoted name of the table of versions, in a sink with `upsert`.
+    statement: Option<String>,
+    /// The quoted name of the table of versions, in a sink with `upsert` and without `order_by`.
     versions: Option<String>,
     is_in_transaction: bool,
+    /// The number of rows that violate a unique constraint, in a test that accepts them.
+    duplicates: Option<usize>,
 }
 
 impl<'a> PostgresSink<'a> {
-    /// Connects and checks the table. `key` has the columns of an upsert, and is otherwise empty.
+    /// Connects and checks the table.
     pub(super) async fn connect(
         remote: &'a Remote,
         id: String,
         table: &'a str,
-        key: &[String],
+        upsert: Option<&'a Upsert>,
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
         let (client, connection) = remote.within_timeout(Box::pin(log_in(remote))).await?;
@@ -93,9 +104,10 @@ impl<'a> PostgresSink<'a> {
             None => (String::new(), quote(table)),
         };
 
-        // The column `"*"` stands for all columns of the table that the sink can fill.
+        // The column `"*"` stands for all columns of the table that the sink can fill, and an upsert
+        // needs their defaults.
         let mut fillable = None;
-        if mapper.has_wildcard() {
+        if mapper.has_wildcard() || upsert.is_some() {
             let names = fillable_columns(remote, &client, table).await?;
             mapper = mapper.expand(&Vec::from_iter(names.keys().cloned()))?;
             fillable = Some(names);
@@ -105,6 +117,8 @@ impl<'a> PostgresSink<'a> {
             Vec::from_iter(mapper.columns.iter().map(|column| quote(&column.name))).join(", ");
         let copy = format!("COPY {schema}{name} ({columns}) FROM STDIN");
         let select = format!("SELECT {columns} FROM {schema}{name}");
+        let versions = format!("{schema}robustmq_versions");
+        let has_versions = upsert.is_some_and(|upsert| upsert.order_by.is_none());
         let mut database = Database {
             remote,
             client,
@@ -112,37 +126,82 @@ impl<'a> PostgresSink<'a> {
             table,
             select,
             copy,
-            upsert: None,
-            versions: (!key.is_empty()).then(|| format!("{schema}robustmq_versions")),
+            statement: None,
+            versions: has_versions.then(|| versions.clone()),
             is_in_transaction: false,
+            duplicates: None,
         };
 
         database.begin().await?;
         let types = database.column_types().await?;
-        database.upsert = upsert::statement(
-            &format!("{schema}{name}"),
-            database.versions.as_deref(),
-            &mapper.columns,
-            &types,
-            key,
-            fillable.as_ref(),
-        );
-        database.try_empty_insert().await?;
+        let quoted = format!("{schema}{name}");
+        let statement = Statement::new(&quoted, &mapper.columns, &types, fillable.as_ref());
+        database.statement = match upsert {
+            Some(upsert) => Some(statement.upsert(upsert, &versions)),
+            None => statement.insert(),
+        };
+        database.try_empty_insert(upsert.map(|upsert| statement.check_key(upsert))).await?;
 
-        mapper.assign_types(|index| types.get(index).map(column_type));
-        let arrays =
-            types.iter().map(|sql_type| matches!(sql_type.kind(), Kind::Array(_))).collect();
+        mapper.assign_types(|index| types.get(index).map(|it| column_type(&it.kind)));
         let positions = format!("{schema}robustmq_positions");
-        Ok(Self { database, mapper, types, arrays, fillable, positions, id, commits: 0 })
+        Ok(Self { database, mapper, types, upsert, fillable, positions, id, commits: 0 })
+    }
+
+    /// Writes a batch and a position in a transaction that is rolled back. `can_be_stored` is `true` if
+    /// the table can already have the rows of these records.
+    pub(super) async fn test(
+        mut self,
+        batch: &[Outgoing],
+        can_be_stored: bool,
+    ) -> Result<Findings, TaskError> {
+        self.database.begin().await?;
+        self.read_position().await?;
+        // The first position is inserted, and the later ones are updates.
+        for commits in [0, 1] {
+            self.commits = commits;
+            self.write_position("").await?;
+        }
+
+        self.database.duplicates = can_be_stored.then_some(0);
+        let rejections = self.send(batch).await?;
+        let Self { database, mapper, .. } = self;
+        database.run("roll back the test", database.client.batch_execute("ROLLBACK")).await?;
+
+        let has_duplicates = database.duplicates.is_some_and(|count| count > 0);
+        let unchecked = Vec::from_iter(has_duplicates.then_some(UNCHECKED_DUPLICATES));
+        Ok(Findings { rejections, unchecked, mapper: Some(mapper) })
+    }
+
+    /// Stores a position in the open transaction. Returns `false` if another writer has stored one in
+    /// the meantime.
+    async fn write_position(&self, position: &str) -> Result<bool, TaskError> {
+        let Self { database, positions, id, .. } = self;
+        let statement = match self.commits {
+            0 => format!(
+                "INSERT INTO {positions} (connector, commits, position) VALUES ($1, $2 + 1, $3) \
+                 ON CONFLICT DO NOTHING RETURNING 1"
+            ),
+            _ => format!(
+                "UPDATE {positions} SET commits = $2 + 1, position = $3 \
+                 WHERE connector = $1 AND commits = $2 RETURNING 1"
+            ),
+        };
+
+        let commits = self.commits.cast_signed();
+        let values: [(&(dyn ToSql + Sync), Type); 3] =
+            [(id, Type::TEXT), (&commits, Type::INT8), (&position, Type::TEXT)];
+        let operation = format!("store the position in table {positions}");
+        let rows =
+            database.run(&operation, database.client.query_typed(&statement, &values)).await?;
+        Ok(!rows.is_empty())
     }
 
     /// Returns the position that the database has. The first connector creates the table for it.
     pub(super) async fn read_position(&mut self) -> Result<Option<ReadPosition>, TaskError> {
         let Self { database, positions, id, .. } = &*self;
         let select = format!("SELECT commits, position FROM {positions} WHERE connector = $1");
-        let columns = "connector text PRIMARY KEY, commits bigint NOT NULL, position text NOT NULL";
         let read = async {
-            database.create_table(positions, columns).await?;
+            database.create_table(positions, POSITIONS_COLUMNS).await?;
             database.create_versions().await?;
             match database.client.query_typed(&select, &[(id, Type::TEXT)]).await?.first() {
                 Some(row) => Ok(Some((row.try_get::<_, i64>(0)?, row.try_get::<_, String>(1)?))),
@@ -190,18 +249,24 @@ impl Database<'_> {
     }
 
     /// Returns the current types of the columns. Call it in a transaction, which has the timeouts.
-    async fn column_types(&self) -> Result<Vec<Type>, TaskError> {
+    async fn column_types(&self) -> Result<Vec<SqlType>, TaskError> {
         // A statement that is only prepared needs no permission to read.
         let prepare = self.client.prepare(&self.select);
         let statement = self.run(&format!("open table {}", self.table), prepare).await?;
-        Ok(statement.columns().iter().map(|column| column.type_().clone()).collect())
+        let columns = statement.columns().iter();
+        Ok(columns
+            .map(|it| SqlType { kind: it.type_().clone(), modifier: it.type_modifier() })
+            .collect())
     }
 
-    /// Checks that the table accepts the statement, and ends the transaction.
-    async fn try_empty_insert(&mut self) -> Result<(), TaskError> {
+    /// Checks that the table accepts the statement and the further `check`, and ends the transaction.
+    async fn try_empty_insert(&mut self, check: Option<String>) -> Result<(), TaskError> {
         let requests = async {
             self.create_versions().await?;
             self.copy(Bytes::new()).await?;
+            if let Some(check) = &check {
+                self.client.batch_execute(check).await?;
+            }
             self.client.batch_execute("ROLLBACK").await
         };
         let result = self.run(&format!("open table {}", self.table), requests).await;
@@ -237,7 +302,7 @@ impl Database<'_> {
     }
 
     async fn copy(&self, lines: Bytes) -> Result<(), Error> {
-        if let Some(statement) = &self.upsert {
+        if let Some(statement) = &self.statement {
             let rows = upsert::parameter(&lines);
             let values: [(&(dyn ToSql + Sync), Type); 2] =
                 [(&rows, Type::TEXT), (&self.table, Type::TEXT)];
@@ -252,20 +317,34 @@ impl Database<'_> {
 impl Insert for Database<'_> {
     async fn insert(&mut self, lines: Bytes) -> Result<Answer, TaskError> {
         self.begin().await?;
+        let mut is_duplicate = false;
         let requests = async {
-            let (answer, next) = match self.copy(lines).await {
+            let (answer, next) = match self.copy(lines.clone()).await {
                 Ok(()) => (Answer::Accepted, "RELEASE accepted; SAVEPOINT accepted"),
-                Err(error) => (refusal(&error).ok_or(error)?, "ROLLBACK TO accepted"),
+                Err(error) => {
+                    is_duplicate = error.code() == Some(&SqlState::UNIQUE_VIOLATION);
+                    (refusal(&error).ok_or(error)?, "ROLLBACK TO accepted")
+                }
             };
             self.client.batch_execute(next).await.map(|()| answer)
         };
-        self.run(&format!("copy rows into table {}", self.table), requests).await
+        let answer = self.run(&format!("copy rows into table {}", self.table), requests).await?;
+
+        // Of several rows, the others must still be tried.
+        if let Some(count) = &mut self.duplicates
+            && is_duplicate
+            && lines.split_inclusive(|byte| *byte == b'\n').count() == 1
+        {
+            *count += 1;
+            return Ok(Answer::Accepted);
+        }
+        Ok(answer)
     }
 }
 
 impl Sink for PostgresSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let Self { database, mapper, types, arrays, fillable, .. } = self;
+        let Self { database, mapper, types, upsert, fillable, .. } = self;
         database.begin_batch().await?;
 
         // Rows are formatted for the columns that the table had when the connection was opened.
@@ -282,7 +361,10 @@ impl Sink for PostgresSink<'_> {
 
         let has_versions = database.versions.is_some();
         lines::deliver(database, mapper, batch, |line, row, record| {
-            format_row(line, row, arrays)?;
+            if let Some(upsert) = *upsert {
+                upsert::check_row(row, upsert)?;
+            }
+            format_row(line, row, types, upsert.is_some())?;
             if has_versions {
                 upsert::append_version(line, record);
             }
@@ -317,32 +399,12 @@ impl ExactlyOnce for PostgresSink<'_> {
     /// another writer has taken over.
     async fn store(&mut self, position: &ReadPosition) -> Result<(), TaskError> {
         self.database.begin().await?;
-        let Self { database, positions, id, .. } = &*self;
-        // Either statement returns no row if another writer has stored a position in the meantime.
-        let statement = match self.commits {
-            0 => format!(
-                "INSERT INTO {positions} (connector, commits, position) VALUES ($1, $2 + 1, $3) \
-                 ON CONFLICT DO NOTHING RETURNING 1"
-            ),
-            _ => format!(
-                "UPDATE {positions} SET commits = $2 + 1, position = $3 \
-                 WHERE connector = $1 AND commits = $2 RETURNING 1"
-            ),
-        };
+        let is_stored = self.write_position(&serde_json::json!(position).to_string()).await?;
 
-        let commits = self.commits.cast_signed();
-        let position = serde_json::json!(position).to_string();
-        let requests = async {
-            let client = &database.client;
-            let values: [(&(dyn ToSql + Sync), Type); 3] =
-                [(id, Type::TEXT), (&commits, Type::INT8), (&position, Type::TEXT)];
-            let is_current = !client.query_typed(&statement, &values).await?.is_empty();
-            let end = if is_current { "COMMIT" } else { "ROLLBACK" };
-            client.batch_execute(end).await.map(|()| is_current)
-        };
-
-        let operation = format!("store the position in table {positions}");
-        let is_stored = database.run(&operation, requests).await?;
+        let database = &self.database;
+        let operation = format!("store the position in table {}", self.positions);
+        let end = if is_stored { "COMMIT" } else { "ROLLBACK" };
+        database.run(&operation, database.client.batch_execute(end)).await?;
         if !is_stored {
             return Err(database_error(database.remote, &operation, FENCED));
         }
@@ -431,10 +493,32 @@ fn refusal(error: &Error) -> Option<Answer> {
     let rejection = if code.code().starts_with("23") {
         Rejection::refused(format!("PostgreSQL refused the row: {}", describe(error)))
     } else {
-        let reason = format!("PostgreSQL refused the row with SQLSTATE {}", code.code());
+        let cause = describe_code(code).map(|cause| format!(": {cause}")).unwrap_or_default();
+        let column = error.as_db_error()?.where_().and_then(column_of_context);
+        let column = column.map(|name| format!(" in column {name}")).unwrap_or_default();
+        let reason =
+            format!("PostgreSQL refused the row with SQLSTATE {}{cause}{column}", code.code());
         Rejection::Refused { reason, detail: Some(error.as_db_error()?.message().to_owned()) }
     };
     Some(Answer::Refused(rejection))
+}
+
+/// Returns the meaning of a frequent code for invalid data, in words that quote no value.
+fn describe_code(code: &SqlState) -> Option<&'static str> {
+    match code.code() {
+        "22001" => Some("a text is too long"),
+        "22003" => Some("a number is out of range"),
+        "22007" | "22008" => Some("a date or time is invalid"),
+        "22P02" => Some("a value has the wrong type"),
+        _ => None,
+    }
+}
+
+/// Returns the column in a context such as `COPY readings, line 1, column temp: "warm"`.
+fn column_of_context(context: &str) -> Option<&str> {
+    // The value follows the first colon, and can imitate the rest.
+    let (place, _value) = context.strip_prefix("COPY ")?.split_once(':')?;
+    Some(place.split_once(", column ")?.1)
 }
 
 /// The database parses the text of all other types.
@@ -452,19 +536,29 @@ fn column_type(kind: &Type) -> ColumnType {
     }
 }
 
-/// Appends a row in the text format of `COPY`.
-fn format_row(line: &mut String, row: Row<'_>, arrays: &[bool]) -> Result<(), String> {
-    for (index, ((column, cell), is_array)) in row.iter().zip(arrays).enumerate() {
+/// Appends a row in the text format of `COPY`. Only an upsert tells a missing value from a null.
+fn format_row(
+    line: &mut String,
+    row: Row<'_>,
+    types: &[SqlType],
+    is_upsert: bool,
+) -> Result<(), String> {
+    for (index, ((column, cell), SqlType { kind, .. })) in row.iter().zip(types).enumerate() {
         if index > 0 {
             line.push('\t');
         }
         match cell {
+            Cell::Null if is_upsert && row.lacks(index) => line.push_str(upsert::ABSENT),
             Cell::Null => line.push_str("\\N"),
             Cell::Boolean(value) => _ = write!(line, "{value}"),
             Cell::Long(value) => _ = write!(line, "{value}"),
             Cell::Double(value) => _ = write!(line, "{value}"),
             Cell::Timestamp(micros) => line.push_str(&rfc3339(*micros)),
-            Cell::Text(text) if *is_array => {
+            // PostgreSQL would refuse it too, but without the name of the column in an upsert.
+            Cell::Text(text) if NUMBERS.contains(kind) && text.trim().parse::<f64>().is_err() => {
+                return Err(column.refuse("expected a number"));
+            }
+            Cell::Text(text) if matches!(kind.kind(), Kind::Array(_)) => {
                 let checked = model::json_memory::check_keys(text.as_bytes());
                 checked.map_err(|error| column.refuse(&error.to_string()))?;
                 let array = serde_json::from_str(text).ok().filter(Json::is_array);

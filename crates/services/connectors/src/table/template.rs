@@ -3,9 +3,11 @@
 //! A placeholder has the same sources as a column. Its value is escaped for its place in the body, so
 //! that no record can change the structure of a request.
 
+use std::borrow::Cow;
+
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value as Json;
-use service::task::InputRecord;
+use service::task::{InputRecord, PayloadDecoder, Reason};
 
 use super::cell::RawField;
 use super::column::{COLUMNS_MAX, Column, PathTree, Source};
@@ -84,26 +86,35 @@ impl BodyTemplate {
         self.placeholders.iter().any(|it| matches!(it.source, Source::ClientId | Source::User))
     }
 
+    /// Returns `true` if the body has parts of the payload.
+    pub(crate) fn reads_fields(&self) -> bool {
+        !self.paths.is_empty()
+    }
+
     /// Returns the body for a record. Fails if the payload lacks a field.
-    pub(crate) fn render(&self, input: &InputRecord) -> Result<String, String> {
-        let payload = input.record.payload();
+    pub(crate) fn render(
+        &self,
+        input: &InputRecord,
+        decoder: &PayloadDecoder,
+    ) -> Result<String, Reason> {
+        let payload = if self.reads_fields() { decoder.to_json(input)? } else { Cow::default() };
         let mut parts = vec![None; self.placeholders.len()];
-        if !self.paths.is_empty() {
+        if self.reads_fields() {
             let found = self.paths.find(&payload, &mut parts);
-            found.map_err(|error| format!("the payload is not JSON: {error}"))?;
+            found.map_err(|error| Reason::with_detail("the payload is not JSON", error))?;
         }
 
         let mut body = String::new();
         for (index, Column { name, source, .. }) in self.placeholders.iter().enumerate() {
             if body.len() > BODY_BYTES_MAX {
-                return Err(format!("the body exceeds {BODY_BYTES_MAX} bytes"));
+                return Err(format!("the body exceeds {BODY_BYTES_MAX} bytes").into());
             }
             let json = match source.get(input, parts[index]) {
                 Some(RawField::Json(json)) => json.to_owned(),
                 Some(RawField::Bytes(bytes)) => quote(&String::from_utf8_lossy(&bytes)),
                 Some(RawField::Integer(number)) => number.to_string(),
                 None if matches!(source, Source::Value(_)) => {
-                    return Err(format!("the payload has no field for {name} in `body`"));
+                    return Err(format!("the payload has no field for {name} in `body`").into());
                 }
                 None => quote(""),
             };

@@ -7,11 +7,11 @@ use testkit::{advance, block_on, jump, unix_ms, wait_until};
 
 use super::kafka_cluster::{ABORTED, Cluster, TIMESTAMP_MS, TOPIC};
 use super::local::{
-    Local, NOTHING, SECOND, assert_fails, assert_mentions, definition, header, input, record, sent,
-    stop, template,
+    Local, NOTHING, SECOND, assert_fails, assert_mentions, definition, header, input, probe,
+    record, sent, stop, template,
 };
 use super::network::UNREACHABLE;
-use crate::{Definition, Kind, Mechanism, probe};
+use crate::{Definition, Kind, Mechanism};
 
 pub(super) fn sink() -> Definition {
     definition("kafka", Kind::KafkaSink { input: input(), topic: TOPIC.to_owned() })

@@ -9,12 +9,12 @@ use service::task::{Input, Start};
 use testkit::{SubmitError, advance, block_on, jump, unix_ms, wait_until};
 
 use super::local::{
-    Local, NOTHING, SECOND, assert_fails, assert_mentions, definition, filter, input, record, sent,
-    stop, subject, table_sink,
+    Local, NOTHING, SECOND, assert_fails, assert_mentions, definition, filter, input, probe,
+    record, sent, stop, subject, table_sink,
 };
 use super::network::{HttpServer, Peer, UNREACHABLE};
 use super::{amqp, kafka, kafka_copy, mqtt, postgres, webhook};
-use crate::{Definition, Kind, Target, TlsSettings, WebhookFormat, WebhookHeaders, probe};
+use crate::{Definition, Kind, Target, TlsSettings, WebhookFormat, WebhookHeaders};
 
 fn sink_of(input: Input) -> Definition {
     definition(
@@ -209,7 +209,8 @@ fn connector_needs_the_permissions_of_its_creator() {
 fn connector_and_probe_connect_only_to_allowed_hosts() {
     for mut definition in all_kinds() {
         let local = Local::new(&["1"]);
-        definition.remote.allowed_hosts = Some(service::AllowedHosts::default());
+        let no_hosts = tokio::sync::watch::Sender::new(service::AllowedHosts::default());
+        definition.remote.allowed_hosts = Some(no_hosts.subscribe());
         assert_mentions(&block_on(probe(&definition)).unwrap_err().0, "far:1 is not allowed");
         assert_fails(&local.start(definition), "far:1 is not allowed");
     }

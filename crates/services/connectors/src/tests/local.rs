@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::ConnectorTestResult;
 use broker_api::{
     AckLevel, Alter, GetRecords, Publish, ReadRequest, RecordBound, RecordSelector, Reply, Request,
     StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
@@ -10,7 +11,7 @@ use broker_api::{
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Header, Record};
 use model::subject::Subject;
-use service::task::{Creator, Input, Start, SubjectTemplate, start_replay};
+use service::task::{Creator, Input, InputRecord, Start, SubjectTemplate, start_replay};
 use service::{LocalClient, calls};
 use testkit::{Options, TestServer, block_on, run_until_idle, wait_for};
 
@@ -96,6 +97,11 @@ pub(super) fn table_sink(target: Target, columns: &[&str]) -> Definition {
     });
     let table = Table { target, name: "t".to_owned(), columns: columns.collect() };
     definition("db", Kind::TableSink { input: input(), table })
+}
+
+/// Asks the remote system as a test without samples does.
+pub(super) async fn probe(definition: &Definition) -> Result<(), service::task::TaskError> {
+    crate::trial::probe(definition, &crate::table::Samples::default()).await.map(drop)
 }
 
 pub(super) fn sent(connector: &Connector) -> u64 {
@@ -228,6 +234,32 @@ impl Local {
             definition.destinations(),
         );
         Connector::start(&context, definition, Some(creator.unwrap()))
+    }
+
+    /// Tests a new connector with samples.
+    pub(super) fn test(
+        &self,
+        definition: &Definition,
+        samples: Vec<InputRecord>,
+    ) -> ConnectorTestResult {
+        let exists = false;
+        block_on(crate::test(definition, &self.client, &self.client, samples, exists))
+    }
+
+    /// Tests a new connector with these payloads on `out/a`.
+    pub(super) fn test_payloads(
+        &self,
+        definition: &Definition,
+        payloads: &[&str],
+    ) -> ConnectorTestResult {
+        let sample = |payload: &&str| InputRecord {
+            partition: 0,
+            epoch: 0,
+            offset: 0,
+            subject: subject("out/a"),
+            record: record(payload),
+        };
+        self.test(definition, payloads.iter().map(sample).collect())
     }
 
     pub(super) fn replay(&self, connector: &Connector) {

@@ -1,14 +1,19 @@
 //! The PostgreSQL sink. Only the interoperability tests show that a database accepts its statements.
 
+use admin_api::StreamTaskState;
 use testkit::{SubmitError, wait_until};
 use tokio_postgres::types::Type;
 
 use super::local::{Local, NOTHING, SECOND, assert_fails, assert_mentions, sent, stop, table_sink};
 use super::postgres_server::Database;
-use crate::{Definition, Kind, Target};
+use crate::{Definition, Kind, Target, Upsert};
 
 fn sink_with(columns: &[&str]) -> Definition {
-    table_sink(Target::Postgres { upsert: Vec::new() }, columns)
+    table_sink(Target::Postgres { upsert: None }, columns)
+}
+
+fn upsert_by(key: &str) -> Target {
+    Target::Postgres { upsert: Some(Upsert { key: vec![key.to_owned()], order_by: None }) }
 }
 
 pub(super) fn sink() -> Definition {
@@ -154,7 +159,7 @@ fn upsert_marks_a_replayed_dead_letter_and_keeps_its_version() {
     // The scripted database refuses rows only in `COPY`, which an upsert does not use.
     stop(&local.start(sink()));
 
-    let target = Target::Postgres { upsert: vec!["v".to_owned()] };
+    let target = upsert_by("v");
     local.replay(&local.start(table_sink(target, &["v payload"])));
 
     let timestamp_ms = local.records("out", 0)[1].record.timestamp_ms;
@@ -163,19 +168,64 @@ fn upsert_marks_a_replayed_dead_letter_and_keeps_its_version() {
 }
 
 #[test]
-fn upsert_keeps_the_last_row_of_each_key() {
+fn upsert_tells_a_missing_field_from_a_null_and_needs_its_key() {
     let database = Database::start(&[Type::TEXT, Type::TEXT]);
-    let target = Target::Postgres { upsert: vec!["k".to_owned()] };
-    Local::new(&["\"\t"]).start(table_sink(target, &["v key", "k payload"]));
-    assert_eq!(database.rows(), [r#"[[null,"\u0022\t","{1800000000000,0}","false"]]"#]);
+    let local = Local::new(&[r#"{"k":"\\A\t"}"#, r#"{"k":1,"v":null}"#, r#"{"v":1}"#]);
+    local.start(table_sink(upsert_by("k"), &["v value.v", "k value.k"]));
 
-    let statement = database.statement("WITH").replace('"', "").replace("pg_catalog.", "");
-    for clause in [
-        "DISTINCT ON ((cells->>1)::text)",
-        "WHERE NOT replayed OR version >= ALL (SELECT version FROM robustmq_versions",
-        "replayed, CASE WHEN replayed THEN version END DESC, line DESC",
-        "ON CONFLICT (k) DO UPDATE SET v = EXCLUDED.v, k = EXCLUDED.k",
-    ] {
-        assert_mentions(&statement, clause);
-    }
+    let rows = database.rows().concat().replace("1800000000000", "T");
+    assert_eq!(rows, r#"[[false,"\\A\t","{T,0}","false"],[null,"1","{T,1}","false"]]"#);
+    assert_eq!(local.payloads("dead"), [r#"{"v":1}"#]);
+}
+
+#[test]
+fn test_uses_the_types_of_the_table_and_stores_nothing() {
+    let database = Database::start(&[Type::TIMESTAMPTZ]);
+    database.state().refusal = "22007";
+    let payloads = ["1767225600", r#""bad""#, r#""2026-01-01T00:00:00Z""#];
+    let result = Local::new(&[]).test_payloads(&sink_with(&["time value"]), &payloads);
+
+    assert_eq!(result.connection_error, None);
+    assert_mentions(result.records[0].error.as_ref().unwrap(), "a number needs a unit");
+    assert_mentions(result.records[1].error.as_ref().unwrap(), "SQLSTATE 22007");
+    assert_eq!(result.records[2].payload, r#"{"time":"2026-01-01T00:00:00Z"}"#);
+    assert!(!database.state().statements.contains(&"COMMIT".to_owned()));
+}
+
+#[test]
+fn sink_is_rejecting_until_its_rows_are_stored_again() {
+    let _database = Database::start(&[Type::INT4]);
+    let local = Local::new(&["x", "{", "1.5"]);
+    let monitor = &local.start(sink_with(&["n value"])).monitor;
+
+    let status = monitor.status();
+    assert_eq!(status.state, StreamTaskState::Rejecting);
+    assert_mentions(&status.error.unwrap(), "failed to read the payload as JSON");
+    assert_eq!(Vec::from_iter(status.reasons.iter().map(|reason| reason.count)), [2, 1]);
+    assert_eq!(status.reasons[1].example, None);
+    assert_eq!(monitor.status_with_examples().reasons[1].example.as_ref().unwrap().payload, "1.5");
+
+    local.publish(&["1", "2", "3", "4"]);
+    assert_eq!((monitor.status().state, monitor.status().error), (StreamTaskState::Running, None));
+}
+
+#[test]
+fn status_explains_the_rows_that_wait_for_a_repair() {
+    let database = Database::start(&[Type::TEXT]);
+    database.state().refusal = "22001";
+    let local = Local::new(&["bad", "bad"]);
+    let connector = local.start(sink());
+    assert_fails(&connector, "a text is too long");
+
+    let reason = connector.monitor.status_with_examples().reasons.remove(0);
+    assert_eq!((reason.count, reason.example.unwrap().payload.as_str()), (2, "bad"));
+}
+
+#[test]
+fn text_for_a_column_of_numbers_is_rejected_with_its_name() {
+    let database = Database::start(&[Type::FLOAT8]);
+    let local = Local::new(&["hot", "NaN", "1e3"]);
+    let reasons = local.start(sink()).monitor.status().reasons;
+    assert_eq!(reasons[0].reason, "invalid value for column v: expected a number");
+    assert_eq!(database.rows(), ["NaN", "1e3"]);
 }

@@ -5,8 +5,13 @@ use std::sync::Arc;
 use model::record::{Header, Record, Sender};
 use service::task::InputRecord;
 
-use super::local::{record, subject, table_sink};
-use crate::{Column, Target, preview};
+use super::local::{Local, record, subject, table_sink};
+use crate::{Column, Definition, Target};
+
+/// Returns the output of a test whose remote system is unreachable.
+fn preview(local: &Local, sink: &Definition, sample: InputRecord) -> admin_api::PipelineOutput {
+    local.test(sink, vec![sample]).records.remove(0)
+}
 
 fn sample(payload: &str) -> InputRecord {
     let mut record = Record { key: Some("key".into()), timestamp_ms: 1_500, ..record(payload) };
@@ -18,6 +23,7 @@ fn sample(payload: &str) -> InputRecord {
 
 #[test]
 fn column_converts_its_source() {
+    let local = Local::new(&[]);
     for (column, payload, cell) in [
         ("tokens[1]", "", r#""a""#),
         ("tokens[2]", "", "null"),
@@ -36,7 +42,7 @@ fn column_converts_its_source() {
     ] {
         let sink = table_sink(Target::ClickHouse, &[&format!("c {column}")]);
         assert_eq!(
-            preview(&sink, &sample(payload)).payload,
+            preview(&local, &sink, sample(payload)).payload,
             format!(r#"{{"c":{cell}}}"#),
             "{column}"
         );
@@ -46,7 +52,7 @@ fn column_converts_its_source() {
 
 #[test]
 fn row_without_columns_has_the_subject_time_and_payload() {
-    let row = preview(&table_sink(Target::ClickHouse, &[]), &sample("x")).payload;
+    let row = preview(&Local::new(&[]), &table_sink(Target::ClickHouse, &[]), sample("x")).payload;
     assert_eq!(
         row.parse::<serde_json::Value>().unwrap(),
         serde_json::json!({ "subject": "out/a", "timestamp": "1970-01-01T00:00:01.5Z", "payload": "x" })
@@ -55,12 +61,13 @@ fn row_without_columns_has_the_subject_time_and_payload() {
 
 #[test]
 fn preview_names_the_destination() {
+    let local = Local::new(&[]);
     for (sink, destination) in [
         (super::mqtt::sink(), "up/out/a"),
         (super::kafka::sink(), "a.b"),
         (table_sink(Target::ClickHouse, &["c value long"]), "dead/a"),
     ] {
-        assert_eq!(preview(&sink, &sample("9007199254740992.0")).subject, destination);
+        assert_eq!(preview(&local, &sink, sample("9007199254740992.0")).subject, destination);
     }
 }
 

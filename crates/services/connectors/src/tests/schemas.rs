@@ -153,3 +153,29 @@ fn sink_needs_the_permission_to_describe_the_schema() {
     let grants = ["allow all subject **", "allow all stream **"];
     assert_fails(&local.start_as(&grants, store.sink(1, &[])), "may not describe readings");
 }
+
+#[test]
+fn sink_reads_the_fields_of_a_payload_that_names_its_schema() {
+    let store = Store::new();
+    let local = Local::new(&[]);
+    let protobuf = "syntax = 'proto3'; message R { int64 Timestamp = 1; }";
+    register(&local, "a", &reading("int"));
+    register(&local, "b", &json!({ "schemaType": "PROTOBUF", "schema": protobuf }));
+
+    let payloads =
+        ["\0\0\0\0\x01\x06", "\0\0\0\0\x02\0\x08\x04", r#"{"Timestamp":5}"#, "\0\0\0\0\x09"];
+    let result = local.test_payloads(&store.sink(1, &["n value.Timestamp long"]), &payloads);
+    let rows = Vec::from_iter(result.records.iter().map(|record| record.payload.as_str()));
+    assert_eq!(rows[..3], [r#"{"n":3}"#, r#"{"n":4}"#, r#"{"n":5}"#]);
+    assert_mentions(result.records[3].error.as_ref().unwrap(), "not registered");
+}
+
+#[test]
+fn sink_cannot_use_the_id_of_a_schema_that_it_may_not_describe() {
+    let store = Store::new();
+    let local = Local::new(&["\0\0\0\0\x01\x06"]);
+    register(&local, "a", &reading("int"));
+    let grants = ["allow all subject **", "allow all stream **"];
+    let sink = store.sink(1, &["n value.Timestamp long"]);
+    assert_fails(&local.start_as(&grants, sink), "may not describe");
+}

@@ -9,7 +9,7 @@ use service::LocalEvent;
 use service::task::BATCH_BYTES_MAX;
 
 use super::plan::{Plan, Position};
-use super::reader::{ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
+use super::reader::{Connection, ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
 use crate::error::CopyError;
 use crate::requests::stable_hash;
 
@@ -133,6 +133,10 @@ impl<'a, R: Reader> Consumer<'a, R> {
     async fn create(&self) -> Result<ConsumerState, CopyError> {
         let is_stored = self.kind == ConsumerKind::Stored;
         self.reader.create(&NewConsumer { name: &self.name, start: self.start, is_stored }).await
+    }
+
+    pub(super) fn connection(&self) -> &Connection<'_> {
+        self.reader.connection()
     }
 
     /// Asks the origin for the number of undelivered records. No pull request may be waiting.

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::consumer::{Batch, Consumer, ConsumerKind};
 use super::headers::rollup_of;
-use super::local::LocalReader;
+use super::local::{LocalReader, restore_reply_addresses};
 use super::plan::{Plan, Position};
 use super::reader::{Connection, Origin, OriginRecord, Reader};
 use super::remote::RemoteReader;
@@ -372,6 +372,10 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         // lost.
         let repeated = records.iter().take_while(|record| record.offset < first_uncopied).count();
         records.drain(..repeated);
+        if self.copier.plan.is_upload() {
+            Box::pin(restore_reply_addresses(self.consumer.connection(), &mut records)).await?;
+        }
+
         let chunk_records_max = usize::MAX;
         self.delivery = Delivery {
             records,

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use broker_api::{
     AckOutcome, AckPolicy, Acknowledgement, Call, ConsumerConfig, ConsumerName, ConsumerOperation,
-    ConsumerOutput, ConsumerRequest, ConsumerStatus, Consumption, Durability, Inbox, Message,
-    PullEnd, PullRequest, PutMode, Request, StreamRef,
+    ConsumerOutput, ConsumerRequest, ConsumerStatus, Consumption, Durability, GetRecords, Inbox,
+    Message, PullEnd, PullRequest, PutMode, RecordBound, RecordSelector, Request, StreamRef,
 };
 use bytes::Bytes;
+use model::filter::{Filter, WildcardScope};
 use model::record::Record;
 use model::subject::Subject;
 use service::PendingReply;
-use service::task::{Gaps, History};
+use service::task::{BATCH_BYTES_MAX, Gaps, History};
 
 use super::reader::{
     Connection, ConsumerState, INACTIVE_TIME, NewConsumer, Origin, OriginRecord, Output, PULL_WAIT,
@@ -19,6 +20,9 @@ use super::reader::{
 };
 use crate::error::CopyError;
 use crate::requests::{find_partition, selects_all, stream_id};
+
+/// The number of records that [`restore_reply_addresses`] reads at a time.
+const REREAD_RECORDS: u32 = 256;
 
 /// The reader of an origin on this server.
 #[derive(Debug)]
@@ -31,6 +35,42 @@ pub(super) enum Receipt {
     Record(u64),
     /// The answer to the flow control request with this id.
     FlowControl(u64),
+}
+
+/// Gives the records of a consumer their stored reply addresses, which a delivery does not have. A
+/// site uploads them, so that the hub can answer.
+pub(super) async fn restore_reply_addresses(
+    connection: &Connection<'_>,
+    records: &mut [OriginRecord],
+) -> Result<(), CopyError> {
+    // A record that had a reply address still has properties, so most records need no second read.
+    let candidates: Vec<_> =
+        records.iter_mut().filter(|origin| origin.record.properties.is_some()).collect();
+    let mut candidates = candidates.into_iter().peekable();
+
+    while let Some(from) = candidates.peek().map(|next| next.offset) {
+        let everything = Filter::everything(WildcardScope::All);
+        let get = GetRecords {
+            stream: StreamRef::Name(connection.source.stream.clone()),
+            partition: connection.source.partition.unwrap_or(0),
+            selector: RecordSelector::From(everything, RecordBound::Offset(from)),
+            batch: Some(REREAD_RECORDS),
+            max_bytes: BATCH_BYTES_MAX as u64,
+            direct: false,
+        };
+        let found = connection.client.send(Call::get_records(get)).await;
+        let stored = found.map_err(CopyError::of("read the origin"))?.records;
+
+        // The origin can have removed the records since their delivery.
+        let Some(last) = stored.last().map(|last| last.offset.max(from)) else { break };
+        while let Some(origin) = candidates.next_if(|next| next.offset <= last) {
+            let index = stored.binary_search_by_key(&origin.offset, |found| found.offset).ok();
+            let properties = index.and_then(|index| stored[index].record.properties.as_ref());
+            origin.record.properties_mut().reply_to =
+                properties.and_then(|properties| properties.reply_to.clone());
+        }
+    }
+    Ok(())
 }
 
 impl LocalReader<'_> {

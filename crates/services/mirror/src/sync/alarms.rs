@@ -9,4 +9,6 @@ pub struct SyncAlarms {
     pub silent: Vec<String>,
     /// The names that several servers have used in turn.
     pub duplicated: Vec<String>,
+    /// The sites that have active alarms of their own, each with the kinds, as in `s1: disk_space`.
+    pub alarmed: Vec<String>,
 }

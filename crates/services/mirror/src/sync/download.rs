@@ -8,10 +8,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use broker_api::{PartitionRef, RequestError, StreamRef};
+use futures_util::future::BoxFuture;
 use model::filter::Filter;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    Commit, CopyPosition, CopyTask, copy, encode_position, log_lost_position, log_origin_gap,
+    Commit, CopyPosition, CopyTask, copy, default_partition, encode_position, log_lost_position,
+    log_origin_gap,
 };
 use service::{LocalClient, ServiceContext};
 
@@ -20,6 +22,7 @@ use super::frame::{
     Download, DownloadPosition, Entry, FORMER_MAX, FormerFilter, Losses, Operation, ResponseHead,
     receipt_id,
 };
+use super::replies::reply_filter;
 use super::retained::set_retained;
 use super::uplink::Uplink;
 use crate::error::CopyError;
@@ -79,15 +82,20 @@ impl DownloadBookmark {
     }
 }
 
+/// Makes the site upload the replies to the requests that it downloads.
+pub(super) type CaptureReplies<'a> =
+    &'a (dyn Fn() -> BoxFuture<'static, Result<(), CopyError>> + Sync);
+
 /// Downloads records until an error occurs. `on_progress` gets all losses so far after each response.
 pub(super) async fn download(
     context: &ServiceContext,
     uplink: &Uplink,
     filter: &Filter,
+    capture_replies: CaptureReplies<'_>,
     mut on_progress: impl FnMut(Losses) + Send,
 ) -> Result<Infallible, CopyError> {
     let client = &uplink.client;
-    let (partition, captured) = find_target(client, filter).await?;
+    let (partition, captured) = find_target(uplink, filter).await?;
     let stored = DownloadBookmark::read(client, &partition, filter).await?;
     let (former, former_gaps) = Box::pin(find_former(uplink, &partition, filter)).await?;
 
@@ -103,25 +111,30 @@ pub(super) async fn download(
         former_gaps,
         may_have_lost_position,
         copied,
+        has_only_replies: *filter == reply_filter(&uplink.site)?,
+        capture_replies,
         on_progress,
     };
     copy(&mut task, context.memory("")).await
 }
 
 /// Returns all losses of the download of a filter.
-pub(super) async fn stored_losses(
-    client: &LocalClient,
-    filter: &Filter,
-) -> Result<Losses, CopyError> {
-    let (partition, _) = find_target(client, filter).await?;
-    Ok(DownloadBookmark::read(client, &partition, filter).await?.value.losses)
+pub(super) async fn stored_losses(uplink: &Uplink, filter: &Filter) -> Result<Losses, CopyError> {
+    let (partition, _) = find_target(uplink, filter).await?;
+    Ok(DownloadBookmark::read(&uplink.client, &partition, filter).await?.value.losses)
 }
 
 /// Returns the partition that stores the downloads of a filter, and the filters of its stream.
 async fn find_target(
-    client: &LocalClient,
+    uplink: &Uplink,
     filter: &Filter,
 ) -> Result<(PartitionRef, Vec<Filter>), CopyError> {
+    // Replies go to the addresses of their requesters, so only their position is stored.
+    if *filter == reply_filter(&uplink.site)? {
+        return Ok((default_partition(), Vec::new()));
+    }
+
+    let client = &uplink.client;
     let ignored_streams = &[];
     let target = capturing_stream(client, filter, ignored_streams).await?.ok_or_else(|| {
         CopyError::other("no stream of the site captures the subjects; restart the site")
@@ -144,6 +157,9 @@ struct DownloadTask<'a> {
     may_have_lost_position: bool,
     /// The epochs that the first request sends, so that the hub finds a fork.
     copied: Option<Vec<(u32, CopyPosition)>>,
+    /// `true` for the download of the replies to the site's requests.
+    has_only_replies: bool,
+    capture_replies: CaptureReplies<'a>,
     on_progress: &'a mut (dyn FnMut(Losses) + Send),
 }
 
@@ -169,6 +185,22 @@ impl DownloadTask<'_> {
         let received = entries.len();
         entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
         Losses { records: (received - entries.len()) as u64, gaps: 0 }
+    }
+
+    /// Gives the requests among the records reply subjects of the site, and publishes and removes the
+    /// replies. Returns those that were dropped as losses.
+    async fn handle_replies(&mut self, entries: &mut Vec<Entry>) -> Result<Losses, CopyError> {
+        let Uplink { client, site, replies, .. } = self.uplink;
+        if replies.accept(client, site, entries).await? {
+            (self.capture_replies)().await?;
+        }
+        if !self.has_only_replies {
+            return Ok(Losses::default());
+        }
+
+        let outcomes = replies.deliver(client, site, std::mem::take(entries)).await?;
+        let dropped = outcomes.iter().filter(|outcome| outcome.is_err()).count();
+        Ok(Losses { records: dropped as u64, gaps: 0 })
     }
 
     /// Builds the batch for the records, the position and the losses of one response.
@@ -258,6 +290,7 @@ impl CopyTask for DownloadTask<'_> {
             return Err(CopyError::other("the hub sent a subject that the site did not request"));
         }
 
+        losses.add(Box::pin(self.handle_replies(&mut entries)).await?);
         losses.add(self.remove_uncaptured(&mut entries));
         Ok(self.batch_of(entries, position, losses))
     }

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use broker_api::{Call, PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch};
+use broker_api::{
+    Call, Message, PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
@@ -17,6 +19,7 @@ use service::{LocalClient, ServiceContext, calls, ranges};
 
 use super::download::DOWNLOAD_WAIT;
 use super::frame::{self, DownloadPosition, FormerFilter, Losses, ResponseHead};
+use super::replies::{Replies, is_request};
 use super::selections::{Selection, Selections};
 use crate::error::CopyError;
 use crate::requests::{capturing_stream, selects_all, stream_id};
@@ -112,6 +115,7 @@ impl Feed {
         copied: Option<Vec<(u32, CopyPosition)>>,
         former: &[FormerFilter],
         frame_bytes: usize,
+        replies: &Replies,
     ) -> Result<Bytes, CopyError> {
         let known = from.stream.clone();
         let from = self.position(from);
@@ -119,7 +123,7 @@ impl Feed {
         if from.offsets.is_empty() || copied.is_some() {
             self.resume(site, from, copied.into_iter().flatten().collect(), is_replaced).await
         } else {
-            self.read(from, former, frame_bytes).await
+            self.read(site, from, former, frame_bytes, replies).await
         }
     }
 
@@ -173,9 +177,11 @@ impl Feed {
     /// already got through a `former` filter are left out.
     async fn read(
         &self,
+        site: &str,
         from: DownloadPosition,
         former: &[FormerFilter],
         frame_bytes: usize,
+        replies: &Replies,
     ) -> Result<Bytes, CopyError> {
         let start_offsets: BTreeMap<u32, u64> = from.offsets.iter().copied().collect();
         let batch = &mut self.next_batch(&from).await?;
@@ -193,6 +199,7 @@ impl Feed {
         // List the found records first, because those that the site already has are no losses.
         let found_records: Vec<_> = batch.messages.iter().map(|(offset, _)| *offset).collect();
         remove_downloaded(batch, former)?;
+        self.seal_requests(site, batch, replies).await?;
 
         // If not all records fit, this moves `reached` back to the first ones that are left out.
         let room = room_for_records(&reached, frame_bytes);
@@ -204,6 +211,28 @@ impl Feed {
             losses.add(self.losses(&reached, partition, passed, &found_records).await?);
         }
         Ok(frame::encode(&ResponseHead::Records(reached, losses), records))
+    }
+
+    /// Replaces the reply addresses in a batch with tokens for a site.
+    async fn seal_requests(
+        &self,
+        site: &str,
+        batch: &mut TailBatch,
+        replies: &Replies,
+    ) -> Result<(), CopyError> {
+        if !batch.messages.iter().any(|(_, message)| is_request(&message.record)) {
+            return Ok(());
+        }
+
+        let sealer = replies.sealer(&self.lookup, site).await?;
+        for (_, message) in &mut batch.messages {
+            if is_request(&message.record) {
+                let mut record = message.record.clone();
+                sealer.seal(&mut record);
+                *message = Arc::new(Message::new(message.address.clone(), record, None));
+            }
+        }
+        Ok(())
     }
 
     /// Fails unless the site has the permission to read its filter. A trial read shows that.

@@ -4,22 +4,25 @@
 //! frame    = [version: u8 = 1][head: bytes, JSON] record*
 //! record   = [flags: number][subject: bytes][timestamp: number, difference to the previous one]
 //!            [key][value][content type][correlation][message id]: optional
-//!            [expiry: number][priority: number]?  [headers: number] ([name: bytes][value: optional])*
+//!            [expiry: number]? [priority: number]? [reply token: bytes]?
+//!            [headers: number] ([name: bytes][value: optional])*
 //! number   = LEB128     bytes = [length: number][..]     optional = [length + 1, or 0: number][..]
 //! ```
 //!
-//! The fields are those of the field map. A reply address has no meaning on the other server, and
-//! the original encoding of the properties is not sent, because subscribers would get it unchecked.
+//! The fields are those of the field map. A reply address has no meaning on the other server, so the
+//! sender first replaces it with a token (see [`super::replies`]). The original encoding of the
+//! properties is not sent, because subscribers would get it unchecked.
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use model::record::{DeliveryGuarantee, Header, Properties, Record};
+use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, History};
 
+use super::conditions::Changes;
 use super::health::Health;
 use super::position::{BACKLOG_RANGES_MAX, Drops, Position};
 use crate::ledger::{DropCounts, OriginRanges, RANGES_MAX};
@@ -57,6 +60,7 @@ const IS_TEXT: u64 = 1 << 2;
 const HAS_EXPIRY: u64 = 1 << 3;
 const HAS_PRIORITY: u64 = 1 << 4;
 const IS_RETAINED: u64 = 1 << 5;
+const HAS_REPLY_TOKEN: u64 = 1 << 6;
 
 /// Returns `true` if a text can name a site: it has 1 to 64 letters, digits, `-` and `_`.
 pub fn is_site_name(name: &str) -> bool {
@@ -98,8 +102,9 @@ pub(super) enum Operation {
     Upload(Upload),
     /// Waits for records of a filter. Response: `Records`.
     Download(Download),
-    /// Reports the state of the downloads and the settings. Response: an empty `Progress`.
-    Health(Health),
+    /// Reports the state of the downloads and the settings, and the changed rules and alarms.
+    /// Response: an empty `Progress`.
+    Health(Health, Changes),
 }
 
 /// The request for the next records of a filter.
@@ -143,8 +148,9 @@ impl Operation {
                     && lineage.drops.0.len() <= DROP_COUNTS_MAX
                     && lineage.origins.0.len() <= RANGES_MAX
             }
-            Self::Health(health) => {
+            Self::Health(health, changes) => {
                 serde_json::to_vec(health).is_ok_and(|json| json.len() <= HEALTH_BYTES_MAX)
+                    && changes.is_within_limits()
             }
             Self::Download(Download { copied, former, receipts, .. }) => {
                 receipts.len() <= RECEIPTS_MAX
@@ -388,6 +394,9 @@ pub(super) fn encode<'a>(
         if let Some(priority) = properties.priority {
             put_number(&mut out, priority.into());
         }
+        if let Some(token) = reply_token(properties) {
+            put_bytes(&mut out, token.as_bytes());
+        }
 
         put_number(&mut out, record.headers.len() as u64);
         for header in &record.headers {
@@ -411,6 +420,16 @@ fn flags_of(record: &Record, properties: &Properties) -> u64 {
         | flag_if(record.retain, IS_RETAINED)
         | flag_if(properties.expires_at_ms.is_some(), HAS_EXPIRY)
         | flag_if(properties.priority.is_some(), HAS_PRIORITY)
+        | flag_if(reply_token(properties).is_some(), HAS_REPLY_TOKEN)
+}
+
+/// Returns the token of a request. In a frame, it takes the place of the reply subject.
+#[inline]
+pub(super) fn reply_token(properties: &Properties) -> Option<&Subject> {
+    match properties.reply_to.as_ref()? {
+        Address::Subject(_, token) => Some(token),
+        Address::Queue(_) => None,
+    }
 }
 
 fn put_number(out: &mut Vec<u8>, mut number: u64) {
@@ -489,6 +508,10 @@ impl Records {
         if flags & HAS_PRIORITY != 0 {
             properties.priority = Some(u8::try_from(self.number()?).map_err(|_| Malformed)?);
         }
+        if flags & HAS_REPLY_TOKEN != 0 {
+            let token = Subject::from_canonical(self.bytes()?).map_err(|_| Malformed)?;
+            properties.reply_to = Some(Address::shared(token));
+        }
 
         let mut headers = Vec::new();
         for _ in 0..self.number()? {
@@ -566,6 +589,7 @@ mod tests {
         properties.text = true;
         properties.correlation = Some(Bytes::new());
         let subject = Subject::from_canonical("a/b".into()).unwrap();
+        properties.reply_to = Some(Address::shared(subject.clone()));
         let entries = vec![(subject.clone(), full), (subject, Record::default())];
         let head =
             RequestHead { site: "s".to_owned(), process: None, operation: Operation::Attach {} };

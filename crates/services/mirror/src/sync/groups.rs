@@ -1,9 +1,13 @@
 //! The settings that a hub has for groups of sites (ADR 56).
 //!
+//! Each group that matches a site is a *layer* of its settings, and the site merges the layers. A group
+//! with the name of a site has that site's own settings, which are the last layer.
+//!
 //! A site downloads them as a record with the subject [`SETTINGS_SUBJECT`]. The hub serves that subject
 //! from a bookmark instead of a stream, so no client can publish to it, read it or purge it.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::{PutSiteGroup, SiteGroup};
 use broker_api::SYNC_SERVICE;
@@ -22,6 +26,10 @@ const SETTINGS_SUBJECT: &str = "$sync/settings";
 /// Maximum size of all groups of a tenant in bytes, and maximum number of their patterns.
 const BYTES_MAX: usize = 4 << 20;
 const PATTERNS_MAX: usize = 4_096;
+/// Maximum number of groups that apply to one site. Their settings must fit in one frame.
+pub const LAYERS_MAX: usize = 8;
+/// Maximum number of sites in a [`GroupPreview`].
+const PREVIEWS_MAX: usize = 20;
 
 pub(super) fn settings_subject() -> Result<Subject, CopyError> {
     Subject::from_canonical(SETTINGS_SUBJECT.into()).map_err(CopyError::other)
@@ -30,10 +38,39 @@ pub(super) fn settings_subject() -> Result<Subject, CopyError> {
 /// The settings of one site. The default is that of a site without a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct HubSettings {
-    /// See [`SiteGroup::version`].
+    /// The highest [`SiteGroup::version`] of the layers.
     pub version: u64,
+    /// The layers, from the least to the most specific one.
+    pub layers: Vec<Layer>,
+}
+
+/// The settings of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Layer {
+    /// The name of the group.
+    pub group: String,
     /// See [`SiteGroup::settings`].
     pub text: String,
+}
+
+/// The effect that a change of a group would have. See [`admin_api::SiteGroupPreview`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupPreview {
+    /// The number of known sites that are in the group before or after the change.
+    pub affected_sites: usize,
+    /// The changes of some of them.
+    pub changes: Vec<SettingsChange>,
+}
+
+/// The settings of one site before and after a change of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettingsChange {
+    /// The name of the site.
+    pub site: String,
+    /// The current settings.
+    pub before: HubSettings,
+    /// The settings after the change.
+    pub after: HubSettings,
 }
 
 impl HubSettings {
@@ -63,16 +100,17 @@ impl HubSettings {
         Ok((client, stored))
     }
 
-    pub(super) fn of(group: Option<&SiteGroup>) -> Self {
-        group.map_or_else(Self::default, |own| Self {
-            version: own.version,
-            text: own.settings.clone(),
-        })
+    /// Returns the most specific group apart from a site's own settings, or else these.
+    pub(super) fn main_group(&self, site: &str) -> Option<String> {
+        let shared = self.layers.iter().rfind(|layer| layer.group != site);
+        shared.or(self.layers.last()).map(|layer| layer.group.clone())
     }
 
     /// Identifies the settings, also if a restored hub uses their version again.
     pub(super) fn id(&self) -> String {
-        format!("{}-{:x}", self.version, stable_hash(self.text.as_bytes()) as u64)
+        let hashes = self.layers.iter().map(|layer| stable_hash(layer.text.as_bytes()));
+        let hashes: Vec<u8> = hashes.flat_map(u128::to_be_bytes).collect();
+        format!("{}-{:x}", self.version, stable_hash(&hashes) as u64)
     }
 
     /// Returns the response to a download.
@@ -109,14 +147,63 @@ impl Groups {
         Stored::read(client, default_partition(), "sync/groups".into()).await
     }
 
-    /// Returns the group that names a site, or else the one with the longest matching pattern.
-    pub(super) fn of_site(&self, site: &str) -> Option<&SiteGroup> {
-        self.by_name
-            .values()
-            .flat_map(|group| group.sites.iter().map(move |pattern| (pattern, group)))
-            .filter(|(pattern, _)| matches_glob(pattern.as_bytes(), site.as_bytes()))
-            .max_by_key(|(pattern, _)| (*pattern == site, pattern.len()))
-            .map(|(_, group)| group)
+    /// Returns the groups of a site in the order in which they apply: those with a matching pattern
+    /// by its length, those that name the site, and then its own.
+    fn of_site(&self, site: &str) -> Vec<&SiteGroup> {
+        let rank = |group: &SiteGroup| {
+            let patterns = group.sites.iter();
+            let matching =
+                patterns.filter(|pattern| matches_glob(pattern.as_bytes(), site.as_bytes()));
+            matching.map(|pattern| (group.name == site, pattern == site, pattern.len())).max()
+        };
+        let groups = self.by_name.values();
+        let mut ranked: Vec<_> = groups.filter_map(|group| Some((rank(group)?, group))).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, group)| group).collect()
+    }
+
+    /// Returns the settings of a site. One layer beyond the limit makes the site reject them.
+    pub(super) fn settings_of(&self, site: &str) -> HubSettings {
+        let groups = self.of_site(site);
+        let version = groups.iter().map(|group| group.version).max().unwrap_or(0);
+        let layers = groups.into_iter().take(LAYERS_MAX + 1);
+        let layers =
+            layers.map(|group| Layer { group: group.name.clone(), text: group.settings.clone() });
+        HubSettings { version, layers: layers.collect() }
+    }
+
+    /// Returns the effect of saving a group on the `known` sites, and on those that it names.
+    pub(super) fn preview(
+        &self,
+        name: &str,
+        group: PutSiteGroup,
+        mut known: BTreeSet<String>,
+    ) -> Result<GroupPreview, GroupError> {
+        let changed = self.clone().change(name, Some(group))?;
+        let new_patterns = changed.by_name.get(name).map_or(&[][..], |group| &group.sites);
+        let old_patterns = self.by_name.get(name).map_or(&[][..], |group| &group.sites);
+
+        known.extend(new_patterns.iter().filter(|pattern| is_site_name(pattern)).cloned());
+        let is_affected = |site: &String| {
+            let mut patterns = new_patterns.iter().chain(old_patterns);
+            patterns.any(|pattern| matches_glob(pattern.as_bytes(), site.as_bytes()))
+        };
+        let mut sites: Vec<_> = known.into_iter().filter(is_affected).collect();
+        let affected_sites = sites.len();
+
+        // Conflicts and surprises are most likely at the sites with the most layers.
+        sites.sort_by_cached_key(|site| Reverse(changed.of_site(site).len()));
+        sites.truncate(PREVIEWS_MAX);
+        if sites.is_empty() {
+            sites.extend(new_patterns.first().map(|pattern| pattern.replace('*', "1")));
+        }
+
+        let change_of = |site: String| {
+            let before = self.settings_of(&site);
+            let after = changed.settings_of(&site);
+            SettingsChange { site, before, after }
+        };
+        Ok(GroupPreview { affected_sites, changes: sites.into_iter().map(change_of).collect() })
     }
 
     /// Returns the approximate memory in bytes.
@@ -158,7 +245,13 @@ impl Groups {
             let reason = "the name of a group or a site has 1 to 64 letters, digits, '-' and '_'";
             return Err(reason.to_owned());
         }
-        if let Some(site) = sites.iter().find(|site| others.contains(site)) {
+
+        // Two groups with the same pattern would have no order. A site's own settings have one.
+        let is_taken = |pattern: &String| {
+            let mut groups = self.by_name.values();
+            groups.any(|group| group.name != *pattern && group.sites.contains(pattern))
+        };
+        if let Some(site) = sites.iter().find(|site| *site != name && is_taken(site)) {
             return Err(format!("another group has the sites {site}; remove them there first"));
         }
         Ok(())
@@ -169,19 +262,48 @@ impl Groups {
 mod tests {
     use super::*;
 
+    fn names(settings: &HubSettings) -> Vec<&str> {
+        settings.layers.iter().map(|layer| layer.group.as_str()).collect()
+    }
+
+    fn fleet() -> Groups {
+        let groups = [("s1", "s1"), ("named", "s1"), ("longer", "s1*"), ("wide", "s*")];
+        let add = |groups: Groups, (name, site)| groups.change(name, group_of(&[site])).unwrap();
+        groups.into_iter().fold(Groups::default(), add)
+    }
+
     #[test]
-    fn site_belongs_to_the_most_specific_group() {
-        let put = |site: &str| {
-            Some(PutSiteGroup { sites: vec![site.to_owned()], settings: String::new() })
-        };
-        let mut groups = Groups::default();
-        for (name, site) in [("a", "s1"), ("b", "s1*"), ("c", "s*")] {
-            groups = groups.change(name, put(site)).unwrap();
-        }
-        let versions =
-            ["s1", "s12", "s2", "t"].map(|site| HubSettings::of(groups.of_site(site)).version);
-        assert_eq!(versions, [1, 2, 3, 0]);
-        assert!(groups.change("d", put("s1")).is_err());
+    fn site_gets_its_groups_from_the_widest_one_and_then_its_own_settings() {
+        let groups = fleet();
+
+        let settings = groups.settings_of("s1");
+
+        assert_eq!(names(&settings), ["wide", "longer", "named", "s1"]);
+        assert_eq!((settings.version, settings.main_group("s1").as_deref()), (4, Some("named")));
+        assert_eq!(names(&groups.settings_of("s12")), ["wide", "longer"]);
+        assert_eq!(groups.settings_of("t"), HubSettings::default());
+    }
+
+    #[test]
+    fn only_the_own_settings_of_a_site_can_repeat_a_pattern() {
+        assert!(fleet().change("other", group_of(&["s1"])).is_err());
+        assert!(fleet().change("other", group_of(&["s*"])).is_err());
+        assert!(fleet().change("s1", group_of(&["s1"])).is_ok());
+    }
+
+    #[test]
+    fn preview_has_the_sites_that_join_or_leave_a_group() {
+        let known = ["s1", "s12", "s2", "t"].map(str::to_owned).into();
+
+        let preview = fleet().preview("longer", group_of(&["t", "new"]).unwrap(), known).unwrap();
+
+        let changes = preview.changes.iter();
+        let after: Vec<_> = changes.map(|change| (&*change.site, names(&change.after))).collect();
+        assert_eq!(after[0], ("s1", vec!["wide", "named", "s1"]));
+        assert_eq!(
+            after[1..],
+            [("new", vec!["longer"]), ("s12", vec!["wide"]), ("t", vec!["longer"])]
+        );
     }
 
     fn group_of(sites: &[&str]) -> Option<PutSiteGroup> {
@@ -212,7 +334,10 @@ mod tests {
 
     #[test]
     fn settings_with_one_version_differ_by_their_text() {
-        let id = |text: &str| HubSettings { version: 1, text: text.to_owned() }.id();
+        let id = |text: &str| {
+            let layer = Layer { text: text.to_owned(), ..Layer::default() };
+            HubSettings { version: 1, layers: vec![layer] }.id()
+        };
 
         assert_ne!(id("a"), id("b"));
     }

@@ -31,7 +31,7 @@ pub(super) struct SettingsReport {
     pub(super) error: Option<String>,
     /// The version that the site runs.
     pub(super) version: u64,
-    /// The reason why a pipeline of that version does not run now.
+    /// The reason why the site lacks a pipeline of that version.
     pub(super) pipeline_error: Option<String>,
 }
 

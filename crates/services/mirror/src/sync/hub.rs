@@ -8,6 +8,8 @@
 //! and the origin offsets of all its stored uploads.
 
 mod fleet;
+mod requests;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -16,7 +18,7 @@ use std::time::Duration;
 use admin_api::SiteState;
 use broker_api::{
     Durability, Request, RequestError, Retention, SYNC_SERVICE, ServiceCall, StreamDeclaration,
-    StreamOptions, StreamRef, StreamRequest, StreamViolation, TargetPartition,
+    StreamOptions, StreamRef, StreamRequest, TargetPartition,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -31,30 +33,23 @@ use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls,
 use tokio::time::Instant;
 
 use self::fleet::Member;
+use self::requests::SiteReplies;
 use super::alarms::SyncAlarms;
-use super::fitting::publish_fitting;
 use super::frame::{
-    self, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead, Upload,
-    is_site_name,
+    self, Operation, Progress, Report, RequestHead, ResponseHead, Upload, is_site_name,
 };
 use super::groups::Groups;
 use super::location::Location;
-use super::parts::{self, PartWriter};
 use super::position::Drops;
 use super::received::Received;
+use super::replies::Replies;
 use super::selections::Selections;
 use crate::error::CopyError;
 use crate::priority::Priority;
-use crate::requests::{Stored, header, lock, stream_id};
+use crate::requests::{Stored, lock, stream_id};
 
 /// The first token of the subjects of all sites, and the name of their default stream.
 const PREFIX: &str = "sites";
-/// The header that marks a record from the backlog.
-const BACKLOG_HEADER: &str = "Sync-Backlog";
-/// The header with the site's timestamp of a record that has got the time of the hub instead.
-const TIMESTAMP_HEADER: &str = "Sync-Timestamp";
-/// The time by which a record can be ahead of the hub's clock and keep its timestamp.
-const CLOCK_TOLERANCE_MS: i64 = 1_000;
 /// The number of server processes that are remembered per site.
 const PROCESSES_MAX: usize = 16;
 /// The approximate memory of a listed site in bytes.
@@ -63,8 +58,6 @@ const SITE_BYTES: usize = 4 << 10;
 /// which more are kept. If several servers use one name by mistake, all upload each record once.
 const INSTALLATIONS_MIN: usize = 4;
 const INSTALLATIONS_BYTES_MAX: usize = 8 << 10;
-
-const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
 
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
@@ -156,6 +149,7 @@ struct ListedSite {
     /// Held during a request that uses the bookmark, because an upload can take several writes.
     busy: Arc<tokio::sync::Mutex<()>>,
     member: Member,
+    replies: SiteReplies,
     /// The time at which the site was listed, or its last link has ended.
     unlinked_at: Instant,
     memory: MemoryCharge,
@@ -184,7 +178,7 @@ impl ListedSite {
         } else if self.summary.report.has_stopped_source {
             Some("the buffer cannot read a stream; see `robust-ctl site list` there".to_owned())
         } else {
-            None
+            self.replies.error()
         }
     }
 
@@ -203,8 +197,9 @@ impl ListedSite {
 }
 
 /// The sites of one tenant.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Directory {
+    replies: Replies,
     selections: Arc<Selections>,
     groups: tokio::sync::watch::Sender<Groups>,
     groups_memory: Mutex<Option<MemoryCharge>>,
@@ -213,6 +208,20 @@ struct Directory {
     sites: Mutex<BTreeMap<String, ListedSite>>,
     /// Held while the names or the groups are being stored.
     storing: tokio::sync::Mutex<()>,
+}
+
+impl Directory {
+    fn new(context: &ServiceContext, tenant: &str) -> Arc<Self> {
+        Arc::new(Self {
+            replies: Replies::new(context, tenant, "sync/hub-replies"),
+            selections: Arc::default(),
+            groups: tokio::sync::watch::Sender::default(),
+            groups_memory: Mutex::default(),
+            watcher: OnceLock::new(),
+            sites: Mutex::default(),
+            storing: tokio::sync::Mutex::default(),
+        })
+    }
 }
 
 /// A directory with the id of its tenant's default stream, by which a new tenant of the same name is
@@ -281,11 +290,18 @@ impl Hub {
     pub async fn sites(&self, tenant: &Arc<str>) -> Result<Vec<admin_api::Site>, CopyError> {
         let Tenant { directory, client, .. } = self.open(tenant).await?;
         directory.measure(&client, 0).await;
-        Ok(lock(&directory.sites).iter().map(describe).collect())
+
+        let with_lists = |(name, listed): (&String, &ListedSite)| {
+            let mut site = describe((name, listed));
+            listed.member.conditions.add_lists(&mut site);
+            site
+        };
+        Ok(lock(&directory.sites).iter().map(with_lists).collect())
     }
 
     /// Returns the sites of the tenants whose lists are in memory, each with its tenant. The list of
-    /// a tenant is loaded when it is requested, or when one of its sites connects.
+    /// a tenant is loaded when it is requested, or when one of its sites connects. The rules and the
+    /// alarms of the sites are left out.
     pub fn loaded_sites(&self) -> Vec<(Arc<str>, admin_api::Site)> {
         let mut all = Vec::new();
         for (tenant, (_, directory)) in lock(&self.directories).iter() {
@@ -311,6 +327,13 @@ impl Hub {
                 }
                 if is_recent(listed.duplicated_at) {
                     alarms.duplicated.push(name());
+                }
+
+                // The hub raises `sync_drops` for the site itself.
+                let kinds = listed.member.conditions.alarms().map(|alarm| alarm.kind.as_str());
+                let kinds: Vec<_> = kinds.filter(|kind| *kind != "sync_drops").collect();
+                if !kinds.is_empty() {
+                    alarms.alarmed.push(format!("{}: {:.200}", name(), kinds.join(" and ")));
                 }
             }
         }
@@ -350,7 +373,8 @@ impl Hub {
         let known =
             lock(&self.directories).get(name).filter(|(known_id, _)| *known_id == id).cloned();
         let is_loaded = known.is_some();
-        let directory = known.map(|(_, directory)| directory).unwrap_or_default();
+        let directory =
+            known.map_or_else(|| Directory::new(&self.context, name), |(_, directory)| directory);
         let tenant = Tenant { name: name.clone(), client, directory };
         if !is_loaded {
             self.load_directory(&tenant).await?;
@@ -363,6 +387,7 @@ impl Hub {
     async fn load_directory(&self, tenant: &Tenant) -> Result<(), CopyError> {
         let Tenant { name, client, directory } = tenant;
         self.set_groups(tenant, Groups::read(client).await?.value);
+        directory.replies.load(client).await?;
 
         let sites = read_index(client).await?.value;
         for site in &sites {
@@ -401,13 +426,13 @@ impl Hub {
             memory.try_add(SITE_BYTES).map_err(CopyError::other)?;
         } else {
             // A stored site is listed even if that exceeds the memory budget.
-            memory.set(SITE_BYTES);
+            memory.set(stored.as_ref().map_or(SITE_BYTES, Member::site_bytes));
         }
 
         let summary = SiteBookmark::default();
         let mut member = stored.unwrap_or_default();
         let unlinked_at = member.offline_since().unwrap_or_else(Instant::now);
-        member.join(tenant.directory.groups.borrow().of_site(site));
+        member.join(&tenant.directory.groups.borrow(), site);
 
         // The first site of a tenant starts the task that announces changes of the sites' states.
         tenant.directory.watcher.get_or_init(|| {
@@ -432,6 +457,7 @@ impl Hub {
                 dropped_at: None,
                 busy: Arc::default(),
                 member,
+                replies: SiteReplies::default(),
                 unlinked_at,
                 memory,
             },
@@ -477,8 +503,8 @@ impl Hub {
         Box::pin(tenant.store_name_if_new(&site)).await;
 
         match operation {
-            Operation::Health(health) => {
-                Box::pin(tenant.set_health(&site, health)).await;
+            Operation::Health(health, changes) => {
+                Box::pin(tenant.set_health(&site, health, changes)).await;
                 // The protocol has no plain acknowledgement. The site ignores these values.
                 let acknowledgement = ResponseHead::Progress(Progress::default(), 0);
                 Ok(frame::encode(&acknowledgement, []))
@@ -545,113 +571,6 @@ impl Hub {
         )))
     }
 
-    /// Stores an uploaded batch together with the site's bookmark, and returns the progress at
-    /// which the site continues. A batch that does not begin at the stored position is ignored.
-    async fn upload(
-        &self,
-        caller: &Caller,
-        tenant: &Tenant,
-        site: &str,
-        upload: Upload,
-        records: Records,
-    ) -> Result<Progress, CopyError> {
-        let (mut stored, _) = tenant.bookmark_of(site).await?;
-        let before = stored.value.clone();
-        let received = before.received(&upload.installation);
-        if let Some(progress) = received.conflict(&upload) {
-            return Ok(progress);
-        }
-
-        let mut entries = records.decode().map_err(CopyError::other)?;
-        let mut memory = MemoryCharge::new(caller.memory.clone());
-        let bytes: usize =
-            entries.iter().map(|(_, entry)| size_of::<Entry>() + entry.memory()).sum();
-        memory.try_add(2 * bytes).map_err(CopyError::other)?;
-        let total = entries.len() as u64;
-
-        // This removes the entries whose subjects become too long with the site's prefix.
-        let offsets = self.prefix_entries(caller, site, &mut entries, &upload)?;
-        let mut skipped = total - entries.len() as u64;
-
-        let caller_client =
-            if must_publish_as(caller, &entries) { Some(self.connect(caller)?) } else { None };
-        let publisher = caller_client.as_ref().unwrap_or(&tenant.client);
-
-        // Try to store the records and the new bookmark in one write. `publish_fitting` leaves out
-        // the records that exceed a limit, and returns their number.
-        let bookmark = |oversized| before.after(&upload, total, skipped + oversized);
-        let mut outcome = publish_fitting(publisher, &mut stored, &entries, bookmark).await;
-
-        // The write fails if other streams capture some records. Then split the batch by partition,
-        // and write the part with the bookmark last, so that it covers only stored records.
-        if outcome.as_ref().is_err_and(|error| error.is(&WRONG_STREAM)) {
-            let reader = &tenant.client;
-            let mut parts = parts::split(reader, offsets.into_iter().zip(entries)).await?;
-            let last_part = parts.remove(stored.slot.partition()).unwrap_or_default();
-            let last_part: Vec<Entry> = last_part.into_iter().map(|(_, entry)| entry).collect();
-            let writer =
-                PartWriter { reader, publisher, site, upload: &upload, received: &received };
-            for (partition, part) in parts {
-                skipped += writer.write(partition, part).await?;
-            }
-
-            let bookmark = |oversized| before.after(&upload, total, skipped + oversized);
-            let client = if last_part.is_empty() { reader } else { publisher };
-            outcome = publish_fitting(client, &mut stored, &last_part, bookmark).await;
-        }
-        skipped += outcome?;
-
-        if stored.value.installations > before.installations.max(1) {
-            tracing::info!("site {site} was installed again, and uploads a new buffer");
-        }
-        if skipped > 0 || !upload.dropped.is_empty() {
-            tenant.report_drops(site, &upload.dropped, skipped);
-        }
-        tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
-        Ok(stored.value.received(&upload.installation).progress)
-    }
-
-    /// Moves records below the prefix of their site, authorizes them, marks those of the backlog
-    /// and corrects future timestamps. A record whose subject becomes too long is removed. Returns
-    /// the offsets that the others have in the site's buffer, as far as the upload lists them.
-    fn prefix_entries(
-        &self,
-        caller: &Caller,
-        site: &str,
-        entries: &mut Vec<Entry>,
-        upload: &Upload,
-    ) -> Result<Vec<Option<u64>>, CopyError> {
-        let mut sent_offsets = upload.lineage.offsets.iter().cloned().flatten();
-        let mut kept_offsets = Vec::with_capacity(entries.len());
-        let now_ms = now_ms();
-        // The older records, whose upload the site has deferred, are at the end.
-        let backlog_start = entries.len().saturating_sub(upload.from_backlog);
-        let mut prefixed = Vec::with_capacity(entries.len());
-
-        for (index, (subject, mut record)) in entries.drain(..).enumerate() {
-            let offset = sent_offsets.next();
-            let name = [PREFIX.as_bytes(), site.as_bytes(), subject.as_bytes()].join(&b'/');
-            let Ok(subject) = Subject::from_canonical(name.into()) else { continue };
-            self.authorize(caller, &subject)?;
-
-            if index >= backlog_start {
-                record.headers.push(header(BACKLOG_HEADER, "true"));
-            }
-            // Replace a timestamp from the future with the hub's time. A read by time starts at the
-            // first record that is late enough, so all such reads would otherwise start at this
-            // one.
-            if record.timestamp_ms > now_ms + CLOCK_TOLERANCE_MS {
-                let site_ms = std::mem::replace(&mut record.timestamp_ms, now_ms);
-                record.headers.push(header(TIMESTAMP_HEADER, site_ms.to_string()));
-            }
-
-            kept_offsets.push(offset);
-            prefixed.push((subject, record));
-        }
-        *entries = prefixed;
-        Ok(kept_offsets)
-    }
-
     fn connect(&self, caller: &Caller) -> Result<LocalClient, CopyError> {
         let client = self.context.connect(&caller.tenant, (*caller.identity).clone());
         client.ok_or_else(|| CopyError::other("the site's user cannot open another connection"))
@@ -671,7 +590,7 @@ impl Tenant {
         if WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
                 "site {site} lost {records} records before their upload, at offsets {:?}, and \
-                 {skipped} records that exceed the limits of the hub",
+                 {skipped} records that the hub has refused",
                 &ranges[..ranges.len().min(8)]
             );
         }
@@ -847,16 +766,6 @@ fn warn_if_moved(site: &str, before: u64, live: u64) {
              restored or cloned"
         );
     }
-}
-
-/// Returns `true` if an upload must be published with the identity of its site.
-fn must_publish_as(caller: &Caller, entries: &[Entry]) -> bool {
-    // Only the broker knows the queues and exchanges that a subject is routed to.
-    let has_route_denies = [ResourceKind::Queue, ResourceKind::Exchange]
-        .into_iter()
-        .any(|kind| caller.permissions.has_deny(Action::Publish, kind));
-    // A retained message is delivered only while its publisher has the permission.
-    entries.iter().any(|(_, record)| has_route_denies || record.retain)
 }
 
 /// Returns the declaration of the stream that captures the subjects of all sites.

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use admin_api::SiteState;
+use admin_api::{SiteAlarm, SiteRule, SiteState};
 use broker_api::{
     Alter, Call, Durability, GetRecords, PartitionRef, REFRESH_SOURCES, RecordBound,
     RecordSelector, Request, Retention, SOURCES_SERVICE, ServiceCall, StreamDeclaration,
@@ -26,7 +26,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::downloads::Downloads;
+use super::conditions::Conditions;
 use super::health::SettingsReport;
+use super::replies::{Replies, reply_filter};
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{UploadSettings, UploadStatus, Uploader};
@@ -109,11 +111,15 @@ pub struct Site {
     uploads: [Arc<Mutex<UploadStatus>>; 2],
     downloads: Mutex<Downloads>,
     tasks: Mutex<BufferTasks>,
+    /// The last settings that were applied. The lock is held while they change.
+    settings: tokio::sync::Mutex<SiteSettings>,
+    conditions: Mutex<Conditions>,
     context: ServiceContext,
     /// The arguments of [`Uplink::new`].
     process: u32,
     message_bytes: usize,
     ids: Arc<AtomicU64>,
+    replies: Arc<Replies>,
 }
 
 /// The tasks of the buffers. An upload runs until the server stops.
@@ -159,27 +165,59 @@ impl Site {
             uploads: Default::default(),
             downloads: Mutex::default(),
             tasks: Mutex::default(),
+            settings: tokio::sync::Mutex::new(settings.clone()),
+            conditions: Mutex::default(),
             context: context.clone(),
             process: getrandom::u32().map_err(CopyError::other)?,
             message_bytes,
             ids: Arc::default(),
+            replies: Arc::new(Replies::new(context, "", "sync/site-replies")),
         });
         lock(&site.downloads).settings = settings.is_managed.then(SettingsReport::default);
         site.uploads.iter().for_each(|status| lock(status).bandwidth = settings.bandwidth);
 
         let uplink = site.connect()?;
+        site.replies.load(&uplink.client).await?;
+        let settings = site.with_reply_uploads(settings)?;
         let buffers = Box::pin(prepare_streams(&uplink.client, &settings)).await?;
         site.start_tasks(settings, buffers)?;
+        site.download_replies()?;
         context.spawn(site.clone().run_reports(uplink));
         Ok(site)
     }
 
-    /// Applies other filters to the running site. Calls must not overlap.
+    /// Applies other filters to the running site.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::start`]. The caller must then apply the previous settings.
     pub async fn reconfigure(self: &Arc<Self>, settings: SiteSettings) -> Result<(), CopyError> {
+        let mut current = self.settings.lock().await;
+        *current = settings.clone();
+        self.apply(settings).await
+    }
+
+    /// Makes the site upload the replies to the hub's requests, once it has received the first one.
+    async fn capture_replies(self: Arc<Self>) -> Result<(), CopyError> {
+        let current = self.settings.lock().await;
+        self.apply(current.clone()).await
+    }
+
+    /// Adds the subjects of replies to the settings, if the site has ever received a request. They are
+    /// urgent, because their requesters wait.
+    fn with_reply_uploads(&self, mut settings: SiteSettings) -> Result<SiteSettings, CopyError> {
+        let replies = reply_filter(&self.name)?;
+        let mut uploaded = settings.up.iter().chain(&settings.urgent);
+        let is_uploaded = uploaded.any(|filter| covers(filter, &replies));
+        if self.replies.usage().has_received && !is_uploaded {
+            settings.urgent.push(replies);
+        }
+        Ok(settings)
+    }
+
+    /// Sets up the streams and the tasks, unless they match. The caller holds the lock `settings`.
+    async fn apply(self: &Arc<Self>, settings: SiteSettings) -> Result<(), CopyError> {
+        let settings = self.with_reply_uploads(settings)?;
         self.uploads.iter().for_each(|status| lock(status).bandwidth = settings.bandwidth);
         let filters = [&settings.up, &settings.urgent, &settings.down].map(Vec::clone);
         if lock(&self.tasks).filters == Some(filters) {
@@ -228,7 +266,8 @@ impl Site {
     fn connect(&self) -> Result<Uplink, CopyError> {
         let link = self.link.subscribe();
         let ids = self.ids.clone();
-        Uplink::new(&self.context, &self.name, self.process, self.message_bytes, link, ids)
+        let Self { context, name, process, message_bytes, replies, .. } = self;
+        Uplink::new(context, name, *process, *message_bytes, link, ids, replies.clone())
     }
 
     /// Starts the downloads, and for each buffer an uploader, unless it has one, and a watcher,
@@ -291,8 +330,22 @@ impl Site {
             .then(|| self.name.clone())
     }
 
+    /// Sets the rules and the active alarms that the site shows, and reports to its hub.
+    pub fn report_conditions(&self, rules: Vec<SiteRule>, alarms: Vec<SiteAlarm>) {
+        *lock(&self.conditions) = Conditions::new(rules, alarms);
+    }
+
     /// Returns the state of the site.
     pub fn status(&self) -> admin_api::Site {
+        let mut site = self.sync_status();
+        let conditions = lock(&self.conditions);
+        conditions.add_error(&mut site);
+        conditions.add_lists(&mut site);
+        site
+    }
+
+    /// Returns the state of the site without its rules and alarms.
+    fn sync_status(&self) -> admin_api::Site {
         let UploadStatus {
             is_online,
             report,

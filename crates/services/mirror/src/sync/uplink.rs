@@ -13,6 +13,7 @@ use service::{LocalClient, LocalEvent, ServiceContext};
 use tokio::sync::watch;
 
 use super::frame::{self, Operation, Records, RequestHead, ResponseHead};
+use super::replies::Replies;
 use crate::error::CopyError;
 use crate::requests::subscribe;
 
@@ -29,7 +30,7 @@ pub(super) struct LeafLinkState {
 pub(super) struct Uplink {
     /// A client with all permissions on the site.
     pub(super) client: LocalClient,
-    site: String,
+    pub(super) site: String,
     /// See [`RequestHead::process`].
     process: u32,
     /// The size of the largest frame that this server can send or receive.
@@ -37,6 +38,7 @@ pub(super) struct Uplink {
     link: watch::Receiver<LeafLinkState>,
     /// The source of the request ids of all tasks.
     ids: Arc<AtomicU64>,
+    pub(super) replies: Arc<Replies>,
 }
 
 impl Uplink {
@@ -47,10 +49,11 @@ impl Uplink {
         frame_bytes: usize,
         link: watch::Receiver<LeafLinkState>,
         ids: Arc<AtomicU64>,
+        replies: Arc<Replies>,
     ) -> Result<Self, CopyError> {
         let client =
             context.connect_privileged("", SYNC_SERVICE).ok_or(CopyError::TargetDeleted)?;
-        Ok(Self { client, site: site.to_owned(), process, frame_bytes, link, ids })
+        Ok(Self { client, site: site.to_owned(), process, frame_bytes, link, ids, replies })
     }
 
     /// Returns the state of the link. [`Self::changed`] waits for a later state.

@@ -34,6 +34,7 @@ use super::frame::{
     Report, ResponseHead, Upload,
 };
 use super::position::{Drops, Position};
+use super::replies::is_request;
 use super::retained::unmark_superseded;
 use super::schedule::Schedule;
 use super::uplink::Uplink;
@@ -675,7 +676,7 @@ impl Uploader {
         // If the backlog cannot take another range, reserve half of the batch for it, so that it
         // shrinks even under overload.
         let live_max = if before.can_defer() { bytes_max } else { bytes_max / 2 };
-        let found = self.read(RecordBound::Offset(before.live), live_max).await?;
+        let found = self.read_for_hub(before.live, live_max).await?;
         let end = found.end;
         batch.position.live = batch.extend(found, before.live..u64::MAX, live_max);
         if batch.position.live >= end {
@@ -696,8 +697,7 @@ impl Uploader {
         if let Some(range) = batch.position.backlog.first().cloned()
             && batch.bytes < bytes_max
         {
-            let found =
-                self.read(RecordBound::Offset(range.start), bytes_max - batch.bytes).await?;
+            let found = self.read_for_hub(range.start, bytes_max - batch.bytes).await?;
             let next = batch.extend(found, range, bytes_max);
             batch.position.advance_backlog(next);
         }
@@ -709,6 +709,17 @@ impl Uploader {
         session.drained_at = is_last.then(Instant::now);
         batch.from_backlog = batch.records.len() - live_count;
         Ok(batch)
+    }
+
+    /// Like [`Self::read`], but the reply addresses are replaced with tokens.
+    async fn read_for_hub(&self, offset: u64, bytes: usize) -> Result<FoundRecords, CopyError> {
+        let mut read = self.read(RecordBound::Offset(offset), bytes).await?;
+        if read.records.iter().any(|found| is_request(&found.record)) {
+            let Uplink { client, site, replies, .. } = &self.uplink;
+            let sealer = Box::pin(replies.sealer(client, site)).await?;
+            read.records.iter_mut().for_each(|found| sealer.seal(&mut found.record));
+        }
+        Ok(read)
     }
 
     /// Reads about `bytes` bytes of the buffer, and at least one record if there is one.

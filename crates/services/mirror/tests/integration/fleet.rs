@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use admin_api::{PutSiteGroup, SettingsState, SiteState};
-use mirror::{GroupError, HubSettings, RemoveError, SiteSettings};
+use admin_api::{PutSiteGroup, SettingsState, SiteAlarm, SiteRule, SiteState};
+use mirror::{GroupError, HubSettings, Layer, RemoveError, SiteSettings};
 use model::record::Exchange;
 use serde_json::Value;
 use service::LocalClient;
@@ -29,6 +29,10 @@ fn change_group(hub: &Server, text: Option<&str>) -> Result<(), GroupError> {
     let group =
         text.map(|text| PutSiteGroup { sites: vec!["s*".to_owned()], settings: text.to_owned() });
     block_on(hub.hub.change_group(&"".into(), "stores", group))
+}
+
+fn layer(text: &str) -> Layer {
+    Layer { group: "stores".to_owned(), text: text.to_owned() }
 }
 
 fn managed_site() -> Server {
@@ -157,7 +161,7 @@ fn site_waits_for_each_change_of_its_group() {
         change_group(&hub, text).unwrap();
 
         known = block_on(next).unwrap();
-        assert_eq!(known, HubSettings { version, text: text.unwrap_or_default().to_owned() });
+        assert_eq!(known, HubSettings { version, layers: text.map(layer).into_iter().collect() });
     }
 }
 
@@ -214,6 +218,50 @@ fn stopped_pipeline_makes_only_a_connected_site_fail() {
 }
 
 #[test]
+fn hub_shows_the_rules_and_alarms_of_a_site_until_they_end() {
+    let hub = Server::new("hub");
+    let site = Server::site(settings());
+    let error = Some("no field".to_owned());
+    let rule = SiteRule {
+        name: "p".to_owned(),
+        kind: "pipeline".to_owned(),
+        error,
+        ..SiteRule::default()
+    };
+    let alarm = SiteAlarm { kind: "disk_space".to_owned(), ..SiteAlarm::default() };
+    let link = site.link(&hub);
+
+    site.own_site().report_conditions(vec![rule.clone()], vec![alarm.clone()]);
+    settle();
+
+    for shown in [hub.listed(), site.status()] {
+        assert_eq!(shown.state, SiteState::Failing);
+        assert_eq!(shown.error.as_deref(), Some("pipeline p: no field"));
+        assert_eq!((shown.rules, shown.alarms), (vec![rule.clone()], vec![alarm.clone()]));
+    }
+    drop(link);
+    let hub = hub.crash_and_restart();
+    assert_eq!(hub.hub.alarms().alarmed, ["s1: disk_space"]);
+
+    site.own_site().report_conditions(Vec::new(), Vec::new());
+    let _link = site.link(&hub);
+    assert_eq!((hub.listed().state, hub.listed().rules), (SiteState::Online, Vec::new()));
+    assert_eq!(hub.hub.alarms().alarmed, NOTHING);
+}
+
+#[test]
+fn added_site_is_silent_when_it_never_connects() {
+    let hub = Server::new("hub");
+    assert!(block_on(hub.hub.add(&"".into(), "a/b")).is_err());
+    block_on(hub.hub.add(&"".into(), "s1")).unwrap();
+
+    let hub = hub.crash_and_restart();
+    jump(SILENT_AFTER);
+
+    assert_eq!(hub.hub.alarms().silent, ["s1"]);
+}
+
+#[test]
 fn site_reports_its_version_again_to_a_new_hub() {
     let site = Server::site(settings());
     site.sync(&Server::new("old"));
@@ -241,7 +289,7 @@ fn group_changes_only_when_it_is_stored() {
 #[test]
 fn applied_settings_survive_a_crash() {
     let site = managed_site();
-    let applied = HubSettings { version: 7, text: "a".to_owned() };
+    let applied = HubSettings { version: 7, layers: vec![layer("a")] };
     block_on(applied.save(&site.node.context())).unwrap();
 
     let site = site.crash_and_restart();

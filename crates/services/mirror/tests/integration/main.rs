@@ -7,6 +7,7 @@ mod buffer_sources;
 mod downloads;
 mod fleet;
 mod harness;
+mod replies;
 mod restores;
 mod sources;
 mod uploads;

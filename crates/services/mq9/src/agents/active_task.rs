@@ -5,18 +5,23 @@
 //! nothing more from that mailbox during the suspect's last delivery.
 //!
 //! The holder of a task records which worker has its current message, which a tag identifies.
+//!
+//! A time limit that counts only the time without progress starts when a worker takes the message,
+//! and again with each partial result and step. Until then, the execution postpones the deadline for
+//! as long as the agent shows signs of life.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use admin_api::{AgentTask, RawJson, TaskAnswer, TaskState};
 use service::{MemoryCharge, now_ms};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::conversations::Conversations;
-use super::environment::{Environment, TIMEOUT_MAX, check_length, lock, millis};
+use super::environment::{Environment, TIMEOUT_MAX, lock, millis};
 use super::holder::{Holder, Release};
-use super::progress::{PARTIAL_BYTES_MAX, PARTIAL_OVERHEAD, Progress};
+use super::progress::{PARTIAL_OVERHEAD, Progress};
 use super::registry::{Assignee, Registry};
 use super::stored_task::{AgentReply, ReplyToken, StoredTask, Timeouts};
 use super::task_index::TaskIndex;
@@ -45,6 +50,9 @@ pub(super) type Request = (Box<Command>, oneshot::Sender<Result<()>>);
 pub(super) struct Delivery {
     token: ReplyToken,
     deadline_ms: i64,
+    /// The time without progress that the first worker of this message gets, in milliseconds. It is
+    /// `None` once a worker has taken the message, and for a fixed time limit.
+    pending_limit_ms: Option<i64>,
     earlier_deliveries: u32,
     pub(super) holder: Holder,
 }
@@ -56,7 +64,11 @@ impl Delivery {
             Some(_) => Holder::recovered(now_ms()),
             None => Holder::default(),
         };
-        Self { token: stored.token.clone(), deadline_ms, earlier_deliveries, holder }
+        let limit_ms = stored.time_left_ms.unwrap_or(stored.timeouts.turn_ms);
+        let is_pending = stored.timeouts.extend_on_progress && !holder.has_worker();
+        let pending_limit_ms = is_pending.then_some(limit_ms);
+        let token = stored.token.clone();
+        Self { token, deadline_ms, pending_limit_ms, earlier_deliveries, holder }
     }
 }
 
@@ -86,22 +98,31 @@ impl ActiveTask {
         lock(&self.delivery).deadline_ms
     }
 
+    /// Returns `true` if the time limit has not started, because no worker has taken the task.
+    pub(super) fn awaits_worker(&self) -> bool {
+        lock(&self.delivery).pending_limit_ms.is_some_and(|limit_ms| limit_ms > 0)
+    }
+
     /// Starts the timeout again, if progress extends it.
     pub(super) fn extend(&self) {
+        self.extend_after(Duration::ZERO);
+    }
+
+    /// Like [`Self::extend`], after a pause that does not count.
+    pub(super) fn extend_after(&self, pause: Duration) {
         if self.timeouts.extend_on_progress {
-            self.restart_timeout();
+            self.restart_timeout(now_ms() + millis(pause.min(TIMEOUT_MAX)));
         }
     }
 
-    fn restart_timeout(&self) {
+    fn restart_timeout(&self, start_ms: i64) {
         let limit = self.progress.borrow().task.updated_ms.cast_signed() + millis(TIMEOUT_MAX);
         let mut delivery = lock(&self.delivery);
-        let extended = (now_ms() + self.timeouts.turn_ms).min(limit);
+        let extended = (start_ms + self.timeouts.turn_ms).min(limit);
         delivery.deadline_ms = delivery.deadline_ms.max(extended);
     }
 
     pub(super) fn add_partial(&self, env: &Environment, partial: &RawJson) -> Result<()> {
-        check_length("partial", partial.get(), PARTIAL_BYTES_MAX)?;
         let mut charge = lock(&self.charge);
         charge.try_add(partial.get().len() + PARTIAL_OVERHEAD)?;
         self.progress.send_modify(|now| {
@@ -140,7 +161,7 @@ impl Suspect {
     fn on_suspect_leased(&self, mailbox: &str) {
         let is_waiting = !lock(&self.task.delivery).holder.has_worker();
         if is_waiting && !self.was_retried && self.mailbox == mailbox {
-            self.task.restart_timeout();
+            self.task.restart_timeout(now_ms());
         }
     }
 
@@ -217,6 +238,11 @@ impl TaskTable {
         }
 
         let result = change(&mut delivery.holder);
+        if delivery.holder.has_worker()
+            && let Some(limit_ms) = delivery.pending_limit_ms.take()
+        {
+            delivery.deadline_ms = now_ms() + limit_ms;
+        }
         let state =
             if delivery.holder.has_worker() { TaskState::Working } else { TaskState::Queued };
 

@@ -17,7 +17,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use admin_api::{AgentTask, RawJson, TaskAnswer, TaskState, TaskTurn, TurnRole};
+use admin_api::{AgentTask, TaskAnswer, TaskState, TaskStep, TaskTurn, TurnRole};
 use broker_api::is_delivered_alone;
 use futures_util::future::OptionFuture;
 use service::{Backoff, Caller, now_ms};
@@ -29,15 +29,14 @@ use super::environment::{TIMEOUT_MAX, lock, millis, until};
 use super::holder::Release;
 use super::progress::{Partials, Progress};
 use super::registry::{Assignee, SILENCE_MIN_MS, Target, Ticket};
-use super::saved_steps::{STEP_MEMORY, SavedSteps, step_key};
+use super::saved_steps::{SavedSteps, StoredStep, keeps_steps, step_key, step_memory};
 use super::stored_task::{AgentReply, StoredTask, key, turn_bytes};
 use super::usage::UserCharge;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::{Message, NewMessage, Priority, Query};
 
-/// Maximum number and total size in bytes of the questions and answers of a task.
+/// Maximum number of the questions and answers of a task.
 const TURNS_MAX: usize = 100;
-const HISTORY_BYTES_MAX: usize = 256 << 10;
 /// The time between two checks of the agent of a task for a capability, in milliseconds. It is also
 /// the time for which a worker can repeat its answer after a restart, before the task is sent again.
 const CHECK_INTERVAL_MS: i64 = 2_000;
@@ -120,14 +119,16 @@ impl Execution {
         }
     }
 
-    /// Stores a new task and starts its execution. This function is not cancel safe.
+    /// Stores a new task, which has these saved steps, and starts its execution. This function is not
+    /// cancel safe.
     pub(super) async fn start(
         table: &Arc<TaskTable>,
         stored: StoredTask,
+        steps: SavedSteps,
         caller: &Caller,
         charge: UserCharge,
     ) -> Result<watch::Receiver<Progress>> {
-        let mut execution = Self::new(table, stored, caller.clone(), charge);
+        let mut execution = Self { steps, ..Self::new(table, stored, caller.clone(), charge) };
         execution.enter_conversation();
         let assignee = execution.enqueue();
         let assign = |task: &mut StoredTask| {
@@ -137,6 +138,7 @@ impl Execution {
         };
         if let Err(error) = execution.commit(assign).await {
             lock(&table.active).remove(execution.stored.id());
+            execution.steps.discard(&table.env);
             return Err(error);
         }
 
@@ -251,10 +253,7 @@ impl Execution {
                 drop(done.send(self.execute(*command).await));
                 Ok(())
             }
-            Event::Timer if self.active.deadline_ms() <= now_ms() => {
-                let reason = self.timeout_reason();
-                self.stop(TaskState::TimedOut, reason).await
-            }
+            Event::Timer if self.active.deadline_ms() <= now_ms() => self.on_deadline().await,
             Event::Timer if self.check_ms <= now_ms() => self.check_message_and_agent().await,
             Event::Timer | Event::HolderChanged => self.check_holder().await,
 
@@ -274,13 +273,42 @@ impl Execution {
         }
     }
 
+    /// Ends the task, unless its time limit has not started because it waits for a live agent.
+    async fn on_deadline(&mut self) -> Result<()> {
+        // A worker can be silent for the whole time limit of the task before this one.
+        let silence_ms = (2 * self.stored.timeouts.turn_ms).max(SILENCE_MIN_MS);
+        let target = &self.stored.target;
+        if self.awaits_worker() && self.table.registry.is_served(&self.caller, target, silence_ms) {
+            self.active.extend();
+        }
+        if self.active.deadline_ms() > now_ms() {
+            return Ok(());
+        }
+
+        let reason = self.timeout_reason();
+        self.stop(TaskState::TimedOut, reason).await
+    }
+
+    fn awaits_worker(&self) -> bool {
+        self.state() != TaskState::InputRequired && self.active.awaits_worker()
+    }
+
     fn timeout_reason(&self) -> String {
+        let StoredTask { target, timeouts, .. } = &self.stored;
         if self.state() == TaskState::InputRequired {
             "the caller did not answer the question in time".to_owned()
         } else if self.conversation_ticket.as_ref().is_some_and(ConversationTicket::is_waiting) {
             "the earlier tasks with this context_id did not end in time".to_owned()
+        } else if self.awaits_worker() {
+            format!("{target} did not answer in time, because no worker took the task; start one")
+        } else if timeouts.extend_on_progress {
+            format!(
+                "{target} did not answer in time: it made no progress for {} ms; send partial \
+                 results, save steps, or raise timeout_ms",
+                timeouts.turn_ms
+            )
         } else {
-            format!("{} did not answer in time", self.stored.target)
+            format!("{target} did not answer in time")
         }
     }
 
@@ -293,9 +321,11 @@ impl Execution {
                 Err(superseded(self.stored.id()))
             }
             Command::Reply(_, AgentReply { claim: Some(claim), .. }) => self.claim(claim).await,
-            Command::Reply(_, AgentReply { step: Some(name), result: Some(result), .. }) => {
-                self.save_step(&name, &result).await
+            Command::Reply(_, reply) if reply.failure.is_some() => {
+                self.record_step_failure(reply);
+                Ok(())
             }
+            Command::Reply(_, reply) if reply.result.is_some() => self.save_step(reply).await,
             Command::Reply(_, AgentReply { retry_ms: Some(delay_ms), .. }) => {
                 self.release(Release::Retry(Duration::from_millis(delay_ms))).await
             }
@@ -462,18 +492,42 @@ impl Execution {
         Ok(())
     }
 
-    /// Saves the result of a step, unless the step has one.
-    async fn save_step(&mut self, name: &str, result: &RawJson) -> Result<()> {
-        let key = step_key(self.stored.id(), name);
-        if self.table.env.store.contains(&key) {
+    /// Saves the result of a step, unless an agent of the same owner has saved one.
+    async fn save_step(&mut self, reply: AgentReply) -> Result<()> {
+        let id = self.stored.id();
+        let name = reply.step.unwrap_or_default();
+        let key = step_key(id, &name);
+        let agent = self.assignee().ok_or_else(|| superseded(id))?.clone();
+        if self.steps.owner(&key) == Some(agent.owner.as_str()) {
             return Ok(());
         }
-        lock(&self.active.charge).try_add(STEP_MEMORY)?;
-        let saved = self.steps.save(&self.table.env, key, result).await;
-        saved.inspect_err(|_| lock(&self.active.charge).release(STEP_MEMORY))?;
-        self.active.progress.send_modify(|now| now.task.saved_steps = self.steps.count());
+
+        let step = TaskStep { name, task_id: id.to_owned(), saved_ms: now_ms().unsigned_abs() };
+        let result = reply.result.unwrap_or_default();
+        let stored = StoredStep { step: step.clone(), agent, result, metadata: reply.metadata };
+        let memory = step_memory(&step);
+        lock(&self.active.charge).try_add(memory)?;
+        let saved = self.steps.save(&self.table.env, key, stored).await;
+        saved.inspect_err(|_| lock(&self.active.charge).release(memory))?;
+
+        self.active.progress.send_modify(|Progress { task, .. }| {
+            task.steps.retain(|other| other.name != step.name);
+            task.steps.push(step);
+            task.saved_steps = task.steps.len();
+        });
         self.active.extend();
         Ok(())
+    }
+
+    /// Shows that the worker is going to repeat a step. The next change of the task stores this.
+    fn record_step_failure(&self, reply: AgentReply) {
+        let name = reply.step.unwrap_or_default();
+        let failure = reply.failure.unwrap_or_default();
+        self.active.progress.send_modify(|Progress { task, .. }| {
+            task.step_retries = task.step_retries.saturating_add(1);
+            task.last_step_error = Some(format!("{name}: {failure}"));
+        });
+        self.active.extend_after(Duration::from_millis(reply.backoff_ms));
     }
 
     /// Releases the task if its worker has not returned in time.
@@ -515,6 +569,10 @@ impl Execution {
                 stored.earlier_deliveries += 1;
             }
             stored.not_before_ms = now_ms().saturating_add(delay_ms);
+            // A retry is no progress. Otherwise nothing would end a task that is always retried.
+            if matches!(reason, Release::Retry(_)) {
+                stored.time_left_ms = Some(stored.deadline_ms.saturating_sub(stored.not_before_ms));
+            }
             let task = &mut stored.progress.task;
             task.state = TaskState::Queued;
             task.lost_deliveries = lost;
@@ -655,14 +713,16 @@ impl Execution {
         turn: TaskTurn,
         change: impl FnOnce(&mut StoredTask),
     ) -> Result<()> {
-        let history = &self.stored.progress.task.history;
+        // The agent gets the whole history in one message.
         let bytes = turn_bytes(&turn);
-        if history.len() >= TURNS_MAX
-            || history.iter().map(turn_bytes).sum::<usize>() + bytes > HISTORY_BYTES_MAX
+        let bytes_max = self.table.env.store.message_bytes_max();
+        if self.stored.progress.task.history.len() >= TURNS_MAX
+            || self.stored.message_bytes() + bytes > bytes_max
         {
             let message = format!(
-                "a task can have {TURNS_MAX} questions and answers with {HISTORY_BYTES_MAX} bytes; \
-                 send less, or continue in a new task with the same context_id"
+                "a task can have {TURNS_MAX} questions and answers, which with its input must fit \
+                 into {bytes_max} bytes; send less, or continue in a new task with the same \
+                 context_id"
             );
             return Err(Error::limit("history of a task", message));
         }
@@ -778,11 +838,18 @@ impl Execution {
 
         let env = &self.table.env;
         let id = self.stored.id();
+        let invoker = &self.stored.progress.invoker;
+        let finished_ms = now_ms();
+        if keeps_steps(state) {
+            self.steps.retain(env, invoker, finished_ms);
+        } else {
+            self.steps.discard(env);
+        }
         // The result of a step expires together with its run.
         if self.stored.run.is_none() {
-            env.retain_result(&key(id), &self.stored.progress.invoker, now_ms());
+            env.retain_result(&key(id), invoker, finished_ms);
         }
-        self.steps.discard(env);
+
         env.options.metrics.tasks.count(state);
         lock(&self.table.active).remove(id);
         Ok(())

@@ -11,9 +11,10 @@ use tokio::sync::watch;
 use super::environment::{Relation, closed, is_starter, permits};
 use super::registry::Assignee;
 
-/// Maximum number and total size in bytes of the partial results that a task keeps.
+/// Maximum number and total size in bytes of the partial results that a task keeps. The newest one
+/// that is larger by itself does not count, so that it displaces no small ones.
 const PARTIALS_MAX: usize = 4096;
-pub(super) const PARTIAL_BYTES_MAX: usize = 256 << 10;
+const PARTIAL_BYTES_MAX: usize = 256 << 10;
 /// The approximate memory of a partial result without its text.
 pub(super) const PARTIAL_OVERHEAD: usize = 48;
 
@@ -23,6 +24,8 @@ pub(super) struct Partials {
     first: u64,
     items: VecDeque<String>,
     bytes: usize,
+    /// The size of the newest item of more than [`PARTIAL_BYTES_MAX`], or 0 if none is kept.
+    large_bytes: usize,
 }
 
 impl Partials {
@@ -38,17 +41,23 @@ impl Partials {
 
     pub(super) fn push(&mut self, partial: String) {
         self.bytes += partial.len();
+        if partial.len() > PARTIAL_BYTES_MAX {
+            self.large_bytes = partial.len();
+        }
         self.items.push_back(partial);
     }
 
     /// Removes the oldest result if a limit is exceeded, and returns its size.
     pub(super) fn pop_excess(&mut self) -> Option<usize> {
-        if self.items.len() <= PARTIALS_MAX && self.bytes <= PARTIAL_BYTES_MAX {
+        if self.items.len() <= PARTIALS_MAX && self.bytes - self.large_bytes <= PARTIAL_BYTES_MAX {
             return None;
         }
         let bytes = self.items.pop_front()?.len();
         self.first += 1;
         self.bytes -= bytes;
+        if bytes > PARTIAL_BYTES_MAX && self.items.iter().all(|it| it.len() <= PARTIAL_BYTES_MAX) {
+            self.large_bytes = 0;
+        }
         Some(bytes)
     }
 
@@ -198,9 +207,16 @@ impl TaskHandle {
         self.is_duplicate
     }
 
-    /// Returns the current state of the task, without its input and its history.
+    /// Returns the current state of the task, without its input, its history and its steps.
     pub fn snapshot(&self) -> AgentTask {
-        AgentTask { task: None, input: None, metadata: None, history: Vec::new(), ..self.details() }
+        AgentTask {
+            task: None,
+            input: None,
+            metadata: None,
+            history: Vec::new(),
+            steps: Vec::new(),
+            ..self.details()
+        }
     }
 
     /// Returns the current state of the task with its input and its history.
@@ -283,6 +299,24 @@ impl TaskHandle {
         let _ = self.progress.wait_for(is_ready).await.is_ok();
     }
 
+    /// Returns the state of the task, and the Unix time of its last change in milliseconds.
+    pub fn last_change(&self) -> (TaskState, u64) {
+        self.inspect(|now| (now.task.state, now.task.updated_ms))
+    }
+
+    /// Returns the numbers of the partial results that the task has kept.
+    pub fn kept_partials(&self) -> std::ops::Range<u64> {
+        self.inspect(|now| now.partials.first..now.partials.end())
+    }
+
+    /// Returns the JSON text of a partial result, if the task has it.
+    pub fn partial_text(&self, number: u64) -> Option<String> {
+        self.inspect(|now| {
+            let index = usize::try_from(number.checked_sub(now.partials.first)?).ok()?;
+            now.partials.items.get(index).cloned()
+        })
+    }
+
     /// Returns the partial results from a number on, and the number after the last one.
     pub fn partials(&self, from: u64) -> (Vec<RawJson>, u64) {
         self.inspect(|now| {
@@ -294,6 +328,19 @@ impl TaskHandle {
 #[cfg(test)]
 mod tests {
     use super::{PARTIALS_MAX, Partials, RawJson};
+
+    #[test]
+    fn one_large_partial_is_kept_beside_the_small_ones() {
+        let large = "1".repeat(super::PARTIAL_BYTES_MAX + 1);
+        let mut partials = Partials::default();
+        partials.push("0".to_owned());
+        partials.push(large.clone());
+        partials.push("2".to_owned());
+        assert_eq!(partials.pop_excess(), None);
+
+        partials.push(large.clone());
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| partials.pop_excess())), [1, large.len()]);
+    }
 
     #[test]
     fn partials_keep_their_numbers_when_the_oldest_is_dropped() {

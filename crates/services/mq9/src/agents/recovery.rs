@@ -6,7 +6,7 @@ use admin_api::Workflow;
 
 use super::registration::Registration;
 use super::run_state::StoredRun;
-use super::saved_steps::{SavedSteps, task_of};
+use super::saved_steps::{SavedSteps, keeps_steps, task_of};
 use super::store::Store;
 use super::stored_task::StoredTask;
 use super::task_index::TaskIndex;
@@ -37,6 +37,7 @@ pub(super) struct FinishedTask {
     pub(super) finished_ms: i64,
     pub(super) run: Option<String>,
     pub(super) invoker: String,
+    pub(super) keeps_steps: bool,
 }
 
 impl Recovered {
@@ -64,7 +65,7 @@ impl Recovered {
         } else if key.starts_with(webhooks::KEY_PREFIX) {
             self.webhooks.insert(key, serde_json::from_slice(json)?);
         } else if let Some(id) = task_of(&key).map(str::to_owned) {
-            self.saved_steps.entry(id).or_default().restore(key, json.len());
+            self.saved_steps.entry(id).or_default().restore(key, serde_json::from_slice(json)?);
         } else if key.starts_with(tasks::KEY_PREFIX) {
             let task = serde_json::from_slice::<StoredTask>(json)?;
             self.task_index.insert(&task.progress);
@@ -72,7 +73,9 @@ impl Recovered {
                 self.unfinished_tasks.remove(&key);
                 let run = task.run;
                 let invoker = task.progress.invoker;
-                self.finished_tasks.insert(key, FinishedTask { finished_ms, run, invoker });
+                let keeps_steps = keeps_steps(task.progress.task.state);
+                let finished = FinishedTask { finished_ms, run, invoker, keeps_steps };
+                self.finished_tasks.insert(key, finished);
             } else {
                 self.finished_tasks.remove(&key);
                 self.unfinished_tasks.insert(key, task);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::environment::{check_length, check_timeout, invalid};
-use super::tool_schema::check_tool_schema;
+use super::tool_schema::{check_agent_schema, check_tool_schema};
 use crate::error::Result;
 use crate::mailbox::has_address_syntax;
 
@@ -107,7 +107,12 @@ impl Registration {
     /// Reads an agent's document. The owner is left empty.
     pub(super) fn agent(raw: &RawJson) -> Result<Self> {
         let (fields, document) = CommonFields::parse(raw)?;
-        let card = RawJson::of(&card_of(raw.fields().unwrap_or_default()));
+        let texts = raw.fields().unwrap_or_default();
+        if let Some(schema) = texts.get("input_schema").filter(|schema| !schema.is_null()) {
+            check_agent_schema(schema)?;
+        }
+
+        let card = RawJson::of(&card_of(texts));
         // The card can be JSON inside a string, which the check of the document does not read.
         check_keys(card.get().as_bytes()).map_err(|error| invalid(error.to_string()))?;
         let card: Value = card.parse().unwrap_or_default();
@@ -234,6 +239,7 @@ impl Registration {
             "type",
             "model",
             "metadata",
+            "input_schema",
         ] {
             card.remove(field);
         }

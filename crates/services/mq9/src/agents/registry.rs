@@ -379,6 +379,7 @@ impl State {
             (true, true) => AgentStatus::Online,
         };
         let uptime_ms = if entry.is_online(now) { now - activity.online_since_ms } else { 0 };
+        let mut fields = registration.fields();
 
         Agent {
             name: registration.name.clone(),
@@ -390,7 +391,8 @@ impl State {
             status,
             max_concurrency: registration.max_concurrency,
             model: registration.model.clone(),
-            metadata: registration.fields().remove("metadata"),
+            metadata: fields.remove("metadata"),
+            input_schema: fields.remove("input_schema").filter(|schema| !schema.is_null()),
             active_tasks: self.active.get(&entry.resource),
             queued_tasks: self.queued.get(&entry.resource),
             total_processed: activity.answered,
@@ -568,6 +570,16 @@ impl Registry {
         let seen = entry.last_seen_ms(now).unwrap_or(self.opened_ms);
         let is_silent = now - seen >= entry.heartbeat_timeout_ms.min(silence_ms);
         (is_silent || !entry.has_mailbox(now)).then_some(seen)
+    }
+
+    /// Returns `true` if an agent that can take a task is online, and has been silent for less than
+    /// `silence_ms`. A restart counts as a sign of life.
+    pub(super) fn is_served(&self, caller: &Caller, target: &Target, silence_ms: i64) -> bool {
+        let now = now_ms();
+        lock(&self.state).candidates(caller, target).iter().any(|entry| {
+            let seen = entry.last_seen_ms(now).unwrap_or(self.opened_ms);
+            entry.has_mailbox(now) && now - seen < entry.heartbeat_timeout_ms.min(silence_ms)
+        })
     }
 
     /// Creates or replaces a registration, creates its mailbox if necessary, and assigns waiting

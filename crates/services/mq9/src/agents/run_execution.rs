@@ -282,7 +282,7 @@ impl Execution {
         let before = self.step(index).clone();
         let step = self.begin(index, attempt, now_ms());
         step.task_id = None;
-        let submitted = self.submit(index, target.clone(), self.task_id(index, attempt)).await;
+        let submitted = self.submit(index, target.clone(), attempt).await;
 
         // Undo the start if other tasks have reached the limit while the input was built.
         if submitted.as_ref().is_err_and(|error| error.kind == ErrorKind::Limit)
@@ -402,7 +402,7 @@ impl Execution {
     }
 
     /// Invokes a step with the current permissions of the user who started the run.
-    async fn submit(&self, index: usize, target: Target, id: String) -> Result<TaskHandle> {
+    async fn submit(&self, index: usize, target: Target, attempt: u32) -> Result<TaskHandle> {
         let step = &self.stored.definition.steps[index];
         let run = &self.stored.view;
         let input = self.values().build(&self.control.data.plan.steps[index].input).await?;
@@ -415,8 +415,15 @@ impl Execution {
             traceparent: run.traceparent.clone(),
             ..Invocation::new(target, input)
         };
+
+        let id = self.task_id(index, attempt);
+        let retry_of = if attempt > 1 {
+            Some(self.task_id(index, attempt - 1))
+        } else {
+            self.stored.earlier_tasks.get(&index).cloned()
+        };
         let caller = self.env.context.refresh(&self.caller.clone()?).ok_or_else(closed)?;
-        self.tasks.submit(&caller, id, invocation, Some(run.run_id.clone())).await
+        self.tasks.submit(&caller, id, invocation, run.run_id.clone(), retry_of.as_deref()).await
     }
 
     /// Waits for a cancellation, an answer, a change of a task or the time `wake_ms`. A

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::conditions;
 use super::environment::{Environment, StoredCaller, invalid, not_found};
 use super::plan::{Plan, Selection, Source};
-use super::tasks::{Tasks, VALUE_BYTES_MAX};
+use super::tasks::Tasks;
 use super::workflows;
 use crate::error::Result;
 
@@ -75,6 +75,9 @@ pub(super) struct StoredRun {
     /// The user who has last sent an answer to each `ask` step. It is stored before the answer, so
     /// that a crash leaves no approval without its author.
     pub(super) respondents: BTreeMap<usize, String>,
+    /// The last task of each unfinished step in the run that this one retries. The first attempt of
+    /// the step keeps what that task has saved.
+    pub(super) earlier_tasks: BTreeMap<usize, String>,
 }
 
 impl StoredRun {
@@ -178,12 +181,13 @@ impl Values<'_> {
 
         let mut fields = RawObject::new();
         let mut charge = self.env.charge(0);
+        let bytes_max = self.env.store.message_bytes_max();
         for (name, source) in sources {
             let value = self.read(source).await?;
             charge.try_add(value.get().len())?;
-            if charge.bytes() > VALUE_BYTES_MAX {
+            if charge.bytes() > bytes_max {
                 return Err(invalid(format!(
-                    "the joined values have more than {VALUE_BYTES_MAX} bytes; select smaller parts"
+                    "the joined values have more than {bytes_max} bytes; select smaller parts"
                 )));
             }
             fields.insert(name.clone(), value);

@@ -14,8 +14,8 @@ use service::{Caller, MemoryCharge, now_ms};
 use tokio::sync::{oneshot, watch};
 
 use super::environment::{
-    Environment, Relation, check_depth, check_length, check_traceparent, closed, deadline,
-    encode_caller, is_starter, lock, not_found, permits, random_id,
+    Environment, Relation, check_traceparent, closed, deadline, encode_caller, is_starter, lock,
+    not_found, permits, random_id,
 };
 use super::idempotency::{check_key, derive_id};
 use super::plan::Plan;
@@ -24,7 +24,8 @@ use super::run_execution::{Answer, Control, Execution};
 use super::run_state::{
     Retries, RunData, StoredRun, Values, key, output_key, retain_run, view_memory,
 };
-use super::tasks::{Tasks, VALUE_BYTES_MAX};
+use super::stored_task::check_message_value;
+use super::tasks::Tasks;
 use super::usage::{ObjectKind, UserCharge};
 use super::workflows::{self, Workflows};
 use crate::error::{Error, ErrorKind, Result};
@@ -80,6 +81,7 @@ impl Runs {
         definition: Workflow,
         new: NewWorkflowRun,
     ) -> Result<WorkflowRun> {
+        check_message_value(&self.env, "input", &new.input)?;
         Box::pin(self.start_once(caller, new_stored_run(caller, definition, new)?, None)).await
     }
 
@@ -111,9 +113,12 @@ impl Runs {
 
         let mut stored = new_stored_run(caller, old.definition, new)?;
         stored.view.retry_of = Some(id.to_owned());
-        for (step, before) in stored.view.steps.iter_mut().zip(&run.steps) {
+        stored.earlier_tasks = old.earlier_tasks;
+        for (index, (step, before)) in stored.view.steps.iter_mut().zip(&run.steps).enumerate() {
             if before.state == StepState::Completed {
                 step.clone_from(before);
+            } else if let Some(task_id) = &before.task_id {
+                stored.earlier_tasks.insert(index, task_id.clone());
             }
         }
         Box::pin(self.start_once(caller, stored, Some(Original { run, data }))).await
@@ -414,7 +419,7 @@ impl Runs {
     ) -> Result<WorkflowRun> {
         let view = self.open(caller, Action::Alter, id)?;
         let step = position(&view.borrow(), &step)?;
-        check_input(&input)?;
+        check_message_value(&self.env, "input", &input)?;
         let control = self.control(id).ok_or_else(|| has_ended(id))?;
 
         let user = caller.user().as_ref().to_owned();
@@ -456,7 +461,6 @@ impl Runs {
 
 /// Validates a request and converts it to the stored form.
 fn new_stored_run(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Result<StoredRun> {
-    check_input(&new.input)?;
     if let Some(key) = &new.idempotency_key {
         check_key(key)?;
     }
@@ -497,12 +501,8 @@ fn new_stored_run(caller: &Caller, definition: Workflow, new: NewWorkflowRun) ->
         retries: vec![Retries::default(); plan.steps.len()],
         ending: None,
         respondents: BTreeMap::new(),
+        earlier_tasks: BTreeMap::new(),
     })
-}
-
-fn check_input(input: &RawJson) -> Result<()> {
-    check_length("input", input.get(), VALUE_BYTES_MAX)?;
-    check_depth("input", input)
 }
 
 /// Combines a run's idempotency key with its scope: the user, the workflow and the retried run.

@@ -1,16 +1,20 @@
 //! Durable JSON values by key, in the stream `mq9.agents`.
 //!
 //! A write appends a record and then deletes the key's previous one. Only the offsets are in memory.
+//!
+//! A task with its input and its output can be larger than a message. Such a value starts in parts,
+//! which are records without a key. The record with the key follows them, has the end of the value,
+//! and lists their offsets in a header.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::record::Record;
+use model::record::{Header, Record};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use service::{LocalClient, MemoryCharge, now_ms};
+use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::chunk_index::ChunkIndex;
@@ -25,15 +29,33 @@ const REMOVAL_BATCH: usize = 1_000;
 const REMOVAL_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of values that are read at a time, which limits the memory of reads.
 const CONCURRENT_READS: usize = 8;
+/// The size in bytes beyond which the read of a value needs free memory.
+const UNCHARGED_BYTES_MAX: usize = 2 << 20;
 /// The approximate memory of an index entry.
 const ENTRY_BYTES: usize = 256;
 /// The percentage of a tenant's memory beyond which results expire early.
 const RESULT_SHARE: u64 = 20;
+/// The header with the offsets of the parts of a value, as 64-bit big-endian numbers.
+const PARTS_HEADER: &str = "mq9-parts";
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Location {
     offset: u64,
+    /// The offsets of the parts that precede the record.
+    parts: Box<[u64]>,
     bytes: usize,
+}
+
+impl Location {
+    fn offsets(&self) -> impl Iterator<Item = u64> {
+        self.parts.iter().copied().chain([self.offset])
+    }
+}
+
+fn parts_of(record: &Record) -> Box<[u64]> {
+    let header = record.headers.iter().find(|header| header.name == PARTS_HEADER);
+    let numbers = header.and_then(|header| header.value.as_deref()).unwrap_or_default();
+    numbers.as_chunks().0.iter().map(|number| u64::from_be_bytes(*number)).collect()
 }
 
 #[derive(Debug)]
@@ -47,12 +69,12 @@ struct Index {
 
 impl Index {
     fn insert(&mut self, key: &str, new: Location) {
-        let current = self.current.entry(key.to_owned()).or_insert(new);
-        if current.offset != new.offset {
-            self.replaced.insert(current.offset.min(new.offset));
-        }
+        let current = self.current.entry(key.to_owned()).or_insert_with(|| new.clone());
         if current.offset < new.offset {
+            self.replaced.extend(current.offsets());
             *current = new;
+        } else if current.offset > new.offset {
+            self.replaced.extend(new.offsets());
         }
         self.update_charge();
     }
@@ -72,6 +94,7 @@ impl Index {
 #[derive(Debug)]
 pub(super) struct Store {
     pub(super) client: LocalClient,
+    context: ServiceContext,
     mailboxes: Mailboxes,
     stream: InternalStream,
     created: OnceCell<()>,
@@ -82,7 +105,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(client: LocalClient, mailboxes: Mailboxes) -> Self {
+    pub(super) fn new(context: ServiceContext, client: LocalClient, mailboxes: Mailboxes) -> Self {
         let charge = MemoryCharge::new(mailboxes.system().memory.clone());
         let index = Index {
             current: HashMap::new(),
@@ -93,6 +116,7 @@ impl Store {
         let chunks = ChunkIndex::new(MemoryCharge::new(mailboxes.system().memory.clone()));
         Self {
             client,
+            context,
             mailboxes,
             stream: InternalStream::new("agents"),
             created: OnceCell::new(),
@@ -110,6 +134,13 @@ impl Store {
     /// Locks the index of the large values. This lock is taken before all others.
     pub(super) fn chunks(&self) -> std::sync::MutexGuard<'_, ChunkIndex> {
         self.chunks.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Returns the current value of `limits.max_message_bytes`.
+    pub(super) fn message_bytes_max(&self) -> usize {
+        let broker = self.context.broker(&self.mailboxes.system().tenant);
+        // The writes of a deleted tenant fail anyway.
+        broker.map_or(usize::MAX, |broker| broker.node().limits.max_message_bytes)
     }
 
     fn result_memory_max(&self) -> usize {
@@ -143,13 +174,26 @@ impl Store {
             from = last.offset + 1;
 
             for found in &page {
-                let (Some(key), Some(value)) = (&found.record.key, &found.record.value) else {
+                let Some(key) = &found.record.key else {
+                    // A part is deleted unless a later record lists it.
+                    self.index().replaced.insert(found.offset);
                     continue;
                 };
+                let Some(value) = self.join_parts(&found.record).await? else {
+                    // A crash has interrupted the deletion of this value.
+                    self.index().replaced.insert(found.offset);
+                    continue;
+                };
+
                 let key = String::from_utf8_lossy(key);
-                self.index().insert(&key, Location { offset: found.offset, bytes: value.len() });
-                self.chunks().hold(&key, value);
-                visit(&key, value);
+                let parts = parts_of(&found.record);
+                for offset in &parts {
+                    self.index().replaced.remove(offset);
+                }
+                let location = Location { offset: found.offset, parts, bytes: value.len() };
+                self.index().insert(&key, location);
+                self.chunks().hold(&key, &value);
+                visit(&key, &value);
             }
             tokio::task::yield_now().await;
         }
@@ -159,15 +203,52 @@ impl Store {
     pub(super) async fn put(&self, key: &str, value: &(impl Serialize + Sync)) -> Result<()> {
         self.created.get_or_try_init(|| self.stream.create(&self.client)).await?;
         let value = Bytes::from(serde_json::to_vec(value).map_err(|error| corrupt(key, &error))?);
-        let bytes = value.len();
-        let name = Bytes::copy_from_slice(key.as_bytes());
-        let record = Record { key: Some(name), value: Some(value.clone()), ..Record::default() };
-        let offset = self
-            .close_if_stream_deleted(self.stream.append(&self.client, &["state"], record).await)?;
-        self.index().insert(key, Location { offset, bytes });
+
+        let location = self.close_if_stream_deleted(self.append(key, value.clone()).await)?;
+        self.index().insert(key, location);
         self.chunks().hold(key, &value);
         self.has_garbage.notify_one();
         Ok(())
+    }
+
+    /// Appends the records of a value.
+    ///
+    /// The parts stay after an error, because a write with an unknown outcome can have listed them.
+    /// The next start deletes those that no record lists.
+    async fn append(&self, key: &str, mut value: Bytes) -> Result<Location> {
+        let bytes = value.len();
+        let bytes_max = self.message_bytes_max().max(1);
+        let mut parts = Vec::new();
+        while value.len() > bytes_max {
+            let part = Record { value: Some(value.split_to(bytes_max)), ..Record::default() };
+            parts.push(self.stream.append(&self.client, &["state"], part).await?);
+        }
+
+        let name = Bytes::copy_from_slice(key.as_bytes());
+        let mut record = Record { key: Some(name), value: Some(value), ..Record::default() };
+        if !parts.is_empty() {
+            let offsets: Vec<u8> = parts.iter().flat_map(|offset| offset.to_be_bytes()).collect();
+            let header = Header { name: PARTS_HEADER.into(), value: Some(offsets.into()) };
+            record.headers = [header].into_iter().collect();
+        }
+        let offset = self.stream.append(&self.client, &["state"], record).await?;
+        Ok(Location { offset, parts: parts.into(), bytes })
+    }
+
+    /// Returns the value that ends in a record, or `None` if one of its parts is deleted.
+    async fn join_parts(&self, last: &Record) -> Result<Option<Bytes>> {
+        let parts = parts_of(last);
+        if parts.is_empty() {
+            return Ok(last.value.clone());
+        }
+
+        let mut value = Vec::new();
+        for offset in parts {
+            let Some(part) = self.stream.read(&self.client, offset).await? else { return Ok(None) };
+            value.extend_from_slice(&part.payload());
+        }
+        value.extend_from_slice(&last.payload());
+        Ok(Some(value.into()))
     }
 
     pub(super) fn contains(&self, key: &str) -> bool {
@@ -176,10 +257,20 @@ impl Store {
 
     pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
         let _permit = self.reads.acquire().await;
-        let Some(location) = self.index().current.get(key).copied() else { return Ok(None) };
+        let Some(location) = self.index().current.get(key).cloned() else { return Ok(None) };
+        // The record and its parsed form exist at the same time. Small values are always read, so
+        // that tasks can end while the memory is exhausted.
+        let mut charge = MemoryCharge::new(self.mailboxes.system().memory.clone());
+        charge.try_add(if location.bytes > UNCHARGED_BYTES_MAX {
+            2 * location.bytes
+        } else {
+            0
+        })?;
+
         let record =
             self.close_if_stream_deleted(self.stream.read(&self.client, location.offset).await)?;
-        let value = record.and_then(|record| record.value);
+        let Some(record) = record else { return Ok(None) };
+        let value = self.close_if_stream_deleted(self.join_parts(&record).await)?;
         value.map(|json| serde_json::from_slice(&json).map_err(|e| corrupt(key, &e))).transpose()
     }
 
@@ -194,8 +285,12 @@ impl Store {
             }
         }
 
-        let offset_of = |key: &String| self.index().current.get(key).map(|found| found.offset);
-        let mut offsets: Vec<u64> = keys.iter().filter_map(offset_of).collect();
+        let mut offsets = Vec::new();
+        for key in keys {
+            if let Some(found) = self.index().current.get(key) {
+                offsets.extend(found.offsets());
+            }
+        }
         offsets.sort_unstable();
         if !offsets.is_empty() {
             self.close_if_stream_deleted(self.stream.remove(&self.client, &offsets).await)?;
@@ -226,7 +321,7 @@ impl Store {
     /// Schedules the deletion of a value that will not change any more.
     pub(super) fn expire(&self, value: Expiring) {
         let mut index = self.index();
-        let Some(Location { bytes, .. }) = index.current.get(&value.key).copied() else { return };
+        let Some(&Location { bytes, .. }) = index.current.get(&value.key) else { return };
         index.expiring.insert(value, bytes);
         index.update_charge();
         self.has_garbage.notify_one();

@@ -3,26 +3,25 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use admin_api::{AgentTask, NewAgentTask, RawJson, TaskTurn, TokenUsage};
+use admin_api::{AgentTask, NewAgentTask, RawJson, TaskStep, TaskTurn, TokenUsage, TurnRole};
 use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use subtle::ConstantTimeEq;
 
 use super::environment::{
-    StoredCaller, check_depth, check_length, check_timeout, check_traceparent, deadline,
-    encode_caller, invalid, millis, random_id,
+    Environment, StoredCaller, TIMEOUT_MAX, check_depth, check_length, check_timeout,
+    check_traceparent, deadline, encode_caller, invalid, millis, random_id,
 };
 use super::idempotency::derive_id;
 use super::progress::{Partials, Progress};
 use super::registry::Target;
+use super::saved_steps::step_memory;
 use crate::error::{Error, Result};
 
 /// The prefix of the keys of tasks in the store.
 pub(super) const KEY_PREFIX: &str = "task/";
 /// The start of a task's reply subject.
 pub(super) const REPLY_PREFIX: &str = "$mq9.AI.API.TASK.REPLY.";
-/// Maximum size of an input or output as JSON, in bytes.
-pub(super) const VALUE_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of an instruction, and size of metadata, in bytes.
 const INSTRUCTION_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of a context id, a message id or a model name in bytes.
@@ -51,9 +50,9 @@ pub struct Invocation {
     /// The input, or the arguments of a tool.
     pub input: RawJson,
     /// The time limit of each turn, including the time in the mailbox. The default is the registered
-    /// timeout of the agent or tool, which progress always extends, or else 60 seconds.
+    /// timeout of the agent or tool, or else 60 seconds, and implies `extend_on_progress`.
     pub timeout: Option<Duration>,
-    /// `true` if each partial result starts the time limit again.
+    /// `true` if the time limit counts only the time without progress.
     pub extend_on_progress: bool,
     /// The time for which a question waits for its answer. The default is 24 hours.
     pub input_timeout: Option<Duration>,
@@ -109,9 +108,27 @@ impl TryFrom<NewAgentTask> for Invocation {
 }
 
 /// Checks the size and the nesting of a value.
-pub(super) fn check_value(field: &str, value: &RawJson, bytes_max: usize) -> Result<()> {
+fn check_value(field: &str, value: &RawJson, bytes_max: usize) -> Result<()> {
     check_length(field, value.get(), bytes_max)?;
     check_depth(field, value)
+}
+
+/// Checks that a value fits into a message of the server, and its nesting.
+pub(super) fn check_message_value(env: &Environment, field: &str, value: &RawJson) -> Result<()> {
+    check_message_size(env, field, value.get().len())?;
+    check_depth(field, value)
+}
+
+/// Fails if something is larger than a message of the server can be.
+pub(super) fn check_message_size(env: &Environment, what: &str, bytes: usize) -> Result<()> {
+    let max = env.store.message_bytes_max();
+    if bytes <= max {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "{what} has {bytes} bytes, but limits.max_message_bytes is {max}; raise that setting, or \
+         send the value in chunks as the SDKs do"
+    )))
 }
 
 /// Checks the fields that accompany an input, an answer or a reply.
@@ -156,18 +173,22 @@ pub struct AgentReply {
     pub heartbeat: bool,
     /// A random id with which one execution takes the task for itself, also across a failover.
     pub claim: Option<String>,
-    /// The name of a step, which is saved if there is a `result`, and read otherwise.
+    /// The name of a step, which is read unless there is a `result` or a `failure`.
     pub step: Option<String>,
     /// The result of the step.
     #[serde(deserialize_with = "RawJson::present")]
     pub result: Option<RawJson>,
+    /// The error after which the worker is going to repeat the step.
+    pub failure: Option<String>,
+    /// The time until that attempt in milliseconds, which the time limit does not count.
+    pub backoff_ms: u64,
     /// `true` to return the task because the worker stops.
     pub release: bool,
     /// The time after which the task is delivered again, in milliseconds.
     pub retry_ms: Option<u64>,
     /// An id for the question.
     pub message_id: Option<String>,
-    /// Data that accompanies the question, the result or the error.
+    /// Data that accompanies the question, the result, the error or the result of a step.
     pub metadata: Option<RawJson>,
     /// The model that the agent has used.
     pub model: Option<String>,
@@ -177,9 +198,9 @@ pub struct AgentReply {
 
 impl AgentReply {
     /// Checks the reply, and shortens its error.
-    pub(super) fn validate(&mut self) -> Result<()> {
+    pub(super) fn validate(&mut self, env: &Environment) -> Result<()> {
         self.error = self.error.take().filter(|text| !text.is_empty());
-        if let Some(text) = &mut self.error {
+        for text in [&mut self.error, &mut self.failure].into_iter().flatten() {
             text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
         }
 
@@ -188,17 +209,23 @@ impl AgentReply {
                 check_length(field, label, LABEL_BYTES_MAX)?;
             }
         }
-        if let Some(result) = &self.result {
-            if self.step.is_none() {
-                return Err(invalid("a result needs the name of its step"));
-            }
-            check_value("result", result, VALUE_BYTES_MAX)?;
+        let has_outcome = self.result.is_some() || self.failure.is_some();
+        if has_outcome && self.step.is_none() {
+            return Err(invalid("a result or a failure needs the name of its step"));
         }
-        let values =
-            [("partial", &self.partial), ("output", &self.output), ("question", &self.question)];
+        if self.result.is_some() && self.failure.is_some() {
+            return Err(invalid("a step has either a result or a failure"));
+        }
+
+        let values = [
+            ("partial", &self.partial),
+            ("output", &self.output),
+            ("question", &self.question),
+            ("result", &self.result),
+        ];
         for (field, value) in values {
             if let Some(value) = value {
-                check_value(field, value, VALUE_BYTES_MAX)?;
+                check_message_value(env, field, value)?;
             }
         }
 
@@ -276,6 +303,7 @@ pub(super) fn strip_reply_prefix(reply_to: &str) -> Result<&str> {
 pub(super) struct Timeouts {
     pub(super) turn_ms: i64,
     pub(super) input_ms: i64,
+    /// `true` if `turn_ms` counts only the time without progress.
     pub(super) extend_on_progress: bool,
 }
 
@@ -295,6 +323,8 @@ pub(super) struct StoredTask {
     pub(super) earlier_deliveries: u32,
     /// The Unix time in milliseconds before which a released task is not sent again, or else 0.
     pub(super) not_before_ms: i64,
+    /// The part of the time limit that a `retry_ms` has left for the next worker, in milliseconds.
+    pub(super) time_left_ms: Option<i64>,
     /// Orders the unfinished tasks by their arrival.
     pub(super) sequence: u64,
     pub(super) timeouts: Timeouts,
@@ -317,6 +347,8 @@ struct TaskMessage<'a> {
     context_id: Option<&'a str>,
     caller: &'a str,
     deadline_ms: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    progress_timeout_ms: Option<i64>,
     reply_to: String,
     message_id: Option<&'a str>,
     metadata: Option<&'a RawJson>,
@@ -328,7 +360,7 @@ struct TaskMessage<'a> {
 impl StoredTask {
     /// Validates an invocation and converts it to the stored form.
     pub(super) fn new(caller: &Caller, id: String, new: Invocation) -> Result<Self> {
-        check_value("input", &new.input, VALUE_BYTES_MAX)?;
+        check_depth("input", &new.input)?;
         check_attachments(&new.task, new.message_id.as_deref(), new.metadata.as_ref())?;
         check_length("context_id", new.context_id.as_deref().unwrap_or_default(), LABEL_BYTES_MAX)?;
         let timeout = new.timeout.unwrap_or(TIMEOUT_DEFAULT);
@@ -376,11 +408,12 @@ impl StoredTask {
             claim: None,
             earlier_deliveries: 0,
             not_before_ms: 0,
+            time_left_ms: None,
             sequence: NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed),
             timeouts: Timeouts {
                 turn_ms: millis(timeout),
                 input_ms: millis(input_timeout),
-                extend_on_progress: new.extend_on_progress,
+                extend_on_progress: new.extend_on_progress || new.timeout.is_none(),
             },
             fingerprint: None,
         })
@@ -399,6 +432,25 @@ impl StoredTask {
     pub(super) fn supersede_message(&mut self) {
         self.token.advance();
         self.claim = None;
+        self.time_left_ms = None;
+    }
+
+    /// Makes a new task continue the work of an earlier one with copies of its steps.
+    ///
+    /// The results of the steps can depend on the caller's answers, so those are kept with them.
+    pub(super) fn continue_from(&mut self, earlier: &AgentTask, steps: Vec<TaskStep>) {
+        let task = &mut self.progress.task;
+        task.retry_of = Some(earlier.task_id.clone());
+        if steps.is_empty() {
+            return;
+        }
+
+        task.turn = earlier.turn;
+        task.history.clone_from(&earlier.history);
+        // The handler asks an unanswered question again.
+        task.history.pop_if(|last| last.role == TurnRole::Agent);
+        task.saved_steps = steps.len();
+        task.steps = steps;
     }
 
     /// Returns the key of the task's conversation. It includes the target, so that a handler can
@@ -419,6 +471,7 @@ impl StoredTask {
             + raw_bytes(task.input.as_ref())
             + raw_bytes(task.metadata.as_ref())
             + task.history.iter().map(turn_bytes).sum::<usize>()
+            + task.steps.iter().map(step_memory).sum::<usize>()
             + self.progress.partials.memory()
     }
 
@@ -427,10 +480,19 @@ impl StoredTask {
         task.latency_ms.map(|latency| task.created_ms.saturating_add(latency).cast_signed())
     }
 
+    /// Returns the size of the message for the agent, in bytes.
+    pub(super) fn message_bytes(&self) -> usize {
+        self.to_message().map_or(0, |message| message.len())
+    }
+
     /// Returns the message for the agent.
     pub(super) fn to_message(&self) -> Option<String> {
         let task = &self.progress.task;
         let is_tool = matches!(self.target, Target::Tool(_));
+        // The message cannot follow a deadline that moves, so it has the latest possible one.
+        let Timeouts { turn_ms, extend_on_progress, .. } = self.timeouts;
+        let latest_ms = task.updated_ms.cast_signed() + millis(TIMEOUT_MAX);
+
         let message = TaskMessage {
             kind: "task",
             task_id: &task.task_id,
@@ -439,7 +501,8 @@ impl StoredTask {
             input: task.input.as_ref(),
             context_id: task.context_id.as_deref(),
             caller: &task.caller,
-            deadline_ms: self.deadline_ms,
+            deadline_ms: if extend_on_progress { latest_ms } else { self.deadline_ms },
+            progress_timeout_ms: extend_on_progress.then_some(turn_ms),
             reply_to: format!("{REPLY_PREFIX}{}.{}", task.task_id, self.token.0),
             message_id: task.message_id.as_deref(),
             metadata: task.metadata.as_ref(),

@@ -20,7 +20,7 @@ use service::{Caller, MemoryCharge};
 use super::environment::{check_length, invalid, lock};
 use super::reference::ChunkReceipt;
 use super::registration::agent_name;
-use super::tasks::{RESPONSE_BYTES, VALUE_BYTES_MAX};
+use super::tasks::RESPONSE_BYTES;
 use super::values::{CHUNKS_HEADER, CHUNKS_HEADER_BYTES_MAX, ReadScope};
 use super::{Agents, CHUNK_BYTES, ChunkId, Invocation, Target, TaskHandle};
 use crate::error::{Error, ErrorKind, Result};
@@ -30,8 +30,6 @@ use crate::json::page;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum length of a subject after `$mq9.AI.`, in bytes.
 const OPERATION_BYTES_MAX: usize = 256;
-/// Maximum size of a request in bytes.
-const REQUEST_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// Maximum number of tools or workflows in a reply.
 const LIST_MAX: usize = 100;
 /// Maximum number of tasks for which one request waits.
@@ -64,7 +62,7 @@ struct Wait {
     wait_ms: u64,
 }
 
-/// `API.RUN.STEP`.
+/// `API.TASK.STEP` and `API.RUN.STEP`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Step {
@@ -105,10 +103,12 @@ struct Chunk {
     data: String,
 }
 
-/// A request without fields.
+/// `API.TASK.RETRY`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Empty {}
+struct Retry {
+    idempotency_key: Option<String>,
+}
 
 /// `API.TOOL.LIST` and `API.PIPELINE.LIST`.
 #[derive(Default, Deserialize)]
@@ -135,9 +135,6 @@ pub(crate) async fn call(
     record: &Record,
 ) -> Result<RawObject> {
     check_length("the subject", operation, OPERATION_BYTES_MAX)?;
-    if record.value.as_ref().is_some_and(|value| value.len() > REQUEST_BYTES_MAX) {
-        return Err(invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
-    }
     let parsed = parsed_bytes(record.value.as_deref().unwrap_or_default());
     let charge = Mutex::new(agents.env.reserve(parsed.saturating_mul(HANDLER_COPIES))?);
     let call = Call { agents, caller, operation, record, charge };
@@ -372,7 +369,7 @@ impl Call<'_> {
         match (verb, id.is_empty()) {
             ("REPLY", false) => {
                 let saved = agents.take_reply(caller, id, self.body()?).await?;
-                Ok(saved.into_iter().map(|result| ("result".to_owned(), result)).collect())
+                Ok(saved.map(object).unwrap_or_default())
             }
             ("CANCEL", false) => agents.cancel(caller, id).await.map(object),
             ("ANSWER", false) => {
@@ -380,8 +377,13 @@ impl Call<'_> {
                 self.follow(agents.answer(caller, id, answer).await?, wait).await
             }
             ("RETRY", false) => {
-                let (Empty {}, wait) = self.body_and_wait()?;
-                self.follow(agents.retry(caller, id).await?, wait).await
+                let (Retry { idempotency_key }, wait) = self.body_and_wait()?;
+                let key = idempotency_key.or_else(|| self.header("Idempotency-Key"));
+                self.follow(agents.retry(caller, id, key).await?, wait).await
+            }
+            ("STEP", false) => {
+                let Step { step } = self.body()?;
+                agents.task_step(caller, id, &step).await.map(object)
             }
             ("LIST", true) => agents.list_tasks(caller, self.body()?).await.map(object),
             ("WAIT", true) => self.wait_for_any(self.body()?).await,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::{AgentTask, RawJson, TaskAnswer, TaskPage, TaskQuery};
+use admin_api::{AgentTask, RawJson, TaskAnswer, TaskPage, TaskQuery, TaskStepResult};
 use security::Action;
 use service::{Caller, now_ms};
 use tokio::sync::{oneshot, watch};
@@ -16,11 +16,12 @@ use super::idempotency::{check_key, derive_id};
 use super::progress::{Partials, Progress, TaskHandle};
 use super::registration::complete_arguments;
 use super::registry::{Assignee, Registry};
-use super::saved_steps::{STEP_MEMORY, SavedSteps, step_key};
+use super::saved_steps::{SavedSteps, StoredStep, keeps_steps, step_key};
 use super::stored_task::{
-    AgentReply, Invocation, ReplyToken, StoredTask, check_attachments, check_value,
+    AgentReply, Invocation, ReplyToken, StoredTask, check_attachments, check_message_size,
+    check_message_value,
 };
-pub(super) use super::stored_task::{KEY_PREFIX, VALUE_BYTES_MAX, key};
+pub(super) use super::stored_task::{KEY_PREFIX, key};
 use super::task_index::TaskIndex;
 use super::usage::ObjectKind;
 use crate::error::{Error, ErrorKind, Result};
@@ -65,7 +66,7 @@ impl Tasks {
     /// safe.
     pub(super) async fn invoke(&self, caller: &Caller, new: Invocation) -> Result<TaskHandle> {
         let Some(idempotency_key) = &new.idempotency_key else {
-            return self.submit(caller, random_id()?, new, None).await;
+            return self.start(caller, self.describe(caller, random_id()?, new)?, None).await;
         };
         check_key(idempotency_key)?;
         let id = derive_id(&[&**caller.user(), &new.target.to_string(), idempotency_key]);
@@ -80,7 +81,7 @@ impl Tasks {
         let Some(first_fingerprint) = first_fingerprint else {
             // No task has this key.
             let stored = StoredTask { fingerprint, ..self.describe(caller, id, new)? };
-            return self.start(caller, stored).await;
+            return self.start(caller, stored, None).await;
         };
 
         let handle = self.open(caller, Action::Consume, &id).await?;
@@ -94,30 +95,56 @@ impl Tasks {
         Ok(handle.into_duplicate())
     }
 
-    /// Accepts a task with a given id and returns once it is durable. This method is not cancel safe.
+    /// Accepts the task of a step of a run, and returns once it is durable. It keeps the saved steps
+    /// of the task `retry_of`. This method is not cancel safe.
     pub(super) async fn submit(
         &self,
         caller: &Caller,
         id: String,
         invocation: Invocation,
-        run: Option<String>,
+        run: String,
+        retry_of: Option<&str>,
     ) -> Result<TaskHandle> {
         let mut stored = self.describe(caller, id, invocation)?;
-        stored.progress.task.run_id = run.clone();
-        stored.run = run;
-        self.start(caller, stored).await
+        stored.progress.task.run_id = Some(run.clone());
+        stored.run = Some(run);
+
+        let earlier = match retry_of {
+            Some(id) => self.load(id).await?.map(|earlier| earlier.progress.task),
+            None => None,
+        };
+        self.start(caller, stored, earlier).await
     }
 
     /// Starts a finished task again, as a new task of the caller. This method is not cancel safe.
-    pub(super) async fn retry(&self, caller: &Caller, id: &str) -> Result<TaskHandle> {
-        let conflict = |why: &str| Error::new(ErrorKind::Conflict, format!("task {id} {why}"));
+    pub(super) async fn retry(
+        &self,
+        caller: &Caller,
+        id: &str,
+        idempotency_key: Option<String>,
+    ) -> Result<TaskHandle> {
         if !self.open(caller, Action::Consume, id).await?.snapshot().state.is_finished() {
-            return Err(conflict("has not ended; cancel it first"));
+            let message = format!("task {id} has not ended; cancel it first");
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
+
+        let new_id = match &idempotency_key {
+            Some(idempotency_key) => {
+                check_key(idempotency_key)?;
+                derive_id(&[&**caller.user(), "retry", id, idempotency_key])
+            }
+            None => random_id()?,
+        };
+        let _guard = self.env.key_locks.lock(&new_id).await;
+        if self.env.store.contains(&key(&new_id)) {
+            self.env.options.metrics.duplicates.add(1);
+            return Ok(self.open(caller, Action::Consume, &new_id).await?.into_duplicate());
+        }
+
         let first = self.load(id).await?.ok_or_else(|| not_found("task", id))?;
-        let mut stored = self.describe(caller, random_id()?, first.into_invocation())?;
-        stored.progress.task.retry_of = Some(id.to_owned());
-        self.start(caller, stored).await
+        let earlier = first.progress.task.clone();
+        let stored = self.describe(caller, new_id, first.into_invocation())?;
+        self.start(caller, stored, Some(earlier)).await
     }
 
     /// Checks the permission for an invocation, and adds the defaults of its target.
@@ -125,7 +152,7 @@ impl Tasks {
         self.registry.check_target(caller, &new.target)?;
         if let Ok(registered) = self.registry.registration(&new.target) {
             if registered.is_tool {
-                check_value("input", &new.input, VALUE_BYTES_MAX)?;
+                check_message_value(&self.env, "input", &new.input)?;
                 new.input = complete_arguments(&registered.fields(), new.input)?;
             }
             if let (None, Some(timeout_ms)) = (new.timeout, registered.timeout_ms) {
@@ -133,7 +160,10 @@ impl Tasks {
                 new.extend_on_progress = true;
             }
         }
-        StoredTask::new(caller, id, new)
+
+        let stored = StoredTask::new(caller, id, new)?;
+        check_message_size(&self.env, "the task with its input", stored.message_bytes())?;
+        Ok(stored)
     }
 
     /// Fails if the tenant or the user has the maximum number of unfinished tasks.
@@ -148,10 +178,27 @@ impl Tasks {
         usage.check_count(caller.user(), ObjectKind::Task, options.max_tasks_per_user)
     }
 
-    async fn start(&self, caller: &Caller, stored: StoredTask) -> Result<TaskHandle> {
+    /// Stores and starts a task, which continues the work of `earlier` if it is a retry.
+    async fn start(
+        &self,
+        caller: &Caller,
+        mut stored: StoredTask,
+        earlier: Option<AgentTask>,
+    ) -> Result<TaskHandle> {
         self.check_room(caller)?;
-        let charge = self.env.usage.reserve(caller.user(), ObjectKind::Task, stored.memory())?;
-        Box::pin(Execution::start(&self.table, stored, caller, charge)).await.map(TaskHandle::new)
+        let memory = stored.memory();
+        let mut charge = self.env.usage.reserve(caller.user(), ObjectKind::Task, memory)?;
+
+        let mut steps = SavedSteps::default();
+        if let Some(earlier) = &earlier {
+            let kept = if keeps_steps(earlier.state) { &earlier.steps[..] } else { &[] };
+            steps = SavedSteps::copy(&self.env, &earlier.task_id, kept, stored.id()).await?;
+            stored.continue_from(earlier, steps.list());
+            charge.try_add(stored.memory() - memory).inspect_err(|_| steps.discard(&self.env))?;
+        }
+
+        let started = Box::pin(Execution::start(&self.table, stored, steps, caller, charge));
+        started.await.map(TaskHandle::new)
     }
 
     /// Continues the tasks that were unfinished at the last shutdown.
@@ -174,9 +221,10 @@ impl Tasks {
                 stored.progress.partials = Partials::after_restart(now_ms());
             }
             let steps = saved.remove(stored.id()).unwrap_or_default();
-            stored.progress.task.saved_steps = steps.count();
-            let memory = stored.memory() + steps.count() * STEP_MEMORY;
-            let charge = self.env.usage.charge(caller.user(), ObjectKind::Task, memory);
+            let task = &mut stored.progress.task;
+            task.steps = steps.list();
+            task.saved_steps = task.steps.len();
+            let charge = self.env.usage.charge(caller.user(), ObjectKind::Task, stored.memory());
             Execution::resume(&self.table, stored, steps, caller, charge);
         }
 
@@ -220,6 +268,27 @@ impl Tasks {
                 .env
                 .deny(caller, format!("{} agent {}", action.as_str(), parties.resource))),
         }
+    }
+
+    /// Returns the saved result of a step. It is the agent's own data, so having started the task is
+    /// not enough to read it.
+    pub(super) async fn step(
+        &self,
+        caller: &Caller,
+        id: &str,
+        name: &str,
+    ) -> Result<TaskStepResult> {
+        self.open(caller, Action::Consume, id).await?;
+        let Some(stored) = self.env.store.get::<StoredStep>(&step_key(id, name)).await? else {
+            let message = format!(
+                "task {id} has no result of the step {name:.256}; a completed task keeps only the \
+                 names of its steps"
+            );
+            return Err(Error::new(ErrorKind::NotFound, message));
+        };
+
+        self.env.authorize(caller, Action::Consume, &stored.agent.resource, &stored.agent.owner)?;
+        Ok(stored.into_result())
     }
 
     /// Returns the relation of a caller to a task, or `None` if the caller cannot read it.
@@ -272,7 +341,7 @@ impl Tasks {
 
     /// Answers the question of a task without a permission check.
     pub(super) async fn answer(&self, id: &str, answer: TaskAnswer) -> Result<()> {
-        check_value("input", &answer.input, VALUE_BYTES_MAX)?;
+        check_message_value(&self.env, "input", &answer.input)?;
         check_attachments(&answer.text, answer.message_id.as_deref(), answer.metadata.as_ref())?;
         let task = self.find(id).await?.ok_or_else(|| not_found("task", id))?;
         let message_id = answer.message_id.clone();
@@ -319,17 +388,19 @@ impl Tasks {
         id: &str,
         token: &str,
         mut reply: AgentReply,
-    ) -> Result<Option<RawJson>> {
+    ) -> Result<Option<TaskStepResult>> {
         let Assignment { active, assignee, current } = self.authorize_worker(caller, id, token)?;
-        reply.validate()?;
+        reply.validate(&self.env)?;
         // Any reply shows that the agent and its worker are alive.
         self.registry.count_reply(&assignee.resource, None);
         self.table
             .update_holder(&active, &current.tag(), |holder| holder.on_heard(caller, now_ms()));
 
         // The replies that store nothing do not pass through the execution of the task.
-        if let (Some(name), None) = (&reply.step, &reply.result) {
-            return self.env.store.get(&step_key(id, name)).await;
+        if let (Some(name), None, None) = (&reply.step, &reply.result, &reply.failure) {
+            let stored = self.env.store.get::<StoredStep>(&step_key(id, name)).await?;
+            let own = stored.filter(|stored| stored.agent.owner == assignee.owner);
+            return Ok(own.map(StoredStep::into_result));
         }
         if let Some(partial) = &reply.partial {
             active.add_partial(&self.env, partial)?;

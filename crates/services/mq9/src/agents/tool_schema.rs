@@ -1,4 +1,4 @@
-//! Checks the JSON Schema of a tool's arguments.
+//! Checks the JSON Schema of a tool's arguments, and converts that of an agent's input to one.
 //!
 //! An MCP client rejects the whole list of tools if one schema has the wrong form, and so do the APIs
 //! of language models. The check covers the form of the keywords of JSON Schema draft 7 and 2020-12.
@@ -36,6 +36,56 @@ pub(super) fn check_tool_schema(schema: &RawJson) -> Result<()> {
     check_root(&fields).and_then(|()| check_schema(&root, &root)).map_err(|(pointer, form)| {
         invalid(format!("in the schema of the tool, {pointer} must be {form}"))
     })
+}
+
+/// Checks that MCP clients can read the tool that stands for an agent with this input.
+pub(super) fn check_agent_schema(input: &RawJson) -> Result<()> {
+    if !input.get().starts_with('{') {
+        return Err(invalid("input_schema must be a JSON Schema in the form of an object"));
+    }
+    let checked = check_tool_schema(&RawJson::of(&agent_arguments_schema(input)));
+    checked.map_err(|error| invalid(format!("input_schema is invalid as an MCP tool: {error}")))
+}
+
+/// Returns the schema of an object whose field `input` has the schema of an agent's input.
+///
+/// The definitions move to the new root, where the APIs of models expect them.
+pub fn agent_arguments_schema(input: &RawJson) -> RawObject {
+    let mut input: RawObject =
+        serde_json::from_str(&move_pointers(input.get())).unwrap_or_default();
+    // With an id, the pointers would be relative to the input again.
+    input.remove("$id");
+
+    let mut root = RawObject::new();
+    for keyword in ["$schema", "$defs", "definitions"] {
+        root.extend(input.remove_entry(keyword));
+    }
+    let properties = RawObject::from([("input".to_owned(), RawJson::of(&input))]);
+    root.insert("type".to_owned(), RawJson::of("object"));
+    root.insert("properties".to_owned(), RawJson::of(&properties));
+    root.insert("required".to_owned(), RawJson::of(&["input"]));
+    root
+}
+
+/// Makes each `$ref` that points outside the definitions start at the field `input`. It edits the
+/// text, so that numbers keep their digits.
+fn move_pointers(schema: &str) -> String {
+    const KEY: &str = r#""$ref""#;
+
+    let mut pieces = schema.split(KEY);
+    let mut moved = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        moved.push_str(KEY);
+        let value = piece.trim_start().strip_prefix(':').unwrap_or_default().trim_start();
+        match value.strip_prefix("\"#") {
+            Some(rest) if !rest.starts_with("/$defs/") && !rest.starts_with("/definitions/") => {
+                moved.push_str(":\"#/properties/input");
+                moved.push_str(rest);
+            }
+            Some(_) | None => moved.push_str(piece),
+        }
+    }
+    moved
 }
 
 /// Checks the fields that MCP itself defines, in the text that clients get.
@@ -133,4 +183,33 @@ fn is_set_of(value: &Value, is_member: impl Fn(&Value) -> bool) -> bool {
     let mut seen = HashSet::new();
     let is_new_member = |item: &Value| is_member(item) && seen.insert(item.to_string());
     value.as_array().is_some_and(|items| items.iter().all(is_new_member))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pointers_of_an_input_keep_their_targets_among_the_arguments() {
+        let items = |root: &str| json!([{"$ref": root}, {"$ref": "#/$defs/leaf"}]);
+        let input =
+            RawJson::from(json!({"$id": "tree", "$defs": {"leaf": {}}, "anyOf": items("#")}));
+        let expected = json!({
+            "$defs": {"leaf": {}},
+            "type": "object",
+            "properties": {"input": {"anyOf": items("#/properties/input")}},
+            "required": ["input"],
+        });
+        assert_eq!(RawJson::of(&agent_arguments_schema(&input)).parse(), Some(expected));
+        assert_eq!(check_agent_schema(&input), Ok(()));
+    }
+
+    #[test]
+    fn schema_of_an_input_is_rejected_when_clients_could_not_read_it() {
+        for input in [json!(true), json!({"type": "text"}), json!({"$ref": "#/$defs/missing"})] {
+            assert!(check_agent_schema(&input.into()).is_err());
+        }
+    }
 }

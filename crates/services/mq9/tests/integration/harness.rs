@@ -207,6 +207,12 @@ impl Node {
         Self { server, service, settings, root }
     }
 
+    /// Restarts the server with another `limits.max_message_bytes`.
+    pub fn with_message_bytes(mut self, bytes: usize) -> Self {
+        self.server.options.node.limits.max_message_bytes = bytes;
+        self.crash_and_restart()
+    }
+
     pub fn crash_and_restart(self) -> Self {
         Self::open(self.server.crash_and_restart(), self.settings)
     }
@@ -483,6 +489,7 @@ impl Client {
 }
 
 pub const NO_WAIT: &str = r#"{"wait": false}"#;
+pub const FIXED_LIMIT: &str = r#"{"timeout_ms": 60000}"#;
 pub const OUTPUT: &str = r#"{"output": "done"}"#;
 pub const ERROR: &str = r#"{"error": "broken"}"#;
 pub const QUESTION: &str = r#"{"question": "which?"}"#;

@@ -184,16 +184,12 @@ fn fields_are_accepted_up_to_their_maximum_length() {
 }
 
 #[test]
-fn values_are_limited_in_size_and_depth() {
+fn values_are_limited_in_depth() {
     let node = Node::with_agent("");
     let id = node.submit("a", "");
     let task = node.take("a");
     let run = node.start_run(r#"[{"ask": "Go?"}]"#, "");
     let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
-
-    let too_large = format!(r#"{{"input": "{}"}}"#, filler((512 << 10) - 1));
-    assert_eq!(node.code("API.AGENT.INVOKE.a", &too_large), 400);
-    assert_eq!(node.code("API.PIPELINE.RUN.w", &too_large), 400);
 
     for (operation, fields) in [
         ("API.AGENT.INVOKE.a", r#""wait": false, "input""#),
@@ -208,6 +204,45 @@ fn values_are_limited_in_size_and_depth() {
             assert_eq!(node.code(operation, body), code, "{operation} {depth}");
         }
     }
+}
+
+#[test]
+fn each_value_of_a_task_can_fill_a_message() {
+    let node = Node::with_agent("").with_message_bytes(1 << 20);
+    let large = filler(1000 << 10);
+    let id = node.submit("a", json!({"input": large}));
+    let task = node.serve("a", json!({"partial": large}));
+    node.reply(&task, json!({"step": "s", "result": large}));
+    assert_eq!(node.reply(&task, r#"{"step": "s"}"#)["result"], large);
+    node.reply(&task, json!({"output": large}));
+
+    let node = node.crash_and_restart();
+    let status =
+        node.ok(format!("API.TASK.STATUS.{id}"), r#"{"details": true, "partials_from": 0}"#);
+    for value in [&task["input"], &status["input"], &status["partials"][0], &status["output"]] {
+        assert!(*value == large);
+    }
+
+    expire_results();
+    assert_eq!(node.contents("mq9.agents").records, 1, "only the agent");
+}
+
+#[test]
+fn question_and_answer_can_be_large() {
+    let node = Node::with_agent("");
+    let large = filler(900 << 10);
+    let id = node.submit("a", "");
+    node.serve("a", json!({"question": large}));
+    node.ok(format!("API.TASK.ANSWER.{id}"), json!({"input": large, "wait": false}));
+    assert!(column(&node.take("a")["history"], "content") == [large.as_str(); 2]);
+}
+
+#[test]
+fn input_is_rejected_at_once_when_the_message_of_its_task_is_too_large() {
+    let node = Node::with_agent("").with_message_bytes(64 << 10);
+    let reply = node.begin("API.AGENT.INVOKE.a", json!({"input": filler((64 << 10) - 99)})).reply();
+    assert_eq!(reply["code"], 400);
+    assert!(text(&reply["error"]).contains("limits.max_message_bytes"));
 }
 
 #[test]

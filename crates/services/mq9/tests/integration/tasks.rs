@@ -148,9 +148,10 @@ fn invalid_trace_context_is_ignored() {
 
 #[test]
 fn time_limit_applies_across_a_restart() {
-    for (registered, requested, seconds) in
-        [("", "", 60), (r#"{"timeout_ms": 5000}"#, r#"{"timeout_ms": 604800000}"#, 604_800)]
-    {
+    for (registered, requested, seconds) in [
+        ("", FIXED_LIMIT, 60),
+        (r#"{"timeout_ms": 5000}"#, r#"{"timeout_ms": 604800000}"#, 604_800),
+    ] {
         let node = Node::with_agent(registered);
         let id = node.submit("a", requested);
         jump(secs(1));
@@ -166,12 +167,14 @@ fn only_progress_extends_only_an_extensible_time_limit() {
         ("", partial, 5),
         ("", r#"{"step": "s", "result": 1}"#, 5),
         ("", HEARTBEAT, 1),
+        ("", r#"{"step": "s", "failure": "busy", "backoff_ms": 9000}"#, 14),
         (r#"{"timeout_ms": 6000}"#, partial, 2),
         (r#"{"timeout_ms": 6000, "extend_on_progress": true}"#, partial, 6),
     ] {
         let id = node.submit("a", fields);
+        let task = node.take("a");
         jump(secs(4));
-        node.serve("a", reply);
+        node.reply(&task, reply);
         assert_after(secs(remaining), &|| node.stored_ids("agent.a").is_empty());
         assert_eq!(node.task(&id)["state"], "timed_out");
     }
@@ -181,8 +184,11 @@ fn only_progress_extends_only_an_extensible_time_limit() {
 fn restart_starts_an_extensible_time_limit_again() {
     let node = Node::with_agent(r#"{"timeout_ms": 5000}"#);
     let id = node.submit("a", "");
+    let task = node.take("a");
     jump(secs(4));
-    assert_times_out_after(secs(5), &node.crash_and_restart(), &id);
+    let node = node.crash_and_restart();
+    node.reply(&task, HEARTBEAT);
+    assert_times_out_after(secs(5), &node, &id);
 }
 
 #[test]
@@ -315,7 +321,7 @@ fn question_has_its_own_time_limit() {
 #[test]
 fn answer_starts_the_time_limit_again() {
     let node = Node::with_agent("");
-    let id = node.submit("a", "");
+    let id = node.submit("a", FIXED_LIMIT);
     node.serve("a", QUESTION);
     jump(secs(100));
 
@@ -325,11 +331,11 @@ fn answer_starts_the_time_limit_again() {
 
 #[test]
 fn answer_beyond_the_size_of_the_history_changes_nothing() {
-    let node = Node::with_agent("");
+    let node = Node::with_agent("").with_message_bytes(256 << 10);
     let id = node.submit("a", "");
     node.serve("a", json!({"question": filler(2 << 10)}));
 
-    let answer = format!(r#"{{"input": "{}"}}"#, filler(254 << 10));
+    let answer = format!(r#"{{"input": "{}"}}"#, filler(253 << 10) + &filler(900));
     assert_eq!(node.code(format!("API.TASK.ANSWER.{id}"), answer), 429);
     assert_eq!(node.task(&id)["state"], "input_required");
     assert_eq!(node.agent("a")["active_tasks"], 0);

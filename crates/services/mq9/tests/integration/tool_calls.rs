@@ -64,6 +64,7 @@ fn tool_has_its_own_mailbox_capacity_and_timeout() {
 
     let calls = [(); 2].map(|()| node.begin("API.TOOL.INVOKE.t", ""));
     assert_eq!(node.stored_ids("box"), [0]);
+    node.fetch(1);
     assert_after(ms(500), &|| calls[0].is_answered());
 }
 

@@ -29,6 +29,8 @@ fn reply_must_have_exactly_one_kind() {
         r#"{"error": ""}"#,
         r#"{"output": 1, "error": "e"}"#,
         r#"{"output": 1, "result": 1}"#,
+        r#"{"output": 1, "failure": "e"}"#,
+        r#"{"step": "s", "result": 1, "failure": "e"}"#,
         r#"{"output": 1, "unknown": 1}"#,
         r#"{"release": true, "claim": "c"}"#,
     ] {
@@ -234,7 +236,7 @@ fn last_delivery_blocks_its_mailbox_and_other_suspects_until_it_ends() {
 #[test]
 fn lease_of_a_suspect_restarts_the_time_limits_except_after_a_retry() {
     let node = Node::with_agent(r#"{"max_deliveries": 2}"#);
-    let ids = [(); 3].map(|()| node.submit("a", ""));
+    let ids = [(); 3].map(|()| node.submit("a", FIXED_LIMIT));
     node.serve("a", r#"{"retry_ms": 0}"#);
     lose_worker(&node, "a");
     node.take("a");

@@ -345,7 +345,7 @@ fn step_uses_no_attempt_when_its_task_cannot_be_stored() {
 
 #[test]
 fn run_fails_when_its_joined_output_is_too_large() {
-    let node = Node::with_agent("");
+    let node = Node::with_agent("").with_message_bytes(512 << 10);
     let sources: Value = (0..32).map(|number| (format!("f{number}"), "user")).collect();
     let definition = json!({"name": "w", "steps": parse(ONE_TASK), "output_from": sources});
     node.ok("API.PIPELINE.CREATE", definition);

@@ -10,7 +10,7 @@ use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
 use model::system_subjects::is_admin_subject;
 
-use crate::task::{Input, InputRecord, TaskError, TaskMonitor};
+use crate::task::{Input, InputRecord, Reason, TaskError, TaskMonitor};
 
 /// The header with the reason. It is the first of those that a task adds.
 const REASON_HEADER: &str = "Robust-Error";
@@ -39,7 +39,7 @@ pub struct Rejected {
     /// The record.
     pub record: Record,
     /// The reason.
-    pub reason: String,
+    pub reason: Reason,
 }
 
 impl Rejected {
@@ -61,7 +61,7 @@ impl Rejected {
             is_remote: get(REMOTE_HEADER).is_some(),
             position: position(),
             record: Record { headers: original.to_vec(), timestamp_ms, ..letter.clone() },
-            reason: get(REASON_HEADER)?,
+            reason: Reason::with_summary("the record was rejected before", get(REASON_HEADER)?),
         };
         Some((get(TASK_HEADER)?, rejected))
     }
@@ -69,7 +69,7 @@ impl Rejected {
     /// Returns `false` if the dead letter lacks the payload of its record.
     pub(super) fn has_content(&self) -> bool {
         let is_withheld =
-            is_admin_subject(self.subject.as_bytes()) || self.reason.ends_with(OMITTED);
+            is_admin_subject(self.subject.as_bytes()) || self.reason.text.ends_with(OMITTED);
         !is_withheld || !self.record.payload().is_empty()
     }
 
@@ -153,7 +153,7 @@ impl DeadLetters {
     /// Returns the dead letter for a record.
     pub fn letter(&self, rejected: &Rejected) -> Record {
         let Record { key, mut value, headers, properties, .. } = rejected.record.clone();
-        let mut reason = rejected.reason.as_str();
+        let mut reason = rejected.reason.text.as_str();
         // The readers of a dead letter need no `admin` grant, and the reason can quote
         // the event. The server's log has all events anyway.
         if !rejected.is_remote && is_admin_subject(rejected.subject.as_bytes()) {
@@ -203,11 +203,12 @@ impl DeadLetters {
 
     /// Counts and logs dead letters that have been stored. The log omits the reasons, because they
     /// can quote payloads.
-    pub fn count(&self, letters: usize) {
+    pub fn count(&self, rejected: &[Rejected]) {
+        let letters = rejected.len();
         if letters == 0 {
             return;
         }
-        self.monitor.update(|status| status.dead_lettered += letters as u64);
+        self.monitor.count_rejected(rejected);
         if self.log.admit(now_ms()).is_some() {
             let task = self.monitor.label();
             let subject = &self.subject;
@@ -231,13 +232,12 @@ impl DeadLetters {
             |original: &Rejected| publish(client, self.subject.clone(), self.letter(original));
         let replies: Vec<PendingReply> = rejected.iter().map(send).collect();
 
-        let letters = rejected.len();
-        for (reply, original) in replies.into_iter().zip(rejected) {
+        for (reply, original) in replies.into_iter().zip(&rejected) {
             let result = match reply.await {
                 Err(error) if is_record_error(&error) => {
                     let chars = HEADER_CHARS_MAX - OMITTED.len();
-                    let reason = format!("{:.chars$}{OMITTED}", original.reason);
-                    send(&Rejected { record: Record::default(), reason, ..original }).await
+                    let reason = format!("{:.chars$}{OMITTED}", original.reason).into();
+                    send(&Rejected { record: Record::default(), reason, ..original.clone() }).await
                 }
                 result => result,
             };
@@ -246,7 +246,7 @@ impl DeadLetters {
             })?;
         }
 
-        self.count(letters);
+        self.count(&rejected);
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use model::record::Record;
 use model::subject::Subject;
 use model::system_subjects::{AdminSubject, birth_of};
 
-use crate::task::{FilterSet, Rejected, TaskError};
+use crate::task::{FilterSet, Reason, Rejected, TaskError};
 use crate::{LocalClient, calls};
 
 /// Maximum number of streams that one pipeline or connector reads. Each buffers about 256 KiB.
@@ -78,7 +78,7 @@ pub struct InputRecord {
 
 impl InputRecord {
     /// Turns the record into one for the dead-letter subject.
-    pub fn reject(self, reason: String) -> Rejected {
+    pub fn reject(self, reason: Reason) -> Rejected {
         let position = Some((self.partition, self.offset));
         let subject = self.subject.to_string();
         Rejected { subject, is_remote: false, position, record: self.record, reason }

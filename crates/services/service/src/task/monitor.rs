@@ -16,11 +16,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::task::health::Health;
+use crate::task::outcomes::Outcomes;
 use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;
 use crate::task::{
-    BookmarkSlot, Creator, Input, ReplayInbox, Start, TaskAlarm, TaskError, authorize_input,
-    default_partition, log_lost_position, log_origin_gap,
+    BookmarkSlot, Creator, Input, Rejected, ReplayInbox, Start, TaskAlarm, TaskError,
+    authorize_input, default_partition, log_lost_position, log_origin_gap,
 };
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
@@ -84,6 +85,7 @@ struct Observed {
     capture: Option<Capture>,
     input: Option<Input>,
     health: Health,
+    outcomes: Outcomes,
     /// See [`TaskMonitor::replace_overtaken`].
     overtaken: usize,
     /// The tasks that [`TaskMonitor::stop`] cancels.
@@ -131,6 +133,7 @@ impl TaskMonitor {
                 capture: None,
                 input: None,
                 health: Health::default(),
+                outcomes: Outcomes::default(),
                 overtaken: 0,
                 tasks: Vec::new(),
             }),
@@ -154,9 +157,38 @@ impl TaskMonitor {
         &self.label
     }
 
-    /// Returns the status, with the backlog of the last [`Self::measure`].
+    /// Returns the status, with the backlog of the last [`Self::measure`]. It quotes no record.
     pub fn status(&self) -> StreamTaskStatus {
-        self.lock().status.clone()
+        let mut status = self.status_with_examples();
+        status.reasons.iter_mut().for_each(|reason| reason.example = None);
+        status
+    }
+
+    /// Like [`Self::status`], for a caller who can consume the dead letters.
+    pub fn status_with_examples(&self) -> StreamTaskStatus {
+        let Observed { status, outcomes, .. } = &*self.lock();
+        let mut status = StreamTaskStatus { reasons: outcomes.most_frequent(), ..status.clone() };
+        if status.state == StreamTaskState::Running
+            && let Some(cause) = outcomes.cause()
+        {
+            status.state = StreamTaskState::Rejecting;
+            status.error = Some(format!("most records become dead letters: {cause}"));
+        }
+        status
+    }
+
+    /// Counts dead letters that have been stored.
+    pub(super) fn count_rejected(&self, rejected: &[Rejected]) {
+        let now_ms = now_ms();
+        let Observed { status, outcomes, .. } = &mut *self.lock();
+        status.dead_lettered += rejected.len() as u64;
+        rejected.iter().for_each(|one| outcomes.count_rejected(one, now_ms));
+    }
+
+    /// Ends a batch whose dead letters have been counted. `accepted` is the number of its other records
+    /// that were not skipped.
+    pub fn end_batch(&self, accepted: usize) {
+        self.lock().outcomes.end_batch(accepted);
     }
 
     /// Returns the raised alarms. It must be called every few seconds.
@@ -170,8 +202,11 @@ impl TaskMonitor {
         self.lock().health.intended_delay = delay;
     }
 
-    pub(super) fn report_refused(&self, records: usize) {
-        self.lock().health.refused = records;
+    /// Shows that the destination refuses a number of consecutive records, of which `first` is one.
+    pub(super) fn report_refused(&self, first: &Rejected, records: usize) {
+        let Observed { health, outcomes, .. } = &mut *self.lock();
+        health.refused = records;
+        outcomes.show_held(first, records, now_ms());
     }
 
     /// Passes to the next attempt the number of records whose refusal is final.
@@ -201,11 +236,13 @@ impl TaskMonitor {
 
     /// Sets the state and clears the error.
     pub fn set_state(&self, state: StreamTaskState) {
-        self.update(|status| {
-            status.state = state;
-            status.error = None;
-        });
-        self.report_refused(0);
+        let mut observed = self.lock();
+        observed.status.state = state;
+        observed.status.error = None;
+        observed.health.refused = 0;
+        observed.outcomes.clear_held();
+        drop(observed);
+
         if state == StreamTaskState::Paused {
             self.report_started();
         }
@@ -356,6 +393,17 @@ impl TaskMonitor {
         client
             .map(Arc::new)
             .ok_or_else(|| TaskError(format!("tenant {tenant:?} not found; create it")))
+    }
+
+    /// Connects a client with the permissions of the task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tenant does not exist, or if the creator of the task has lost a permission.
+    pub async fn connect(&self) -> Result<Arc<LocalClient>, TaskError> {
+        let Some(creator) = &self.creator else { return self.connect_system() };
+        let tenant = self.lock().status.tenant.clone();
+        creator.connect(&self.context, &tenant).await.map(Arc::new)
     }
 
     /// Checks that the client of an attempt can still read its whole input.

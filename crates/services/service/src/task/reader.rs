@@ -98,6 +98,11 @@ pub struct StreamReader {
 }
 
 impl StreamReader {
+    /// Returns the names of the streams that are being read.
+    pub fn stream_names(&self) -> impl Iterator<Item = bytes::Bytes> {
+        self.streams.iter().map(|stream| stream.name.clone().into())
+    }
+
     /// Opens the input at a stored position. A stream without one is read from its first record, unless
     /// the task has no position at all. With `by_time`, partitions are merged in the order of the record
     /// timestamps. Store the first position at once, and then call [`Self::count_gaps`].

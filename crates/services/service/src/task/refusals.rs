@@ -17,7 +17,7 @@ use model::subject::Subject;
 use tokio::time::Instant;
 
 use crate::Backoff;
-use crate::task::{TaskError, TaskMonitor};
+use crate::task::{Reason, Rejected, TaskError, TaskMonitor};
 
 /// Maximum number of held records, and their size in bytes without the first one.
 const HELD_RECORDS_MAX: usize = 1_000;
@@ -34,7 +34,7 @@ const TRUSTED_FAILURES_MAX: usize = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// The task itself cannot convert the record.
-    Invalid(String),
+    Invalid(Reason),
     /// The destination has refused the record.
     Refused {
         /// A text for the status and the log, which does not quote the record.
@@ -53,15 +53,18 @@ impl Rejection {
     }
 
     fn reason(&self) -> &str {
-        let (Self::Invalid(reason) | Self::Refused { reason, .. } | Self::Failed(reason)) = self;
-        reason
+        match self {
+            Self::Invalid(reason) => reason.summary(),
+            Self::Refused { reason, .. } | Self::Failed(reason) => reason,
+        }
     }
 
-    /// Returns the text for a dead letter.
-    pub fn describe(&self) -> String {
+    /// Returns the reason for a dead letter.
+    pub fn describe(&self) -> Reason {
         match self {
-            Self::Refused { reason, detail: Some(detail) } => format!("{reason}: {detail}"),
-            Self::Invalid(_) | Self::Refused { .. } | Self::Failed(_) => self.reason().to_owned(),
+            Self::Invalid(reason) => reason.clone(),
+            Self::Refused { reason, detail: Some(detail) } => Reason::with_detail(reason, detail),
+            Self::Refused { .. } | Self::Failed(_) => self.reason().into(),
         }
     }
 }
@@ -77,6 +80,9 @@ pub trait Deliverable: Send + Sync {
     /// Returns the content.
     fn record(&self) -> &Record;
 
+    /// Returns the subject or the remote topic, for the status.
+    fn subject(&self) -> String;
+
     /// Returns `false` if a refusal is final, for example because the origin cannot repeat the record.
     fn can_wait(&self) -> bool {
         true
@@ -86,6 +92,10 @@ pub trait Deliverable: Send + Sync {
 impl Deliverable for (Subject, Record) {
     fn record(&self) -> &Record {
         &self.1
+    }
+
+    fn subject(&self) -> String {
+        self.0.to_string()
     }
 }
 
@@ -106,7 +116,7 @@ pub struct Delivery<T> {
     /// The number of accepted records.
     pub sent: usize,
     /// The dead letters with their reasons.
-    pub rejected: Vec<(T, String)>,
+    pub rejected: Vec<(T, Reason)>,
 }
 
 /// The refused records after the held ones.
@@ -376,7 +386,7 @@ impl<T: Deliverable> Refusals<T> {
     ) -> Result<(), TaskError> {
         for record in records.extract_if(.., |record| !record.can_wait()) {
             let reason = format!("the records before it were refused: {}", self.cause.reason());
-            done.rejected.push((record, reason));
+            done.rejected.push((record, reason.into()));
         }
 
         // The retry of the held records has made progress, so no further test is needed.
@@ -420,11 +430,19 @@ impl<T: Deliverable> Refusals<T> {
     /// Fails if the task must read the skipped records again.
     pub fn report(&mut self, monitor: &TaskMonitor, sent: usize) -> Result<(), TaskError> {
         if let Some(delay) = self.failed_retry.take() {
-            let count = self.count();
             let reason = self.cause.reason();
-            let error = format!("the destination refuses every record ({count} so far): {reason}");
+            let error = format!("the destination refuses every record: {reason}");
             monitor.report_failure(TaskError(error), delay);
-            monitor.report_refused(count);
+            if let Some(first) = self.held.first() {
+                let first = Rejected {
+                    subject: first.subject(),
+                    is_remote: false,
+                    position: None,
+                    record: first.record().clone(),
+                    reason: self.cause.describe(),
+                };
+                monitor.report_refused(&first, self.count());
+            }
         } else if sent > 0 || self.held.is_empty() {
             monitor.set_state(StreamTaskState::Running);
         }
@@ -498,6 +516,10 @@ mod tests {
             self
         }
 
+        fn subject(&self) -> String {
+            String::new()
+        }
+
         fn can_wait(&self) -> bool {
             self.payload() != "0"
         }
@@ -525,7 +547,7 @@ mod tests {
             let mut rejections = Vec::new();
             for (index, record) in batch.iter().enumerate() {
                 match char::from(record.payload()[0]) {
-                    '?' => rejections.push((index, Rejection::Invalid(String::new()))),
+                    '?' => rejections.push((index, Rejection::Invalid("".into()))),
                     row if row.is_alphabetic() && self.outage == 0 => self.rows.push(row),
                     _ => rejections.push((index, Rejection::refused(String::new()))),
                 }

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use admin_api::{
     Agent, AgentMatches, AgentQuery, AgentTask, AgentTaskFilter, NewAgentTask, RawJson, TaskAnswer,
-    TaskQuery, Tool, WaitQuery,
+    TaskQuery, TaskStepResult, Tool, WaitQuery,
 };
 use axum::http::HeaderMap;
+use axum::http::request::Parts;
+use axum::response::IntoResponse as _;
 use mq9::agents::Agents;
 use service::Caller;
 
 use super::mailboxes::failed;
 use super::prelude::*;
 use crate::api::pagination::PageRequest;
+use crate::api::sse;
 
 /// The longest wait for the end of a task or run, in milliseconds.
 const WAIT_MS_MAX: u64 = 5_000;
@@ -34,6 +37,7 @@ define_routes!(
     list_tasks,
     invoke,
     show_task,
+    show_task_step,
     cancel_task,
     answer_task,
     retry_task
@@ -202,17 +206,44 @@ async fn invoke(
 }
 
 /// Returns a task with its input, its history and its result.
-#[route(get, "/agent-tasks/{id}", AnsweredBy::Home)]
+///
+/// With `Accept: text/event-stream`, the response has its partial results, its states and its end as
+/// server-sent events. They resume after `Last-Event-ID`, or after the parameter `last_event_id`.
+#[route(
+    get,
+    "/agent-tasks/{id}",
+    AnsweredBy::Home,
+    responses((
+        status = 200,
+        content((AgentTask = "application/json"), (String = "text/event-stream"))
+    ))
+)]
 async fn show_task(
     cx: ApiContext,
     Path(id): Path<String>,
     PlainQuery(query): PlainQuery<WaitQuery>,
-) -> ApiResult<Json<AgentTask>> {
+    parts: Parts,
+) -> ApiResult<Response> {
+    if sse::followed(&parts.method, &parts.uri, &parts.headers).is_some() {
+        return super::task_events::follow(cx, &id, &parts.headers).await;
+    }
+
     let (agents, caller) = open(&cx).await?;
     let Json(mut task) = respond(&cx, agents.watch(&caller, &id).await)?;
     // After the wait, the task is returned in whichever state it has.
     drop(tokio::time::timeout(wait_of(query)?, task.settled()).await);
-    Ok(Json(task.details()))
+    Ok(Json(task.details()).into_response())
+}
+
+/// Returns the saved result of a step, to the owner of the agent or to a user who can consume it. A
+/// completed task has none.
+#[route(get, "/agent-tasks/{id}/steps/{step}", AnsweredBy::Home)]
+async fn show_task_step(
+    cx: ApiContext,
+    Path((id, step)): Path<(String, String)>,
+) -> ApiResult<Json<TaskStepResult>> {
+    let (agents, caller) = open(&cx).await?;
+    respond(&cx, agents.task_step(&caller, &id, &step).await)
 }
 
 /// Cancels a task and removes it from the agent's mailbox.
@@ -234,10 +265,18 @@ async fn answer_task(
     answered.await.map(|Json(task)| Json(task.snapshot()))
 }
 
-/// Starts a new task with the target and the input of one that has ended.
+/// Starts a new task with the target and the input of one that has ended. Unless that task has
+/// completed, the new one keeps its saved steps. The header `Idempotency-Key` makes the request safe
+/// to repeat.
 #[route(post, "/agent-tasks/{id}/retry", AnsweredBy::Home)]
-async fn retry_task(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<AgentTask>> {
+async fn retry_task(
+    cx: ApiContext,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
-    let retried = audited(&cx, format!("retry task {id}"), agents.retry(&caller, &id));
+    let mut key = None;
+    fill_from_headers(&headers, &mut key, &mut None);
+    let retried = audited(&cx, format!("retry task {id}"), agents.retry(&caller, &id, key));
     retried.await.map(|Json(task)| Json(task.snapshot()))
 }

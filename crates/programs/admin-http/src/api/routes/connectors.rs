@@ -9,10 +9,10 @@ use axum::http::Method;
 use config::RuleText;
 use connectors::{CopyCommand, CopyError, Definition, Kind, LocalRegistry, RegistryReply, Remote};
 use node::registry::rules::{Compiled, Rule, RuleKey, RuleKind};
-use service::task::InputRecord;
+use service::task::TaskError;
 
 use super::prelude::*;
-use super::rules::{self, SAMPLES_MAX};
+use super::rules;
 use crate::api::schemas::{self, RegistryCall};
 
 /// The area of `admin` grants for the status, and for pausing.
@@ -34,7 +34,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamT
 #[route(get, "/connectors/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
-    Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
+    Ok(rules::status(&cx, &*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a connector that was created at run time, with its position.
@@ -80,7 +80,8 @@ async fn promote(
     let rule = rules::find_own(&cx, KIND, &name, "promote").await?;
     let command = if force { CopyCommand::ForcePromote } else { CopyCommand::Promote };
     run_command(cx, &rule, command).await?;
-    Ok(rules::status(&rule).await)
+    rule.monitor.measure().await;
+    Ok(Json(StreamTaskStatus { definition: rule.definition(), ..rule.monitor.status() }))
 }
 
 /// Copies the schemas of a connector's `schema_registry` with their ids. Repeat it while it is `pending`.
@@ -183,8 +184,8 @@ async fn read_definition(
     RuleText::of_connector(&key.name, &key.tenant, text, stored).map_err(HttpError::invalid)
 }
 
-/// Validates a connector, connects to its remote system, and returns what a sink would send for recent
-/// messages. No message is sent or received.
+/// Validates a connector, checks its destination and its permissions there, and tries a sink with samples
+/// and recent messages. Nothing stays at the destination, and the result says what was not checked.
 #[route(
     post,
     "/connectors/{name}/test",
@@ -194,22 +195,33 @@ async fn read_definition(
 async fn test(
     cx: ApiContext,
     Path(name): Path<String>,
-    Body(ConnectorTest { definition, recent }): Body<ConnectorTest>,
+    Body(ConnectorTest { definition, records, recent }): Body<ConnectorTest>,
 ) -> ApiResult<Json<ConnectorTestResult>> {
     cx.require_alter(DEFINITIONS)?;
-    if recent as usize > SAMPLES_MAX {
-        return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
-    }
+    rules::check_sample_count(&records, recent)?;
 
     let rules = rules::rules(&cx)?;
     let key = rules::key(&cx, KIND, &name);
     let running = rules.all().await.into_iter().find(|rule| rule.key == key);
     // Without a definition in the request, test the connector as it runs now.
-    let definition = match running.and_then(|rule| rule.connector()) {
-        Some(running) if definition.is_none() => running,
+    let mut own_client = None;
+    let definition = match running.as_ref().and_then(|rule| Some((rule, rule.connector()?))) {
+        Some((rule, running)) if definition.is_none() => {
+            match rule.monitor.connect().await {
+                Ok(client) => own_client = Some(client),
+                Err(TaskError(reason)) => {
+                    let connection_error = Some(reason);
+                    return Ok(Json(ConnectorTestResult {
+                        connection_error,
+                        ..Default::default()
+                    }));
+                }
+            }
+            running
+        }
         _ => {
             let text = read_definition(&cx, &key, definition.as_deref()).await?;
-            let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
+            let compiled = rules.compile(&key, &text).await?;
             rules::authorize(&cx, &compiled).await?;
             let Compiled::Connector(draft) = compiled else {
                 return Err(HttpError::internal());
@@ -218,20 +230,16 @@ async fn test(
         }
     };
 
-    let mut records = Vec::new();
-    if recent > 0
-        && let Some(input) = definition.input()
-    {
-        for message in rules::recent(&cx, input, recent as usize).await? {
-            let Some(subject) = message.subject().cloned() else { continue };
-            let record = message.record.clone();
-            let input = InputRecord { partition: 0, epoch: 0, offset: 0, subject, record };
-            records.push(connectors::preview(&definition, &input));
-            tokio::task::consume_budget().await;
-        }
+    let mut samples = Vec::new();
+    if let Some(input) = definition.input() {
+        samples = rules::test_records(&cx, input, recent, records).await?;
+        // A sink never gets a sample that is outside its input.
+        samples.retain(|sample| input.filter.matches(&sample.subject));
     }
 
     cx.audit(broker::AuditKind::Change, format!("test {key} at {}", definition.remote));
-    let connection_error = connectors::probe(&definition).await.err().map(|error| error.0);
-    Ok(Json(ConnectorTestResult { connection_error, records }))
+    let system = rules::system_client(&cx)?;
+    let client = own_client.as_deref().unwrap_or(cx.client());
+    let tested = connectors::test(&definition, &system, client, samples, running.is_some());
+    Ok(Json(Box::pin(tested).await))
 }

@@ -1,26 +1,29 @@
 //! `/pipelines`: creates, tests, pauses and deletes pipelines, and shows their status.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use admin_api::{
-    PipelineSample, PipelineTest, PipelineTestResult, PutStreamTask, StreamTaskStatus,
-};
-use config::{RuleText, spelling};
-use model::record::{Header, Record, Sender};
+use admin_api::{PipelineTest, PipelineTestResult, PutStreamTask, StreamTaskStatus};
+use config::RuleText;
 use node::os::sandbox::SandboxSlot;
-use node::registry::rules::RuleKind;
-use pipeline::ForgetGroupError;
+use node::registry::rules::{RuleKey, RuleKind, check_cycle};
+use pipeline::{ForgetGroupError, Plan, Sample, SampleRun};
 use serde::{Deserialize, Serialize};
-use service::task::InputRecord;
+use service::LocalClient;
+use service::task::{InputRecord, PayloadDecoder, TaskError};
 
 use super::prelude::*;
-use super::rules::{self, SAMPLES_MAX};
+use super::rules;
 use crate::api::sandbox;
 use crate::api::search_expression::Candidate;
 
 /// The area of `admin` grants.
 const AREA: &str = "pipelines";
 const KIND: RuleKind = RuleKind::Pipeline;
+/// Maximum size of the JSON forms of the payloads in a test, in bytes.
+const DECODED_BYTES_MAX: usize = 4 << 20;
+const OTHER_TENANT: &str = "The definition names another tenant, so its streams and its permissions were \
+                            not checked. Select that tenant.";
 
 define_routes!(list, show, put, delete, pause, resume, replay, forget_group, test);
 
@@ -35,7 +38,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamT
 #[route(get, "/pipelines/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
-    Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
+    Ok(rules::status(&cx, &*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a pipeline that was created at run time, with its position.
@@ -115,15 +118,13 @@ async fn put(
 
 /// Checks that a definition compiles within the limits of a sandbox process.
 pub(super) async fn compile_in_sandbox(text: &RuleText, slot: &SandboxSlot) -> ApiResult<()> {
-    let job = TestJob { definition: text.public.clone(), recent: Vec::new(), samples: Vec::new() };
-    job.run(slot).await.map(drop)
+    TestJob { definition: text.public.clone(), samples: Vec::new() }.run(slot).await.map(drop)
 }
 
 /// Checks the permission to test. An expression can use much time and memory, so reading is not enough,
 /// except for the local caller of a server that has no user yet.
 pub(in crate::api) fn authorize_test(cx: &ApiContext) -> ApiResult<()> {
-    let is_first_use = cx.user().is_empty() && !cx.services()?.has_users();
-    if is_first_use {
+    if is_first_use(cx)? {
         cx.require_describe(AREA)?;
     } else {
         cx.require_alter(AREA)?;
@@ -131,7 +132,12 @@ pub(in crate::api) fn authorize_test(cx: &ApiContext) -> ApiResult<()> {
     Ok(())
 }
 
-/// Runs a pipeline on sample records and recent messages, and returns its output. Nothing is published.
+fn is_first_use(cx: &ApiContext) -> ApiResult<bool> {
+    Ok(cx.user().is_empty() && !cx.services()?.has_users())
+}
+
+/// Runs a pipeline on sample records and recent messages, and returns its output. It also checks the
+/// permissions, and asks the streams whether they would store the output. Nothing is published.
 #[route(
     post,
     "/pipelines/{name}/test",
@@ -144,77 +150,152 @@ async fn test(
     Body(PipelineTest { definition, records, recent }): Body<PipelineTest>,
 ) -> ApiResult<Json<PipelineTestResult>> {
     authorize_test(&cx)?;
-    if records.len().saturating_add(recent as usize) > SAMPLES_MAX {
-        return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
-    }
+    rules::check_sample_count(&records, recent)?;
 
+    let mut running = None;
     let definition = match definition {
         Some(text) => text,
         None => {
             cx.require_describe(AREA)?;
-            rules::find(&cx, KIND, &name).await?.definition().unwrap_or_default()
+            running.insert(rules::find(&cx, KIND, &name).await?).definition().unwrap_or_default()
         }
     };
     // The definition's tenant must match only if the test reads stored messages.
-    let tenant = (recent > 0).then(|| &**cx.broker().tenant());
-    let text = RuleText::of_draft(&name, tenant, &definition).map_err(HttpError::invalid)?;
+    let key = rules::key(&cx, KIND, &name);
+    let own_text = RuleText::of_draft(&name, Some(&key.tenant), &definition);
+    let is_own = own_text.is_ok() && running.as_ref().is_none_or(|rule| rule.key == key);
+    let text = if recent > 0 { own_text } else { RuleText::of_draft(&name, None, &definition) };
+    let text = text.map_err(HttpError::invalid)?;
 
-    let mut messages = Vec::new();
-    if recent > 0 {
-        let input = text.pipeline_input().map_err(HttpError::invalid)?;
-        messages = rules::recent(&cx, &input, recent as usize).await?;
+    // A pipeline that exists keeps the permissions of its creator, and a draft would get the caller's.
+    let system = Arc::new(rules::system_client(&cx)?);
+    let would_fail = |error: TaskError| rules::would_fail(&key, &error);
+    let own_client = match &running {
+        Some(rule) if is_own => Some(rule.monitor.connect().await.map_err(would_fail)?),
+        Some(_) | None => is_first_use(&cx)?.then(|| system.clone()),
+    };
+    let client = own_client.as_deref().unwrap_or(cx.client());
+
+    let input = text.pipeline_input().map_err(HttpError::invalid)?;
+    let records = rules::test_records(&cx, &input, recent, records).await?;
+    let mut decoder = PayloadDecoder::default();
+    if is_own {
+        Box::pin(decoder.update_for(&system, client, &input)).await.map_err(would_fail)?;
     }
-    let candidates = messages.iter().map(|message| Candidate::of(message)).collect();
+    let job =
+        TestJob { definition: text.public.clone(), samples: decode(&decoder, records).await? };
 
-    let job = TestJob { definition: text.public, recent: candidates, samples: records };
-    job.run(&sandbox::slot(&cx).await).await.map(Json)
+    // The slot also limits the compilations in the server.
+    let slot = sandbox::slot(&cx).await;
+    let mut run = job.run(&slot).await?;
+    if !is_own {
+        run.report.unchecked.push(OTHER_TENANT.to_owned());
+        return Ok(Json(run.report));
+    }
+
+    let is_callers = own_client.is_none();
+    let plan = Box::pin(compile_draft(&cx, &key, &text, is_callers)).await?;
+    Box::pin(check_output(&system, client, &plan, &mut run)).await.map_err(would_fail)?;
+    Ok(Json(run.report))
+}
+
+/// Compiles a definition that has passed the sandbox, and makes the checks of a request that saves it.
+/// `is_callers` is `true` if it would have the permissions of the caller.
+async fn compile_draft(
+    cx: &ApiContext,
+    key: &RuleKey,
+    text: &RuleText,
+    is_callers: bool,
+) -> ApiResult<Arc<Plan>> {
+    let rules = rules::rules(cx)?;
+    let compiled = rules.compile(key, text).await?;
+    if is_callers {
+        rules::authorize(cx, &compiled).await?;
+        rules::check_alarm(cx, key, &compiled)?;
+    }
+
+    let plan = compiled.plan().ok_or_else(HttpError::internal)?;
+    let checked = check_cycle(key, plan, &rules.all().await);
+    checked.map_err(|error| HttpError::conflict(format!("{key} would not run: {error}")))?;
+    Ok(plan.clone())
+}
+
+async fn check_output(
+    system: &LocalClient,
+    client: &LocalClient,
+    plan: &Plan,
+    run: &mut SampleRun,
+) -> Result<(), TaskError> {
+    pipeline::check_destinations(system, client, plan).await?;
+    pipeline::check_results(system, client, plan, run).await
+}
+
+/// A record of a test, with the [`Sample::decoded`] form of its payload.
+type JobSample = (Candidate, Option<Result<String, String>>);
+
+/// Decodes the payloads that have a schema, with the code of a running pipeline.
+async fn decode(decoder: &PayloadDecoder, records: Vec<InputRecord>) -> ApiResult<Vec<JobSample>> {
+    let mut samples = Vec::new();
+    let mut bytes = 0;
+    for input in records {
+        let decoded = match decoder.to_json(&input) {
+            Ok(Cow::Borrowed(json)) if json.len() == input.record.payload().len() => None,
+            Ok(json) => {
+                bytes += json.len();
+                Some(Ok(String::from_utf8_lossy(&json).into_owned()))
+            }
+            Err(reason) => Some(Err(reason)),
+        };
+        if bytes > DECODED_BYTES_MAX {
+            return Err(HttpError::invalid("the decoded payloads exceed 4 MiB; use fewer samples"));
+        }
+
+        samples.push((Candidate::new(Some(&input.subject), &input.record), decoded));
+        tokio::task::consume_budget().await;
+    }
+    Ok(samples)
 }
 
 /// The input of a sandbox process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::api) struct TestJob {
     definition: String,
-    recent: Vec<Candidate>,
-    samples: Vec<PipelineSample>,
+    samples: Vec<JobSample>,
+}
+
+/// A [`SampleRun`] as a sandbox process returns it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::api) struct JobResult {
+    report: PipelineTestResult,
+    results: Vec<Candidate>,
 }
 
 impl TestJob {
-    async fn run(self, slot: &SandboxSlot) -> ApiResult<PipelineTestResult> {
+    async fn run(self, slot: &SandboxSlot) -> ApiResult<SampleRun> {
         let runner = slot.runner();
         let result =
             tokio::task::spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &self)).await?;
-        let result: Result<_, String> =
+        let result: Result<JobResult, String> =
             result.map_err(|error| sandbox::failure("the pipeline", &error))?;
-        result.map_err(HttpError::invalid)
+        let JobResult { report, results } = result.map_err(HttpError::invalid)?;
+
+        let results = results.into_iter().map(|result| result.into_input(None));
+        let results = results.map(|result| (result.subject, result.record)).collect();
+        Ok(SampleRun { report, results })
     }
 
     /// Compiles and runs a client's expressions. Only a sandbox process calls this.
-    pub(in crate::api) fn run_unconfined(self) -> Result<PipelineTestResult, String> {
+    pub(in crate::api) fn run_unconfined(self) -> Result<JobResult, String> {
         let plan = RuleText { public: self.definition, ..RuleText::default() }.pipeline("")?;
-        let now_ms = service::now_ms();
-        let recent = self.recent.into_iter().map(|message| Ok(message.into_input(None)));
-        let samples =
-            (0..).zip(self.samples).map(|(offset, sample)| to_record(offset, sample, now_ms));
-        Ok(pipeline::run_samples(&plan, recent.chain(samples).collect::<Result<_, _>>()?, now_ms)?)
-    }
-}
+        let sample = |(offset, (record, decoded)): (u64, JobSample)| Sample {
+            input: InputRecord { offset, ..record.into_input(None) },
+            decoded,
+        };
+        let samples = (0..).zip(self.samples).map(sample).collect();
 
-fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> Result<InputRecord, String> {
-    let header =
-        |(name, value): (String, String)| Header { name: name.into(), value: Some(value.into()) };
-    let mut record = Record {
-        key: sample.key.map(Into::into),
-        value: Some(sample.payload.into()),
-        headers: sample.headers.into_iter().map(header).collect(),
-        timestamp_ms: sample.timestamp_ms.unwrap_or(now_ms),
-        ..Record::default()
-    };
-    if sample.client_id.is_some() || sample.user.is_some() {
-        let client = sample.client_id.unwrap_or_default().into();
-        let user = sample.user.unwrap_or_default().into();
-        record.properties_mut().sender = Some(Arc::new(Sender { client, user, is_will: false }));
+        let SampleRun { report, results } =
+            pipeline::run_samples(&plan, samples, service::now_ms())?;
+        let results = results.iter().map(|(to, record)| Candidate::new(Some(to), record)).collect();
+        Ok(JobResult { report, results })
     }
-
-    let subject = spelling::subject(&sample.subject)?;
-    Ok(InputRecord { partition: 0, epoch: 0, offset, subject, record })
 }

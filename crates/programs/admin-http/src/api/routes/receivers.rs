@@ -122,7 +122,10 @@ fn rule_receiver(cx: &ApiContext, rule: &Rule, found: &SubjectReceivers) -> Opti
     Some(Receiver {
         filter: Some(spelled(filter)),
         stream: input.stream.clone(),
-        offline: rule.monitor.status().state != StreamTaskState::Running,
+        offline: !matches!(
+            rule.monitor.status().state,
+            StreamTaskState::Running | StreamTaskState::Rejecting
+        ),
         ..Receiver::new(kind, rule.key.name.clone())
     })
 }

@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
-use admin_api::StreamTaskStatus;
+use admin_api::{PipelineSample, StreamTaskStatus};
 use broker_api::{Message, StreamStatus};
-use config::RuleText;
+use config::{RuleText, spelling};
 use model::filter::Filter;
+use model::record::{Header, Record, Sender};
 use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
 use service::task::{
-    Input, Start, TaskError, authorize_input, check_merged_partitions, find_streams,
+    Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions, find_streams,
     recent_messages, start_replay,
 };
 use service::{Caller, LocalClient};
@@ -19,7 +20,7 @@ use super::prelude::*;
 use super::search::ScanPermit;
 
 /// Maximum number of records in a test.
-pub(super) const SAMPLES_MAX: usize = 1_000;
+const SAMPLES_MAX: usize = 1_000;
 /// The size of the recent messages of a test beyond which older ones are left out, in bytes.
 const RECENT_BYTES_MAX: usize = 512 << 10;
 
@@ -50,9 +51,42 @@ pub(super) async fn find(cx: &ApiContext, kind: RuleKind, name: &str) -> ApiResu
 }
 
 /// Returns the status with a current backlog and the definition.
-pub(super) async fn status(rule: &Rule) -> Json<StreamTaskStatus> {
+pub(super) async fn status(cx: &ApiContext, rule: &Rule) -> Json<StreamTaskStatus> {
+    Json(StreamTaskStatus { definition: rule.definition(), ..listed_status(cx, rule).await })
+}
+
+/// Returns the status with a current backlog, and with the examples that the caller may see.
+async fn listed_status(cx: &ApiContext, rule: &Rule) -> StreamTaskStatus {
     rule.monitor.measure().await;
-    Json(StreamTaskStatus { definition: rule.definition(), ..rule.monitor.status() })
+    let status = rule.monitor.status();
+    if !status.reasons.is_empty() && Box::pin(can_read_dead_letters(cx, rule)).await {
+        return rule.monitor.status_with_examples();
+    }
+    status
+}
+
+/// Returns `true` if the caller can consume the dead letters of a rule. A denial is not audited,
+/// because the caller has not asked for them.
+async fn can_read_dead_letters(cx: &ApiContext, rule: &Rule) -> bool {
+    let Some((subject, _)) = rule.outputs() else { return false };
+    if rule.key.tenant != **cx.broker().tenant() {
+        return false;
+    }
+
+    let filter = Filter::literal(subject);
+    let Ok(system) = system_client(cx) else { return false };
+    let Ok(streams) = find_streams(&system, &dead_letters(&filter)).await else { return false };
+    streams.iter().all(|stream| authorize_input(cx.client(), stream.id, &filter).is_ok())
+}
+
+/// Returns the input that has the dead letters under a filter.
+fn dead_letters(filter: &Filter) -> Input {
+    Input {
+        filter: filter.clone().into(),
+        stream: None,
+        start: Start::First,
+        only_with_sender: false,
+    }
 }
 
 pub(super) async fn list(
@@ -64,8 +98,7 @@ pub(super) async fn list(
     let page = Paginator::of(request.page)?.page(all.into_iter(), |rule| &rule.key.name);
     let mut items = Vec::new();
     for rule in page.items {
-        rule.monitor.measure().await;
-        items.push(rule.monitor.status());
+        items.push(listed_status(cx, &rule).await);
     }
     Ok(Json(Page { items, next: page.next }))
 }
@@ -78,9 +111,13 @@ pub(super) async fn put(
     create_only: bool,
 ) -> ApiResult<Json<StreamTaskStatus>> {
     let rules = rules(cx)?;
-    let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
+    let compiled = rules.compile(&key, &text).await?;
     authorize(cx, &compiled).await?;
     check_alarm(cx, &key, &compiled)?;
+    if let Some(plan) = compiled.plan() {
+        let output = pipeline::find_output_stream(&system_client(cx)?, plan).await;
+        output.map_err(|error| would_fail(&key, &error))?;
+    }
 
     let old = rules.all().await.into_iter().find(|rule| rule.key == key);
     // A replaced pipeline keeps its state, so the caller must be able to read its old input too.
@@ -108,12 +145,12 @@ pub(super) async fn put(
         // The rule must get every message that is published after the response.
         rule.monitor.wait_until_started().await;
     }
-    Ok(status(&rule).await)
+    Ok(status(cx, &rule).await)
 }
 
 /// Refuses an alarm for silence to the user of a tenant. That user could not see it, but could keep it
 /// raised, and send any text to the operator as the name of a device.
-fn check_alarm(cx: &ApiContext, key: &RuleKey, compiled: &Compiled) -> ApiResult<()> {
+pub(super) fn check_alarm(cx: &ApiContext, key: &RuleKey, compiled: &Compiled) -> ApiResult<()> {
     let raises_alarm =
         matches!(compiled, Compiled::Pipeline(plan) if plan.definition().raises_alarm());
     if raises_alarm && cx.confined_to().is_some() {
@@ -151,7 +188,7 @@ pub(super) async fn set_paused(
     let verb = if paused { "pause" } else { "resume" };
     let work = async move { rules.set_paused(&key, paused).await };
     let rule = change(cx, verb, &rule.key, String::new(), work).await?;
-    Ok(status(&rule).await)
+    Ok(status(cx, &rule).await)
 }
 
 /// Finds a rule for an operation that also uses the data of the request's tenant.
@@ -193,18 +230,12 @@ pub(super) async fn replay(
     }
 
     let filter = Filter::literal(subject);
-    let letters = Input {
-        filter: filter.clone().into(),
-        stream: None,
-        start: Start::First,
-        only_with_sender: false,
-    };
-    let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
+    let streams = readable_streams(cx, &system_client(cx)?, &dead_letters(&filter)).await;
     let hint = "a replay needs the permission to consume the dead letters";
     start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);
     let was_rejected = false;
     cx.begin_audit(format!("replay {key}")).end(was_rejected);
-    Ok(status(&rule).await)
+    Ok(status(cx, &rule).await)
 }
 
 /// Runs and audits a change, which completes even if the caller disconnects.
@@ -245,7 +276,7 @@ pub(super) async fn authorize(cx: &ApiContext, compiled: &Compiled) -> ApiResult
     allowed.map_err(|missing| denied(cx, missing).hint(hint))
 }
 
-fn system_client(cx: &ApiContext) -> ApiResult<LocalClient> {
+pub(super) fn system_client(cx: &ApiContext) -> ApiResult<LocalClient> {
     let client = cx.services()?.running.context.connect_for_rules(cx.broker().tenant(), "rules");
     client.ok_or_else(HttpError::not_ready)
 }
@@ -276,12 +307,72 @@ fn denied(cx: &ApiContext, missing: String) -> HttpError {
     cx.explain(error)
 }
 
-/// Returns up to `limit` of the most recent stored messages of an input, oldest first.
-pub(super) async fn recent(
+/// Returns the response for a rule that would fail with an error.
+pub(super) fn would_fail(key: &RuleKey, error: &TaskError) -> HttpError {
+    HttpError::invalid(format!("{key} would not run: {error}"))
+}
+
+/// Checks the number of the samples and of the recent messages of a test.
+pub(super) fn check_sample_count(samples: &[PipelineSample], recent: u32) -> ApiResult<()> {
+    if samples.len().saturating_add(recent as usize) > SAMPLES_MAX {
+        return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
+    }
+    Ok(())
+}
+
+/// Returns the records of a test: the `recent` messages of an input, followed by the samples.
+pub(super) async fn test_records(
     cx: &ApiContext,
     input: &Input,
-    limit: usize,
-) -> ApiResult<Vec<Arc<Message>>> {
+    recent: u32,
+    samples: Vec<PipelineSample>,
+) -> ApiResult<Vec<InputRecord>> {
+    let mut records = Vec::new();
+    if recent > 0 {
+        for message in read_recent(cx, input, recent as usize).await? {
+            records.extend(message.subject().map(|it| (it.clone(), message.record.clone())));
+        }
+    }
+    for sample in samples {
+        let subject = spelling::subject(&sample.subject).map_err(HttpError::invalid)?;
+        records.push((subject, to_record(sample)));
+    }
+
+    // Different offsets keep the rows apart whose key is the position of their record.
+    let numbered = (0..).zip(records);
+    let input = |(offset, (subject, record))| InputRecord {
+        partition: 0,
+        epoch: 0,
+        offset,
+        subject,
+        record,
+    };
+    Ok(numbered.map(input).collect())
+}
+
+fn to_record(sample: PipelineSample) -> Record {
+    let header =
+        |(name, value): (String, String)| Header { name: name.into(), value: Some(value.into()) };
+    let mut record = Record {
+        key: sample.key.map(Into::into),
+        value: Some(sample.payload.into()),
+        headers: sample.headers.into_iter().map(header).collect(),
+        timestamp_ms: sample.timestamp_ms.unwrap_or_else(service::now_ms),
+        ..Record::default()
+    };
+
+    // A sample is text, so it must not be decoded with the schema of its stream.
+    record.properties_mut().content_type = Some("application/json".into());
+    if sample.client_id.is_some() || sample.user.is_some() {
+        let client = sample.client_id.unwrap_or_default().into();
+        let user = sample.user.unwrap_or_default().into();
+        record.properties_mut().sender = Some(Arc::new(Sender { client, user, is_will: false }));
+    }
+    record
+}
+
+/// Returns up to `limit` of the most recent stored messages of an input, oldest first.
+async fn read_recent(cx: &ApiContext, input: &Input, limit: usize) -> ApiResult<Vec<Arc<Message>>> {
     // This privileged client only finds the streams and offsets. The caller's client reads the
     // records, so its permissions apply.
     let system = system_client(cx)?;

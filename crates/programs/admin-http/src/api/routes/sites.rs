@@ -1,9 +1,12 @@
 //! `/sites`: the sites that synchronize with this hub, and this server itself if it is a site.
 
-use admin_api::{PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage};
+use admin_api::{
+    MergedSiteSettings, PutSiteGroup, Site, SiteFilter, SiteGroup, SiteGroupPreview,
+    SiteSettingsChange, SortQuery, SortedPage,
+};
 use broker::Fields;
 use config::ManagedSettings;
-use mirror::{CopyError, GroupError, RemoveError};
+use mirror::{CopyError, GroupError, HubSettings, RemoveError, SettingsChange};
 
 use super::prelude::*;
 use crate::api::sandbox;
@@ -22,7 +25,7 @@ const FIELDS: Fields<Site> = Fields {
     bytes: |_| 0,
 };
 
-define_routes!(list, show, remove, groups, put_group, delete_group);
+define_routes!(list, show, add, remove, settings, groups, put_group, preview_group, delete_group);
 
 fn unavailable(error: &CopyError) -> HttpError {
     HttpError::new(Code::Unavailable, format!("the state of the sites is unavailable: {error}"))
@@ -72,6 +75,35 @@ pub(super) async fn find(cx: &ApiContext, name: &str) -> ApiResult<Site> {
     found.ok_or_else(|| HttpError::not_found("site", name))
 }
 
+/// Lists a site before its first connection, so that the hub notices if it never connects.
+#[route(put, "/sites/{name}", AnsweredBy::Home, description = "The site is listed.")]
+async fn add(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let hub = &cx.require_alter(AREA)?.running.replication.hub;
+    hub.add(cx.broker().tenant(), &name).await.map_err(|error| group_error(error, &name))?;
+    cx.audit(broker::AuditKind::Change, format!("add site {name}"));
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns the settings that result for a site from its groups and from its own settings.
+#[route(get, "/sites/{name}/settings", AnsweredBy::Home)]
+async fn settings(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<MergedSiteSettings>> {
+    let hub = &cx.require_describe(AREA)?.running.replication.hub;
+    if !mirror::is_site_name(&name) {
+        return Err(HttpError::not_found("site", &name));
+    }
+    let layers = hub.settings_of(cx.broker().tenant(), &name).await;
+    Ok(Json(merge(&name, &layers.map_err(|error| unavailable(&error))?)))
+}
+
+fn merge(site: &str, of_hub: &HubSettings) -> MergedSiteSettings {
+    let (settings, error) = match ManagedSettings::of_site(of_hub, site) {
+        Ok(merged) => (merged.to_toml(), None),
+        Err(error) => (String::new(), Some(error)),
+    };
+    let groups = of_hub.layers.iter().map(|layer| layer.group.clone()).collect();
+    MergedSiteSettings { site: site.to_owned(), groups, settings, error }
+}
+
 /// Makes the hub forget an offline site and its position. The site's records stay.
 #[route(delete, "/sites/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
@@ -95,6 +127,9 @@ async fn groups(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SiteG
 }
 
 /// Replaces the settings of a group of sites. An offline site gets them when it returns.
+///
+/// A site gets the settings of all matching groups, from the least to the most specific one. A group
+/// with the name of a site has that site's own settings, which apply last.
 #[route(put, "/site-groups/{name}", AnsweredBy::Home, description = "The settings were stored.")]
 async fn put_group(
     cx: ApiContext,
@@ -102,14 +137,43 @@ async fn put_group(
     Body(group): Body<PutSiteGroup>,
 ) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
-    let settings = ManagedSettings::parse(&group.settings).map_err(HttpError::invalid)?;
-    for text in settings.pipelines.values() {
-        super::pipelines::compile_in_sandbox(text, &sandbox::slot(&cx).await).await?;
-    }
+    check_settings(&cx, &group).await?;
     change_group(&cx, name, Some(group)).await
 }
 
-/// Deletes a group. Its sites get the settings of another matching group, or those of their own files.
+/// Returns the settings that the sites would get if a group were saved. It changes nothing.
+#[route(post, "/site-groups/{name}/preview", AnsweredBy::Home)]
+async fn preview_group(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(group): Body<PutSiteGroup>,
+) -> ApiResult<Json<SiteGroupPreview>> {
+    let hub = &cx.require_alter(AREA)?.running.replication.hub;
+    check_settings(&cx, &group).await?;
+    let preview = hub.preview_group(cx.broker().tenant(), &name, group).await;
+    let preview = preview.map_err(|error| group_error(error, &name))?;
+
+    let mut changes = Vec::new();
+    for SettingsChange { site, before, after } in preview.changes {
+        changes.push(SiteSettingsChange {
+            before: merge(&site, &before),
+            after: merge(&site, &after),
+        });
+        // The layers can be large, and other requests share this thread.
+        tokio::task::yield_now().await;
+    }
+    Ok(Json(SiteGroupPreview { affected_sites: preview.affected_sites as u64, changes }))
+}
+
+async fn check_settings(cx: &ApiContext, group: &PutSiteGroup) -> ApiResult<()> {
+    let parsed = ManagedSettings::parse(&group.settings).map_err(HttpError::invalid)?;
+    for text in parsed.pipelines.values() {
+        super::pipelines::compile_in_sandbox(text, &sandbox::slot(cx).await).await?;
+    }
+    Ok(())
+}
+
+/// Deletes a group. Its sites keep the settings of their other groups.
 #[route(delete, "/site-groups/{name}", AnsweredBy::Home)]
 async fn delete_group(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     change_group(&cx, name, None).await
@@ -134,9 +198,13 @@ async fn change_group(
     let result = change.await.map_err(|_| HttpError::internal())?;
     audited.end(result.is_err());
 
-    result.map(|()| StatusCode::NO_CONTENT).map_err(|error| match error {
-        GroupError::NotFound => HttpError::not_found("site group", &name),
+    result.map(|()| StatusCode::NO_CONTENT).map_err(|error| group_error(error, &name))
+}
+
+fn group_error(error: GroupError, name: &str) -> HttpError {
+    match error {
+        GroupError::NotFound => HttpError::not_found("site group", name),
         GroupError::Invalid(reason) => HttpError::invalid(reason),
         GroupError::Failed(error) => unavailable(&error),
-    })
+    }
 }

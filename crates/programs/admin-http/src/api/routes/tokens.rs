@@ -15,7 +15,8 @@ const ID_BYTES: usize = 8;
 
 define_routes!(list, create, remove);
 
-fn id_of(digest: &[u8]) -> String {
+/// Returns the id of the token that has this digest.
+pub(in crate::api) fn id_of(digest: &[u8]) -> String {
     hex::encode(&digest[..digest.len().min(ID_BYTES)])
 }
 

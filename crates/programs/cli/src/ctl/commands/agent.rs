@@ -14,7 +14,8 @@ const WAIT_MS: u64 = 1000;
 const STATES: [&str; 7] =
     ["queued", "working", "input_required", "completed", "failed", "canceled", "timed_out"];
 /// The fields that contain the JSON values of users, which a table shows as they were sent.
-const USER_VALUES: [&str; 6] = ["input", "output", "question", "content", "metadata", "when"];
+const USER_VALUES: [&str; 7] =
+    ["input", "output", "question", "content", "metadata", "when", "result"];
 
 /// Subcommands of `agent`.
 #[derive(Clone, Debug, Subcommand)]
@@ -85,7 +86,7 @@ pub(crate) struct WorkArgs {
     /// The input as JSON. Other text is sent as a string.
     #[arg(long, value_name = "JSON")]
     input: Option<String>,
-    /// The time limit [default: 60s for a task, 1h for a run].
+    /// The time limit [default: 60s without progress for a task, 1h for a run].
     #[arg(long, value_name = "TIME", value_parser = crate::ctl::units::time)]
     deadline: Option<Duration>,
     /// Return the earlier task or run that has this key, instead of starting another.
@@ -123,10 +124,17 @@ pub(crate) enum TaskCommand {
         #[arg(long, value_name = "ID")]
         conversation: Option<String>,
     },
-    /// Show a task with its input and its result.
+    /// Show a task with its input, its saved steps and its result.
     Show {
         /// The task's id.
         id: String,
+    },
+    /// Show the saved result of a step of a task that has not completed.
+    Step {
+        /// The task's id.
+        id: String,
+        /// The step's name.
+        step: String,
     },
     /// Answer the question of a task's agent and show the result.
     Answer {
@@ -137,7 +145,7 @@ pub(crate) enum TaskCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Start a task that has ended again, as a new task, and show the result.
+    /// Start a task that has ended again, as a new task that keeps the saved steps.
     Retry {
         /// The task's id.
         id: String,
@@ -296,6 +304,7 @@ const TASKS: &[Column] = &[
     text("reason").wide(),
 ];
 const TURNS: &[Column] = &[time("created_ms"), text("role"), text("text"), text("content")];
+const SAVED_STEPS: &[Column] = &[text("name"), time("saved_ms"), text("task_id")];
 const RUNS: &[Column] = &[
     text("run_id"),
     text("workflow"),
@@ -324,12 +333,16 @@ const RUN_STEPS: &[Column] = &[
 struct Work {
     list: &'static str,
     id_field: &'static str,
-    /// The field that is printed as a table, and its columns.
-    table: (&'static str, &'static [Column]),
+    /// The fields that are printed as tables, and their columns.
+    tables: &'static [(&'static str, &'static [Column])],
 }
 
-const TASK: Work = Work { list: "agent-tasks", id_field: "task_id", table: ("history", TURNS) };
-const RUN: Work = Work { list: "agent-runs", id_field: "run_id", table: ("steps", RUN_STEPS) };
+const TASK: Work = Work {
+    list: "agent-tasks",
+    id_field: "task_id",
+    tables: &[("history", TURNS), ("steps", SAVED_STEPS)],
+};
+const RUN: Work = Work { list: "agent-runs", id_field: "run_id", tables: &[("steps", RUN_STEPS)] };
 
 impl AgentCommand {
     /// Runs the subcommand.
@@ -375,6 +388,9 @@ impl TaskCommand {
                 cx.list(&list, part, TASKS)
             }
             Self::Show { id } => TASK.show(cx, id),
+            Self::Step { id, step } => {
+                print(cx, &get(cx, &Resource::new([TASK.list, id, "steps", step]))?, &[])
+            }
             Self::Answer { id, answer, wait } => {
                 let body = RawObject::from([("input".to_owned(), json_or_text(answer))]);
                 TASK.post(cx, &Resource::new([TASK.list, id, "input"]), &body, *wait)
@@ -461,7 +477,7 @@ impl WorkArgs {
 
 impl Work {
     fn show(self, cx: &CommandContext, id: &str) -> CliResult {
-        print(cx, &get(cx, &Resource::new([self.list, id]))?, &[self.table])
+        print(cx, &get(cx, &Resource::new([self.list, id]))?, self.tables)
     }
 
     /// Sends a request that starts or continues work, and shows the work once it ends or needs an
@@ -485,7 +501,7 @@ impl Work {
             work = get(cx, &long_poll)?;
         }
 
-        print(cx, &work, &[self.table])?;
+        print(cx, &work, self.tables)?;
         match field(&work, "reason") {
             Some(reason) => Err(CliError::new(ErrorClass::Failed, reason)),
             None => Ok(()),

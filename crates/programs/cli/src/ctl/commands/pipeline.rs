@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::cluster::wait;
 use super::prelude::*;
+use crate::ctl::error::ErrorClass;
 use crate::ctl::output::table::{Column, count, span, text};
 
 const PIPELINES: &[Column] = &[
@@ -51,12 +52,18 @@ const STANDARD_INPUT: &str = "-";
 
 const OUTPUT: &[Column] = &[text("subject"), text("payload"), text("error")];
 
+/// The reasons for which rules fail or reject records.
+const REASONS: &[Column] = &[text("name"), count("count"), text("reason"), text("example")];
+/// The part of a payload that the table of reasons shows, in characters.
+const EXAMPLE_CHARS_MAX: usize = 80;
+
 /// Subcommands of `pipeline`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum PipelineCommand {
     #[command(flatten)]
     Rule(RuleCommand),
-    /// Run a pipeline on samples or recent messages and print its output. Nothing is published.
+    /// Run a pipeline on samples or recent messages and print its output. Nothing is published. It fails
+    /// if most of them would become dead letters.
     Test(TestArgs),
     /// Stop watching retired devices or topics for silence, until their next message.
     Forget {
@@ -73,7 +80,8 @@ pub(crate) enum PipelineCommand {
 pub(crate) enum ConnectorCommand {
     #[command(flatten)]
     Rule(RuleCommand),
-    /// Check a connector and its connection, and print what a sink would send. Nothing is sent.
+    /// Check a connector and its destination, and print what a sink would send. Nothing stays there. It
+    /// fails if most messages would become dead letters.
     Test {
         /// The connector name.
         name: String,
@@ -81,7 +89,7 @@ pub(crate) enum ConnectorCommand {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// The number of the most recent stored messages that a sink is tested on.
-        #[arg(long, value_name = "COUNT", default_value_t = 0)]
+        #[arg(long, value_name = "COUNT", default_value_t = 20)]
         recent: u32,
     },
     /// Wait until a Kafka source with keep_offsets has copied everything, and make its topics writable.
@@ -99,9 +107,9 @@ pub(crate) enum ConnectorCommand {
 /// The subcommands that pipelines and connectors share.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RuleCommand {
-    /// List them with their state and backlog.
+    /// List them with their state and backlog, and the reasons why they fail or reject records.
     List(ListArgs),
-    /// Show one with its counters and its last error.
+    /// Show one with its counters, its last error and the reasons for its dead letters.
     Show(NameArgs),
     /// Print a definition as TOML, with *** in place of each secret.
     Export(NameArgs),
@@ -262,7 +270,7 @@ impl ConnectorCommand {
     }
 }
 
-/// Runs `connector test`, which fails if the connector cannot connect.
+/// Runs `connector test`, which fails if the connector would not deliver its records.
 fn test_connector(
     cx: &CommandContext,
     name: &str,
@@ -276,15 +284,76 @@ fn test_connector(
 
     if cx.printer.is_structured() {
         cx.printer.one(&result)?;
-    } else if recent > 0 {
-        cx.printer.list(records_of(&result), OUTPUT)?;
+    } else {
+        if !records_of(&result).is_empty() {
+            cx.printer.list(records_of(&result), OUTPUT)?;
+        }
+        print_unchecked(cx, &result)?;
     }
 
-    match result["connection_error"].as_str() {
-        Some(error) => Err(CliError::local(format!("connector {name} cannot connect"), error)),
-        None if cx.printer.is_structured() => Ok(()),
-        None => cx.printer.done(&format!("connector {name} is valid and can connect")),
+    let rule = format!("connector {name}");
+    if let Some(error) = result["connection_error"].as_str() {
+        return Err(CliError::new(
+            ErrorClass::CheckFailed,
+            format!("{rule} would not run: {error}"),
+        ));
     }
+    let samples = records_of(&result).len() as u64;
+    match check_dead_letters(&rule, &result, samples)? {
+        0 => cx.printer.done(&format!("the test of {rule} has found no problem")),
+        rejected => {
+            cx.printer.done(&format!("{rule} would reject {rejected} of {samples} messages"))
+        }
+    }
+}
+
+/// Returns the number of dead letters in the result of a test. Fails if they are most of the `samples`,
+/// because the rule would then have the state `rejecting`.
+fn check_dead_letters(rule: &str, result: &Value, samples: u64) -> CliResult<u64> {
+    let reasons = Vec::from_iter(records_of(result).iter().filter_map(|it| it["error"].as_str()));
+    let rejected = reasons.len() as u64;
+    if 2 * rejected <= samples {
+        return Ok(rejected);
+    }
+    let message = format!("{rule} would reject {rejected} of {samples} messages: {}", reasons[0]);
+    Err(CliError::new(ErrorClass::CheckFailed, message))
+}
+
+fn print_unchecked(cx: &CommandContext, result: &Value) -> CliResult {
+    let mut sentences =
+        result["unchecked"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    sentences.try_for_each(|sentence| cx.printer.note(&format!("note: {sentence}")))
+}
+
+/// Returns a row for the error that stops a rule, and one for each reason of its dead letters.
+fn reason_rows(status: &Value) -> Vec<Value> {
+    let name = &status["name"];
+    let mut rows = Vec::new();
+    // The error of a rejecting rule repeats one of its reasons.
+    if status["error"].is_string() && status["state"] != "rejecting" {
+        rows.push(json!({ "name": name, "reason": status["error"] }));
+    }
+
+    for found in status["reasons"].as_array().into_iter().flatten() {
+        let example = &found["example"];
+        let parts = example["subject"].as_str().zip(example["payload"].as_str());
+        let shown =
+            parts.map(|(subject, payload)| format!("{subject} {payload:.EXAMPLE_CHARS_MAX$}"));
+        let reason = example.get("error").unwrap_or(&found["reason"]);
+        rows.push(
+            json!({ "name": name, "count": found["count"], "reason": reason, "example": shown }),
+        );
+    }
+    rows
+}
+
+/// Prints the reasons as a second table. The other formats have one kind of item.
+fn print_reasons(cx: &CommandContext, rows: &[Value]) -> CliResult {
+    if rows.is_empty() || !cx.printer.is_table() {
+        return Ok(());
+    }
+    cx.printer.text("\n")?;
+    cx.printer.list(rows, REASONS)
 }
 
 impl RuleCommand {
@@ -298,16 +367,24 @@ impl RuleCommand {
         };
 
         match self {
-            Self::List(part) => cx.list(&Resource::new([collection]), part, columns),
+            Self::List(part) => {
+                let mut reasons = Vec::new();
+                let collect = |status: &mut Value| reasons.extend(reason_rows(status));
+                cx.list_formatted(&Resource::new([collection]), part, columns, collect)?;
+                print_reasons(cx, &reasons)
+            }
             Self::Show(NameArgs { name }) => {
                 let mut status = cx.api.get(&resource_of(name))?;
-                // The definition has several lines, which do not fit in a table.
+                let reasons = reason_rows(&status);
+                // The definition and the reasons have several lines, which do not fit in a table.
                 if !cx.printer.is_structured()
                     && let Some(fields) = status.as_object_mut()
                 {
                     fields.remove("definition");
+                    fields.remove("reasons");
                 }
-                cx.printer.one(&status)
+                cx.printer.one(&status)?;
+                print_reasons(cx, &reasons)
             }
             Self::Export(NameArgs { name }) => {
                 let status = cx.api.get(&resource_of(name))?;
@@ -386,13 +463,18 @@ impl TestArgs {
         let resource = Resource::new(["pipelines", &self.name, "test"]);
         let result = cx.api.send(Method::POST, &resource, Some(&body))?;
 
-        if cx.printer.is_structured() {
-            return cx.printer.one(&result);
-        }
-        cx.printer.list(records_of(&result), OUTPUT)?;
         let [samples, filtered, dropped] =
-            ["samples", "filtered", "dropped"].map(|key| &result[key]);
-        cx.printer.note(&format!("{samples} samples, {filtered} filtered, {dropped} dropped"))
+            ["samples", "filtered", "dropped"].map(|key| result[key].as_u64().unwrap_or(0));
+        if cx.printer.is_structured() {
+            cx.printer.one(&result)?;
+        } else {
+            cx.printer.list(records_of(&result), OUTPUT)?;
+            cx.printer
+                .note(&format!("{samples} samples, {filtered} filtered, {dropped} dropped"))?;
+            print_unchecked(cx, &result)?;
+        }
+        let rule = format!("pipeline {}", self.name);
+        check_dead_letters(&rule, &result, samples.saturating_sub(filtered)).map(drop)
     }
 
     /// Converts the input line with this line number to a sample whose payload is a string.

@@ -21,13 +21,16 @@ use service::task::default_partition;
 use service::{Caller, LocalClient, ServiceContext, now_ms};
 use tokio::time::Instant;
 
+use super::requests::capture_replies;
 use super::{Directory, Hub, PREFIX, SITE_BYTES, Tenant, WARNINGS, describe};
 use crate::error::CopyError;
 use crate::requests::{Stored, lock};
+use crate::sync::conditions::{Changes, Conditions};
 use crate::sync::feed::Feed;
-use crate::sync::frame::{Download, DownloadPosition};
-use crate::sync::groups::{GroupError, Groups, HubSettings, settings_subject};
+use crate::sync::frame::{Download, DownloadPosition, is_site_name};
+use crate::sync::groups::{GroupError, GroupPreview, Groups, HubSettings, settings_subject};
 use crate::sync::health::{DOWNLOADS_MAX, Health, filter_id};
+use crate::sync::replies::reply_filter;
 
 /// The interval at which the states of the sites are compared with their last events.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,6 +90,9 @@ impl Cursor {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Member {
     health: Health,
+    pub(super) conditions: Conditions,
+    /// The [`Conditions::bytes`].
+    condition_bytes: usize,
     /// The cursors by [`filter_id`].
     cursors: BTreeMap<u64, Cursor>,
     pub(super) seen_ms: Option<i64>,
@@ -114,13 +120,24 @@ impl Member {
         Instant::now().checked_sub(Duration::from_millis(u64::try_from(now_ms() - seen_ms).ok()?))
     }
 
-    pub(super) fn join(&mut self, group: Option<&SiteGroup>) {
-        self.wanted = (group.map(|group| group.name.clone()), HubSettings::of(group).id());
+    pub(super) fn join(&mut self, groups: &Groups, site: &str) {
+        let settings = groups.settings_of(site);
+        self.wanted = (settings.main_group(site), settings.id());
+    }
+
+    /// Returns the approximate memory of the listed site in bytes.
+    pub(super) fn site_bytes(&self) -> usize {
+        let bytes = |cursor: &Cursor| {
+            size_of::<Cursor>() + cursor.filter.len() + size_of_val(&cursor.position.offsets[..])
+        };
+        SITE_BYTES + self.condition_bytes + self.cursors.values().map(bytes).sum::<usize>()
     }
 
     /// Completes the status of a site, which so far describes only its uploads.
     pub(super) fn complete(&self, site: Site) -> Site {
         let mut site = self.health.complete(site);
+        self.conditions.add_error(&mut site);
+
         let lags = self.cursors.values().filter_map(|cursor| cursor.lag);
         site.download.lag = Some(lags.clone().map(|lag| lag.records).sum());
         let oldest_ms = lags.map(|lag| lag.oldest_ms).chain(site.oldest_unsent_ms).min();
@@ -154,6 +171,52 @@ impl Hub {
         Ok(directory.groups.borrow().by_name.values().cloned().collect())
     }
 
+    /// Returns the settings that a site gets, whether or not it has ever connected.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the groups cannot be read.
+    pub async fn settings_of(
+        &self,
+        tenant: &Arc<str>,
+        site: &str,
+    ) -> Result<HubSettings, CopyError> {
+        let directory = self.open(tenant).await?.directory;
+        Ok(directory.groups.borrow().settings_of(site))
+    }
+
+    /// Returns the effect of saving a group, and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the group could not be saved.
+    pub async fn preview_group(
+        &self,
+        tenant: &Arc<str>,
+        name: &str,
+        group: PutSiteGroup,
+    ) -> Result<GroupPreview, GroupError> {
+        let directory = self.open(tenant).await?.directory;
+        let known = lock(&directory.sites).keys().cloned().collect();
+        directory.groups.borrow().preview(name, group, known)
+    }
+
+    /// Lists a site before its first connection. It changes nothing for a listed site.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid, or if the tenant has no memory left.
+    pub async fn add(&self, tenant: &Arc<str>, site: &str) -> Result<(), GroupError> {
+        if !is_site_name(site) {
+            let reason = "the name of a site has 1 to 64 letters, digits, '-' and '_'";
+            return Err(GroupError::Invalid(reason.to_owned()));
+        }
+        let tenant = self.open(tenant).await?;
+        self.ensure_listed(&tenant, site, None)?;
+        tenant.store_name_if_new(site).await;
+        Ok(())
+    }
+
     /// Saves or deletes a group. The future must not be canceled.
     ///
     /// # Errors
@@ -180,7 +243,7 @@ impl Hub {
             memory
         });
         let mut sites = lock(&directory.sites);
-        sites.iter_mut().for_each(|(site, listed)| listed.member.join(groups.of_site(site)));
+        sites.iter_mut().for_each(|(site, listed)| listed.member.join(&groups, site));
         directory.groups.send_replace(groups);
     }
 
@@ -214,7 +277,7 @@ impl Hub {
         }
 
         // Receipts are published, and records are read, with the permissions of the site.
-        let site_client = self.connect(caller)?;
+        let mut site_client = self.connect(caller)?;
         let receipt_subject =
             Subject::from_tokens([PREFIX, site, "_sync", "stored"]).map_err(CopyError::other)?;
         let sent: Vec<_> = receipts
@@ -225,6 +288,13 @@ impl Hub {
             })
             .collect();
         try_join_all(sent).await.map_err(CopyError::of("publish a receipt"))?;
+
+        // Like the owner of an inbox, a site needs no grant for the replies to its own requests.
+        if filter == reply_filter(site)? {
+            capture_replies(&privileged_client, site).await?;
+            let client = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
+            site_client = client.ok_or(CopyError::TargetDeleted)?;
+        }
 
         // The feed skips what the site has got with its former filters, and compares its epochs to
         // detect a restore of the hub. `follow` makes the hub note which new offsets the filter
@@ -242,9 +312,10 @@ impl Hub {
         directory.set_cursor(site, cursor.clone());
 
         let frame_bytes = frame_bytes.min(self.frame_bytes);
+        let replies = &directory.replies;
         let frame = tokio::select! {
             biased;
-            frame = feed.serve(site, from, known_epochs, &former_filters, frame_bytes) => frame,
+            frame = feed.serve(site, from, known_epochs, &former_filters, frame_bytes, replies) => frame,
             () = caller.disconnected() => Ok(Bytes::new()),
         };
         cursor.is_waiting = false;
@@ -255,7 +326,7 @@ impl Hub {
 
 impl Tenant {
     /// Stores a report, and raises the alarm for new losses.
-    pub(super) async fn set_health(&self, site: &str, health: Health) {
+    pub(super) async fn set_health(&self, site: &str, health: Health, changes: Changes) {
         self.update(site, |listed| {
             let old = listed.member.health.losses;
             let new = health.losses;
@@ -269,6 +340,9 @@ impl Tenant {
             listed.member.cursors.retain(|id, _| health.downloads.contains(id));
             listed.member.health = health;
             listed.member.seen_ms = Some(now_ms());
+            listed.member.conditions.apply(changes);
+            listed.member.condition_bytes = listed.member.conditions.bytes();
+            listed.memory.set(listed.member.site_bytes());
         });
         self.directory.store_member(&self.client, site).await;
     }
@@ -284,7 +358,7 @@ impl Directory {
     ) -> Result<Bytes, CopyError> {
         let mut groups = self.groups.subscribe();
         loop {
-            let settings = HubSettings::of(groups.borrow_and_update().of_site(site));
+            let settings = groups.borrow_and_update().settings_of(site);
             if settings.id() != known {
                 return settings.to_frame();
             }
@@ -315,10 +389,7 @@ impl Directory {
             listed.member.seen_ms = listed.member.seen_ms.max(Some(now_ms()));
         }
         cursors.insert(id, cursor);
-        let bytes = |cursor: &Cursor| {
-            size_of::<Cursor>() + cursor.filter.len() + size_of_val(&cursor.position.offsets[..])
-        };
-        listed.memory.set(SITE_BYTES + cursors.values().map(bytes).sum::<usize>());
+        listed.memory.set(listed.member.site_bytes());
     }
 
     /// Updates the lags of the downloads of the sites with at least `links_min` links.
@@ -399,6 +470,7 @@ impl Directory {
             let Some(directory) = directory.upgrade() else { return };
             if !tenant_exists {
                 lock(&directory.sites).clear();
+                directory.replies.stop();
                 return;
             }
 

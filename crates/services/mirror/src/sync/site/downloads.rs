@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use model::filter::Filter;
 use service::Backoff;
 use tokio::task::JoinHandle;
@@ -12,10 +13,12 @@ use tokio::time::{Instant, sleep};
 use super::Site;
 use crate::error::CopyError;
 use crate::requests::lock;
+use crate::sync::conditions::Reporter;
 use crate::sync::download::{download, stored_losses};
 use crate::sync::frame::{Download, DownloadPosition, Losses, Operation};
 use crate::sync::groups::{HubSettings, settings_subject};
 use crate::sync::health::{Health, SettingsReport, TEXT_MAX, filter_id};
+use crate::sync::replies::reply_filter;
 use crate::sync::uplink::Uplink;
 use crate::sync::upload::RETRY_DELAY_MAX;
 
@@ -67,32 +70,58 @@ async fn connected(uplink: &mut Uplink) -> u64 {
 impl Site {
     /// Starts and stops downloads, so that those of these filters run.
     pub(super) fn set_downloads(self: &Arc<Self>, filters: &[Filter]) -> Result<(), CopyError> {
+        let replies = reply_filter(&self.name)?;
         let running = &mut lock(&self.downloads).running;
         running.retain(|filter, download| {
-            let is_wanted = filters.contains(filter);
+            let is_wanted = filters.contains(filter) || *filter == replies;
             if !is_wanted {
                 download.task.abort();
             }
             is_wanted
         });
 
-        for filter in filters {
-            if !running.contains_key(filter) {
-                let task =
-                    self.context.spawn(self.clone().run_download(self.connect()?, filter.clone()));
-                running.insert(filter.clone(), Running { task, losses: None, error: None });
-            }
+        filters.iter().try_for_each(|filter| self.start_download(running, filter))
+    }
+
+    fn start_download(
+        self: &Arc<Self>,
+        running: &mut BTreeMap<Filter, Running>,
+        filter: &Filter,
+    ) -> Result<(), CopyError> {
+        if !running.contains_key(filter) {
+            let task =
+                self.context.spawn(self.clone().run_download(self.connect()?, filter.clone()));
+            running.insert(filter.clone(), Running { task, losses: None, error: None });
         }
+        Ok(())
+    }
+
+    /// Downloads the replies to the site's requests. That costs traffic, so it starts only with the
+    /// first request.
+    pub(super) fn download_replies(self: &Arc<Self>) -> Result<(), CopyError> {
+        if self.replies.usage().has_sent {
+            let filter = reply_filter(&self.name)?;
+            return self.start_download(&mut lock(&self.downloads).running, &filter);
+        }
+
+        let site = self.clone();
+        self.context.spawn(async move {
+            site.replies.first_sent().await;
+            if let Err(error) = site.download_replies() {
+                tracing::warn!("the site gets no replies until its next start: {error}");
+            }
+        });
         Ok(())
     }
 
     /// Downloads the records of a filter whenever the link is up. Never returns.
     async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
         // The download reports the error if its bookmark cannot be read.
-        self.set_losses(&filter, stored_losses(&uplink.client, &filter).await.unwrap_or_default());
+        self.set_losses(&filter, stored_losses(&uplink, &filter).await.unwrap_or_default());
 
         let mut backoff = retries();
         let mut was_rejected = false;
+        let capture_replies = || self.clone().capture_replies().boxed();
         loop {
             connected(&mut uplink).await;
             let on_progress = |losses| {
@@ -106,7 +135,8 @@ impl Site {
                     self.set_error(&filter, None);
                 }
             };
-            let Err(error) = Box::pin(download(&self.context, &uplink, &filter, on_progress)).await;
+            let running = download(&self.context, &uplink, &filter, &capture_replies, on_progress);
+            let Err(error) = Box::pin(running).await;
 
             was_rejected = matches!(error, CopyError::Rejected { .. });
             if error != CopyError::Unreachable {
@@ -158,10 +188,12 @@ impl Site {
         }
     }
 
-    /// Sends the [`Health`] once per link, and whenever it has changed. Never returns.
+    /// Sends the [`Health`], the rules and the alarms once per link, and when they have changed. Never
+    /// returns.
     pub(super) async fn run_reports(self: Arc<Self>, mut uplink: Uplink) {
         let mut backoff = retries();
         let mut reported: Option<(u64, Health)> = None;
+        let mut reporter = Reporter::new(Instant::now());
         loop {
             // Each new link has another generation.
             let generation = connected(&mut uplink).await;
@@ -169,12 +201,21 @@ impl Site {
             // low, and the hub would take its later rise for new losses.
             let knows_losses =
                 lock(&self.downloads).running.values().all(|download| download.losses.is_some());
-            let health = self.health(self.status().upload.error.as_deref());
-            let is_reported = reported.as_ref().is_some_and(|(reported_generation, sent)| {
-                *reported_generation == generation && *sent == health
-            });
-            if knows_losses && !is_reported {
-                let frame = uplink.encode(Operation::Health(health.clone()), []);
+            if !knows_losses {
+                sleep(REPORT_INTERVAL).await;
+                continue;
+            }
+
+            reported.take_if(|(reported_generation, _)| *reported_generation != generation);
+            if reported.is_none() {
+                reporter.start_over();
+            }
+            let health = self.health(self.sync_status().upload.error.as_deref());
+            let changes = reporter.next_changes(&lock(&self.conditions), Instant::now());
+            let is_reported = reported.as_ref().is_some_and(|(_, sent)| *sent == health);
+
+            if !is_reported || !changes.is_empty() {
+                let frame = uplink.encode(Operation::Health(health.clone(), changes), []);
                 if uplink.request(frame, REPORT_TIMEOUT).await.is_ok() {
                     reported = Some((generation, health));
                 } else {
@@ -215,7 +256,7 @@ impl Site {
         lock(&self.downloads).settings = Some(report);
     }
 
-    /// Reports why a pipeline of the hub does not run, or that all of them do.
+    /// Reports that a pipeline of the hub is missing, or that none is.
     pub fn report_pipelines(&self, error: Option<&str>) {
         if let Some(report) = &mut lock(&self.downloads).settings {
             report.pipeline_error = error.map(shorten);
