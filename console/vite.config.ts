@@ -3,7 +3,7 @@ import { notices } from "./build/notices.ts";
 import { sizeBudget } from "./build/size-budget.ts";
 
 export default defineConfig({
-  plugins: [notices(), sizeBudget(250_000)],
+  plugins: [notices(), sizeBudget({ firstLoad: 250_000, onDemand: 150_000 })],
   resolve: { tsconfigPaths: true },
   build: {
     target: ["chrome123", "firefox120", "safari17.5"],

@@ -46,3 +46,22 @@ test("a task is invoked, canceled and retried", async ({ page, api }) => {
   await page.goto("/agent-tasks?state=canceled");
   await expect(row(page, "adder")).toContainText("Canceled");
 });
+
+test("a failed task shows its saved steps, which its retry keeps", async ({ page, api, server }) => {
+  await server.natsRequest("$mq9.AI.API.AGENT.REGISTER", { name: "essayist" });
+  const { task_id } = (await api("POST", "/agent-tasks", { agent: "essayist" })) as { task_id: string };
+  const fetched = await server.natsRequest("$mq9.AI.MSG.FETCH.agent.essayist", { deliver: "earliest" });
+  const { reply_to } = JSON.parse(atob(fetched.messages[0].payload));
+  await server.natsRequest(reply_to, { step: "outline#1", result: { title: "Bees" } });
+  await server.natsRequest(reply_to, { step: "essay#1", failure: "overloaded" });
+  await server.natsRequest(reply_to, { error: "the model has failed" });
+
+  await page.goto(`/agent-tasks?name=${task_id}`);
+  await expect(page.getByText("essay#1: overloaded")).toBeVisible();
+  await expect(row(page, "outline#1")).toContainText("This task");
+
+  await submitDialog(button(page, "Retry"));
+  await expect(row(page, "outline#1")).toContainText("An earlier task");
+  await page.getByRole("link", { name: "outline#1" }).click();
+  await expect(page.getByRole("region", { name: "outline#1" })).toContainText("Bees");
+});

@@ -54,9 +54,25 @@ test("a connector keeps a secret that is not shown", async ({ page }) => {
   await submitDialog(button(page, "Create connector"), { Name: "notify", Definition });
   await button(row(page, "notify"), "Edit").click();
   const dialog = page.getByRole("dialog");
-  await expect(dialog.getByLabel("Definition")).toHaveValue(/authorization = "\*\*\*"/);
+  await expect(dialog.getByLabel("Definition")).toContainText(/authorization = "\*\*\*"/);
   await button(dialog, "Test on recent messages").click();
-  await expect(dialog.getByRole("alert")).toContainText("failed to connect");
+  await expect(dialog.getByRole("alert")).toContainText(/failed to connect/i);
   await button(dialog, "Save").click();
   await expect(dialog).toHaveCount(0);
+});
+
+test("a rule that rejects its messages shows why, and one click replays them", async ({ page, server, api }) => {
+  const definition = (field: string) => `from = "meters/#"\nfilter = "value.${field} > 0"\nto = "usage"`;
+  await api("PUT", "/pipelines/usage", { definition: definition("kwh") });
+  for (const meter of [1, 2, 3]) await server.publish(`meters/${meter}`, '{"energy": 5}');
+
+  await page.goto("/pipelines");
+  await expect(row(page, "meters/#")).toContainText(/Rejecting.*kwh/);
+  await page.getByRole("link", { name: "Reasons and examples" }).click();
+  await expect(row(page, '{"energy": 5}')).toContainText(/kwh.*meters\//);
+  await expect(row(page, '{"energy": 5}').getByRole("cell", { name: "3", exact: true })).toBeVisible();
+
+  await submitDialog(button(page, "Edit"), { Definition: definition("energy") });
+  await button(page, "Replay dead letters").click();
+  await expect(page.getByRole("main")).toContainText(/StateRunning.*Sent3.*3 replayed/);
 });

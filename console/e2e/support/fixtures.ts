@@ -55,12 +55,19 @@ export const button = (within: Page | Locator, name: string) => within.getByRole
 
 export const row = (page: Page, text: string) => page.getByRole("main").getByRole("row").filter({ hasText: text });
 
+/** The code editor has its own selection, which `Locator.fill` changes only after a delay. */
+async function fillEditor(editor: Locator, text: string) {
+  await editor.press("Control+a");
+  await editor.page().keyboard.insertText(text);
+}
+
 /** Fills the fields with these labels. A boolean sets a checkbox. */
 export async function fill(within: Page | Locator, fields: Record<string, string | boolean>) {
   for (const [label, value] of Object.entries(fields)) {
     const field = within.getByLabel(label, { exact: true });
     if (typeof value === "boolean") await field.setChecked(value);
     else if (await field.evaluate((element) => element.tagName === "SELECT")) await field.selectOption(value);
+    else if (await field.evaluate((element) => element.tagName === "DIV")) await fillEditor(field, value);
     else await field.fill(value);
   }
 }

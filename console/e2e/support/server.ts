@@ -1,7 +1,7 @@
 import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { connect, createServer } from "node:net";
+import { type AddressInfo, connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { promisify } from "node:util";
@@ -15,8 +15,8 @@ export const HUB_CONFIG = `
 listen = ["127.0.0.1:0"]
 `;
 
-const ROOT = join(import.meta.dirname, "../../..");
-const PYTHON = join(ROOT, ".venv/bin/python");
+export const ROOT = join(import.meta.dirname, "../../..");
+export const PYTHON = join(ROOT, ".venv/bin/python");
 const BINARY = process.env.ROBUST_SERVER_BIN ?? join(ROOT, "bin/robust-server");
 /** With `CONSOLE_DIST`, the servers read the console's files from that directory instead of their executable. */
 const CONSOLE_FILES = process.env.CONSOLE_DIST
@@ -27,18 +27,20 @@ const run = async (program: string, args: string[]) => (await promisify(execFile
 
 /**
  * Leaves a connection of this port in the state TIME_WAIT. For a minute, the system does not assign the port to another
- * socket, but a server can listen on it.
+ * socket, but a server can listen on it. For 0, the system chooses the port, which is returned.
  */
-async function reservePort(port: number) {
+export async function reservePort(wanted: number) {
   const listener = createServer((socket) =>
     socket
       .on("error", () => {})
       .resume()
       .end(),
-  ).listen(port, "127.0.0.1");
+  ).listen(wanted, "127.0.0.1");
   await once(listener, "listening");
+  const { port } = listener.address() as AddressInfo;
   await once(connect(port, "127.0.0.1").resume(), "close");
   listener.close();
+  return port;
 }
 
 /** A real server on free ports, with the client programs that a test starts against it. */
@@ -61,11 +63,25 @@ export class Server {
   /** Starts the server. After `stop`, it starts on the same ports. */
   async start(environment: Record<string, string> = {}) {
     const log = await this.launchServer(this.data, this.portOptions(), this.moreConfig, environment);
-    const listeners = [...log.matchAll(/listening (\w+) \S+:(\d+)/g)];
+    // The management port is fixed and optional, so a restart does not need it.
+    const listeners = [...log.matchAll(/listening (?!management )(\w+) \S+:(\d+)/g)];
     this.ports = Object.fromEntries(listeners.map(([, protocol, port]) => [protocol, Number(port)]));
   }
 
-  /** Starts a second server as a site of this one, which needs `HUB_CONFIG`. */
+  /** The address at which sites reach this server, which needs `HUB_CONFIG`. */
+  get hubAddress() {
+    return `nats-leaf://127.0.0.1:${this.ports.leafnode}`;
+  }
+
+  /** Starts a second server with this configuration. Returns a function that publishes there. */
+  async startOther(name: string, config: string) {
+    const log = await this.launchServer(join(this.directory, name), [], config);
+    const port = /listening mqtt \S+:(\d+)/.exec(log)?.[1] ?? "";
+    return (topic: string, payload: string) =>
+      run("mosquitto_pub", ["-h", "127.0.0.1", "-p", port, "-q", "1", "-t", topic, "-m", payload]);
+  }
+
+  /** Starts a second server as a site of this one. */
   async startSite(name: string) {
     const headers = { Authorization: ADMIN_AUTHORIZATION, "Content-Type": "application/json" };
     const user = {
@@ -81,14 +97,14 @@ export class Server {
       if (!response.ok) throw new Error(`cannot create the user of the site ${name}: ${await response.text()}`);
     }
     const sync = `[sync]
-hub = "nats-leaf://127.0.0.1:${this.ports.leafnode}"
+hub = "${this.hubAddress}"
 site = "${name}"
 up = ["store/#"]
 
 [leafnode]
 password = "${ADMIN.password}"
 `;
-    await this.launchServer(join(this.directory, name), [], sync);
+    await this.startOther(name, sync);
   }
 
   /** Stops the server and its clients, and keeps the ports free for the next `start`. */
@@ -197,13 +213,25 @@ channel.basic_publish("${exchange}", "${key}", b"")`;
     await run(PYTHON, [join(import.meta.dirname, "fill.py"), ...ports]);
   }
 
-  /** Creates a durable JetStream consumer. */
-  async createConsumer(stream: string, name: string) {
-    const body = JSON.stringify({ stream_name: stream, config: { durable_name: name, ack_policy: "explicit" } });
+  /** Sends a NATS request, and returns its JSON reply. */
+  async natsRequest(subject: string, request: object) {
+    const body = JSON.stringify(request);
     const socket = connect(Number(this.ports.nats), "127.0.0.1");
     socket.write(`CONNECT {"verbose":false}\r\nSUB _INBOX.test 1\r\n`);
-    socket.write(`PUB $JS.API.CONSUMER.CREATE.${stream}.${name} _INBOX.test ${body.length}\r\n${body}\r\n`);
-    for await (const chunk of socket) if (String(chunk).includes("MSG _INBOX.test")) break;
+    socket.write(`PUB ${subject} _INBOX.test ${body.length}\r\n${body}\r\n`);
+
+    let received = "";
+    for await (const chunk of socket) {
+      received += chunk;
+      const reply = /MSG _INBOX\.test.*\r\n(.*)\r\n/.exec(received)?.[1];
+      if (reply) return JSON.parse(reply);
+    }
+  }
+
+  /** Creates a durable JetStream consumer. */
+  async createConsumer(stream: string, name: string) {
+    const request = { stream_name: stream, config: { durable_name: name, ack_policy: "explicit" } };
+    await this.natsRequest(`$JS.API.CONSUMER.CREATE.${stream}.${name}`, request);
   }
 
   private async launchServer(data: string, portOptions: string[], moreConfig: string, environment = {}) {

@@ -78,7 +78,25 @@ export const VIEWS: Record<string, View> = {
   "create-mailbox": { url: "/mailboxes", prepare: click("Create mailbox") },
   retained: { url: "/retained" },
   pipelines: { url: "/pipelines" },
+  "create-pipeline": {
+    url: "/pipelines",
+    prepare: async (page) => {
+      await click("Create pipeline")(page);
+      await page.getByLabel("Definition").waitFor();
+    },
+  },
   connectors: { url: "/connectors" },
+  "store-in-table": {
+    url: "/connectors",
+    prepare: async (page) => {
+      await click("Store in a table")(page);
+      await page.getByLabel("Subject or filter").fill("fleet");
+      await page
+        .getByRole("button", { name: /^fleet.*position/ })
+        .first()
+        .click();
+    },
+  },
   connections: { url: "/connections" },
   client: {
     url: "/connections?search=fleet-tracker",
@@ -130,6 +148,8 @@ export const VIEWS: Record<string, View> = {
   cluster: { url: "/cluster" },
   links: { url: "/links" },
   sites: { url: "/sites" },
+  "add-site": { url: "/sites", prepare: click("Add site") },
+  "site-groups": { url: "/site-groups" },
   bans: { url: "/bans" },
   config: { url: "/config" },
   "config-history": { url: "/config/history" },

@@ -45,6 +45,7 @@ export class ApiError extends Error {
     readonly code: Schema<"Code"> | "unreachable",
     message = "",
     readonly hint?: string | null,
+    readonly missingEntry?: Schema<"AllowListEntry"> | null,
   ) {
     super(message);
   }
@@ -93,7 +94,8 @@ async function send(method: Method, template: string, input: UntypedInput, signa
   if (response?.ok) return response;
   // The error page of a proxy has no JSON body.
   const body: Schema<"ErrorResponse"> | undefined = await response?.json().catch(() => undefined);
-  throw body?.error ? new ApiError(body.error.code, body.error.message, body.error.hint) : new ApiError("unreachable");
+  if (!body?.error) throw new ApiError("unreachable");
+  throw new ApiError(body.error.code, body.error.message, body.error.hint, body.error.missing_entry);
 }
 
 function operation<M extends Method>(method: M) {

@@ -1,8 +1,14 @@
 import { Component, type ReactNode } from "react";
 import { ErrorState } from "@/ui/states";
 
+interface ErrorBoundaryProps {
+  children: ReactNode;
+  /** Wraps the description of the error, for example in a dialog. */
+  frame?: (description: ReactNode) => ReactNode;
+}
+
 /** Keeps the navigation usable when a page fails to render. */
-export class ErrorBoundary extends Component<{ children: ReactNode }, { error?: Error }> {
+export class ErrorBoundary extends Component<ErrorBoundaryProps, { error?: Error }> {
   state: { error?: Error } = {};
 
   static getDerivedStateFromError(error: Error) {
@@ -11,6 +17,7 @@ export class ErrorBoundary extends Component<{ children: ReactNode }, { error?: 
 
   render() {
     const { error } = this.state;
-    return error ? <ErrorState error={error} retry={() => location.reload()} /> : this.props.children;
+    const { children, frame = (description) => description } = this.props;
+    return error ? frame(<ErrorState error={error} retry={() => location.reload()} />) : children;
   }
 }

@@ -45,6 +45,7 @@ import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
 import { Links } from "@/pages/edge/Links";
 import { SiteDetail } from "@/pages/edge/SiteDetail";
+import { SiteGroups } from "@/pages/edge/SiteGroups";
 import { Sites } from "@/pages/edge/Sites";
 import { ConsumerDetail, Consumers } from "@/pages/groups/Consumers";
 import { GroupDetail } from "@/pages/groups/GroupDetail";
@@ -83,6 +84,7 @@ import { Cluster, NodeDetail } from "@/pages/system/Cluster";
 import { ConfigHistory } from "@/pages/system/ConfigHistory";
 import { Damage } from "@/pages/system/Damage";
 import { Settings } from "@/pages/system/Settings";
+import { ConnectorDetail, PipelineDetail } from "@/pages/tasks/RuleDetail";
 import { Connectors, Pipelines } from "@/pages/tasks/Tasks";
 
 export interface Route {
@@ -176,8 +178,8 @@ export const SECTIONS: Section[] = [
     icon: Workflow,
     title: t.navigation.integration,
     routes: [
-      { path: "/pipelines", text: t.pipelines, page: Pipelines, area: "pipelines" },
-      { path: "/connectors", text: t.connectors, page: Connectors, area: "connectors" },
+      { path: "/pipelines", text: t.pipelines, page: Pipelines, detail: PipelineDetail, area: "pipelines" },
+      { path: "/connectors", text: t.connectors, page: Connectors, detail: ConnectorDetail, area: "connectors" },
     ],
   },
   {
@@ -186,6 +188,7 @@ export const SECTIONS: Section[] = [
     title: t.navigation.edge,
     routes: [
       { path: "/sites", text: t.sites, page: Sites, detail: SiteDetail, area: "sites" },
+      { path: "/site-groups", text: t.siteGroups, page: SiteGroups, area: "sites" },
       { path: "/links", text: t.links, page: Links, area: "connections" },
     ],
   },

@@ -2,6 +2,7 @@ import { devicesEn } from "./devices.en";
 import { monitoringEn } from "./monitoring.en";
 import { resourcesEn } from "./resources.en";
 import { rulesEn } from "./rules.en";
+import { sitesEn } from "./sites.en";
 import { streamSettingsEn } from "./streamSettings.en";
 import { topicsEn } from "./topics.en";
 import { workflowsEn } from "./workflows.en";
@@ -12,6 +13,7 @@ export const en = {
   ...monitoringEn,
   ...resourcesEn,
   ...rulesEn,
+  ...sitesEn,
   ...topicsEn,
   ...workflowsEn,
   common: {
@@ -1001,6 +1003,13 @@ export const en = {
     unknownGaps: "Gaps",
     oldestAge: (age: string) => `The oldest is ${age} old`,
     synchronization: "Synchronization",
+    rules: "Pipelines and connectors",
+    alarms: "Alarms",
+    kind: "Type",
+    raised: "Raised",
+    condition: "Condition",
+    lastReport: "This is the last report before the site went offline.",
+    hubSettings: "Settings from the hub",
     uploads: "Uploaded subjects",
     installations: "Installations",
     droppedRanges: "Dropped records",
@@ -1114,6 +1123,7 @@ export const en = {
     states: {
       starting: "Starting",
       running: "Running",
+      rejecting: "Rejecting",
       retrying: "Retrying",
       paused: "Paused",
       invalid: "Invalid",

@@ -1,35 +1,35 @@
-/** The English texts of the forms that create, test and change pipelines and connectors. */
+/** The English texts of the pages of pipelines and connectors. */
 export const rulesEn = {
   rules: {
     create: { pipeline: "Create pipeline", connector: "Create connector" },
-    template: "Start from",
-    templates: {
-      filter: "Filter and reshape",
-      window: "Aggregate per minute",
-      latest: "Retain the latest value",
-      webhook: "To a webhook",
-      chat: "Alarms to a chat",
-      postgres: "To PostgreSQL",
-      kafka: "To Kafka",
-      mqttSink: "To MQTT",
-      mqttSource: "From MQTT",
-    },
+    storeInTable: "Store in a table",
     definition: "Definition",
-    hints: {
-      pipeline: "The keys of a [[pipeline]] table. The pipeline runs with your permissions.",
-      connector:
-        "The keys of a [[connector]] table. The connector runs with your permissions, and its host must be in " +
-        "security.allowed_hosts. *** keeps a stored secret.",
-    },
-    test: "Test on recent messages",
     creator: (user: string) => `by ${user}`,
     fromFile: "configuration file",
-    connects: "The definition is valid, and the server can connect.",
-    summary: (samples: number, results: number, filtered: number) =>
-      `Recent messages: ${samples}. Results: ${results}. Filtered out: ${filtered}.`,
-    noSamples: "The definition is valid, but no stored message matches its input.",
-    subject: "Subject",
-    payload: "Payload",
+    received: "Received",
+    filtered: (count: number) => `${count} filtered out`,
+    gaps: (count: number) => `Gaps of unknown size: ${count}`,
+    reasons: "Most frequent reasons for dead letters",
+    reasonsHint: "Correct the rule or its destination, and then replay the dead letters.",
+    showReasons: "Reasons and examples",
+    example: "Example",
+    hiddenExample: "You may not read these dead letters.",
+    allDeadLetters: "All dead letters",
+    replay: "Replay dead letters",
+    replayStarted: "The replay has started",
+    replayed: (count: number, continues: boolean) => `${count} replayed${continues ? " so far" : ""}`,
+    allowList: {
+      title: "Allowed destinations",
+      description:
+        "The connectors that users create can use only these. A change applies to all tenants and nodes, and stops the connectors that it no longer allows.",
+      hosts: "Hosts",
+      hostsHint: "One on each line, such as db.example.com:5432, *.example.com or 10.0.0.0/8.",
+      stores: "Directories and buckets",
+      storesHint: "One on each line, such as file:///srv/lake or s3://lake.",
+      missing: (entry: string) =>
+        `${entry} is not an allowed destination. You can allow it for all connectors of this server.`,
+      allow: "Allow",
+    },
     pauseConsequence: "It stops until it is resumed. Its input keeps messages only within its limits.",
     resumeConsequence: "It continues at its stored position.",
     deleteConsequence: "Its definition and its position are deleted. The messages that it has written remain.",

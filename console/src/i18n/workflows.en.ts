@@ -51,6 +51,13 @@ export const workflowsEn = {
     cancel: "Cancel task",
     cancelConsequence: "The task is removed from the agent's mailbox, and an answer is no longer accepted.",
     retryConsequence: "A new task starts with the same target, instruction and input.",
+    retryWithSteps: "A new task continues with the same input. It keeps the saved steps and does not repeat them.",
+    savedSteps: "Saved steps",
+    executedBy: "Executed by",
+    thisTask: "This task",
+    earlierTask: "An earlier task",
+    stepRetries: "Step retries",
+    lastStepError: "Last error of a step",
   },
   workflows: {
     title: "Workflows",

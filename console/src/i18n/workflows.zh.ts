@@ -53,6 +53,13 @@ export const workflowsZh: typeof workflowsEn = {
     cancel: "取消任务",
     cancelConsequence: "任务将从智能体的邮箱中移除，且不再接受其结果。",
     retryConsequence: "将以相同的调用对象、指令和输入启动一个新任务。",
+    retryWithSteps: "新任务将以相同的输入继续，保留已保存的步骤，不再重复执行。",
+    savedSteps: "已保存的步骤",
+    executedBy: "执行方",
+    thisTask: "本任务",
+    earlierTask: "之前的任务",
+    stepRetries: "步骤重试次数",
+    lastStepError: "最近的步骤错误",
   },
   workflows: {
     title: "工作流",

@@ -3,6 +3,7 @@ import type { en } from "./en";
 import { monitoringZh } from "./monitoring.zh";
 import { resourcesZh } from "./resources.zh";
 import { rulesZh } from "./rules.zh";
+import { sitesZh } from "./sites.zh";
 import { streamSettingsZh } from "./streamSettings.zh";
 import { topicsZh } from "./topics.zh";
 import { workflowsZh } from "./workflows.zh";
@@ -13,6 +14,7 @@ export const zh: typeof en = {
   ...monitoringZh,
   ...resourcesZh,
   ...rulesZh,
+  ...sitesZh,
   ...topicsZh,
   ...workflowsZh,
   common: {
@@ -975,6 +977,13 @@ export const zh: typeof en = {
     unknownGaps: "缺口",
     oldestAge: (age) => `最早一条已等待 ${age}`,
     synchronization: "同步",
+    rules: "管道和连接器",
+    alarms: "告警",
+    kind: "类型",
+    raised: "触发时间",
+    condition: "状况",
+    lastReport: "这是站点离线前的最后一次报告。",
+    hubSettings: "来自中心的配置",
     uploads: "上传的主题",
     installations: "安装次数",
     droppedRanges: "已丢弃的记录",
@@ -1079,6 +1088,7 @@ export const zh: typeof en = {
     states: {
       starting: "启动中",
       running: "运行中",
+      rejecting: "拒收中",
       retrying: "重试中",
       paused: "已暂停",
       invalid: "无效",

@@ -25,7 +25,7 @@ export interface Action {
 
 export function ActionButton({ label, icon, run, danger }: Action) {
   return (
-    <Button icon={icon} onClick={run} data-danger={danger}>
+    <Button icon={icon} onClick={run} data-danger={danger || undefined}>
       {label}
     </Button>
   );
@@ -33,7 +33,14 @@ export function ActionButton({ label, icon, run, danger }: Action) {
 
 export function IconButton({ label, icon: Icon, run, danger }: Action) {
   return (
-    <button type="button" className="icon-button" aria-label={label} title={label} data-danger={danger} onClick={run}>
+    <button
+      type="button"
+      className="icon-button"
+      aria-label={label}
+      title={label}
+      data-danger={danger || undefined}
+      onClick={run}
+    >
       <Icon />
     </button>
   );

@@ -18,6 +18,8 @@ interface FormDialogProps {
   wide?: boolean;
   /** Further buttons of the form. */
   tools?: ReactNode;
+  /** Shows the error of `submit` in place of the usual notice. */
+  showError?: (error: Error, submitAgain: () => void) => ReactNode;
   children: ReactNode;
 }
 
@@ -30,10 +32,11 @@ export function FormDialog({
   danger,
   wide,
   tools,
+  showError = (error) => <ErrorNotice error={error} />,
   children,
 }: FormDialogProps) {
   const close = useCloseDialog();
-  const { mutate, error, isPending } = useMutation({
+  const { mutate, error, isPending, variables } = useMutation({
     mutationFn: submit,
     onSuccess: () => {
       close();
@@ -45,7 +48,7 @@ export function FormDialog({
       <Form onSubmit={mutate}>
         <div className="dialog-body">{children}</div>
         <footer>
-          <ErrorNotice error={error} />
+          {error && showError(error, () => mutate(variables))}
           <Button onClick={close}>{t.common.cancel}</Button>
           {tools}
           <Button type="submit" variant={danger ? "danger" : "primary"} disabled={isPending}>

@@ -44,7 +44,7 @@ export function ResourceLink({ to, name }: { to: DetailPath; name: string }) {
 }
 
 /** Converts a NATS subject or an AMQP key, which has dots and no slash, to the spelling of the explorer's tree. */
-function withSlashes(name: string) {
+export function withSlashes(name: string) {
   if (name.includes("/")) return name;
   const levels = name.split(".").map((token) => (token === "*" ? "+" : token === ">" ? "+/#" : token));
   // Only AMQP allows `#` before the end. The shorter filter matches at least the same subjects.

@@ -11,7 +11,7 @@ import { ResourceList } from "@/ui/ResourceList";
 import { Loaded } from "@/ui/states";
 import { type Column, Table } from "@/ui/Table";
 import { InvokeDialog } from "./InvokeDialog";
-import { answer, displayed, JsonValue, openPage, State, StateFilter } from "./work";
+import { answer, displayed, isUnsuccessful, JsonValue, openPage, State, StateFilter } from "./work";
 
 const text = t.agentTasks;
 const work = t.agentWork;
@@ -75,7 +75,7 @@ function actions(task: Task) {
     done: text.retried,
     danger: false,
     name,
-    consequence: text.retryConsequence,
+    consequence: isUnsuccessful(task.state) && task.saved_steps ? text.retryWithSteps : text.retryConsequence,
     run: async () => openPage("/agent-tasks", (await api.post("/agent-tasks/{id}/retry", { path })).task_id),
   });
   // The retry of a step belongs to its run.
@@ -102,6 +102,55 @@ export function AgentTasks() {
   );
 }
 
+function StepResult({ id, step }: { id: string; step: string }) {
+  const query = useGet("/agent-tasks/{id}/steps/{step}", { path: { id, step } }, { poll: false });
+  return (
+    <div className="card-body work-details">
+      <Loaded query={query}>{({ result }) => <JsonValue label={step} value={result ?? "null"} />}</Loaded>
+    </div>
+  );
+}
+
+/** Lists the saved steps, and shows the result of the one in the URL parameter `step`. */
+function SavedSteps({ task: { task_id: id, state, steps = [] } }: { task: Task }) {
+  const selected = useParam("step");
+  // A completed task keeps only the names of its steps.
+  const hasResults = state !== "completed";
+  const stepColumns: Column<Schema<"TaskStep">>[] = [
+    {
+      header: t.common.name,
+      cell: ({ name }) =>
+        hasResults ? (
+          <Link to="/agent-tasks" params={{ name: id, step: name }} className="name">
+            {name}
+          </Link>
+        ) : (
+          name
+        ),
+    },
+    { header: t.common.time, cell: ({ saved_ms }) => format.dateTime(saved_ms), secondary: true },
+    {
+      header: text.executedBy,
+      cell: ({ task_id }) =>
+        task_id === id ? (
+          text.thisTask
+        ) : (
+          <Link to="/agent-tasks" params={{ name: task_id }}>
+            {text.earlierTask}
+          </Link>
+        ),
+    },
+  ];
+
+  if (steps.length === 0) return null;
+  return (
+    <Card title={text.savedSteps}>
+      <Table columns={stepColumns} rows={steps} rowKey={({ name }) => name} />
+      {hasResults && selected && <StepResult id={id} step={selected} />}
+    </Card>
+  );
+}
+
 function TaskView({ task }: { task: Task }) {
   const { run_id, retry_of, tokens, started_ms, history = [] } = task;
   return (
@@ -124,6 +173,8 @@ function TaskView({ task }: { task: Task }) {
               [text.run, run_id && <ResourceLink key="run" to="/agent-runs" name={run_id} />],
               [text.context, task.context_id === run_id ? null : task.context_id],
               [text.retryOf, retry_of && <ResourceLink key="retry" to="/agent-tasks" name={retry_of} />],
+              [text.stepRetries, task.step_retries ? format.number(task.step_retries) : null],
+              [text.lastStepError, task.last_step_error],
               [t.agents.model, task.model],
               [text.tokens, tokens && `${format.number(tokens.input ?? 0)} / ${format.number(tokens.output ?? 0)}`],
               [work.traceparent, task.traceparent],
@@ -137,6 +188,7 @@ function TaskView({ task }: { task: Task }) {
           </div>
         </div>
       </Card>
+      <SavedSteps task={task} />
       {history.length > 0 && (
         <Card title={text.history}>
           <Table

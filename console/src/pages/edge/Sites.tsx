@@ -9,6 +9,7 @@ import { confirmed } from "@/ui/FormDialog";
 import { Link } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
+import { AddSiteDialog } from "./AddSiteDialog";
 
 type Site = Schema<"Site">;
 
@@ -49,6 +50,16 @@ const columns: Column<Site>[] = [
     sort: "-oldest_unsent_ms",
   },
   { ...backlogColumn(text.downloadLag, ({ download }) => download.lag), sort: "download.lag" },
+  {
+    header: text.alarms,
+    cell: ({ alarms }) =>
+      alarms.map(({ kind, message }) => (
+        <p key={kind} title={message}>
+          <Badge tone="bad">{kind}</Badge>
+        </p>
+      )),
+    layout: "lines",
+  },
   { header: text.settings, cell: ({ settings }) => settings && <Settings {...settings} />, layout: "lines" },
   lossColumn(t.common.dropped, "dropped_records", droppedRanges),
   lossColumn(text.unknownGaps, "gaps"),
@@ -85,6 +96,7 @@ export function Sites() {
       columns={columns}
       rowKey={({ name, local }) => `${local}:${name}`}
       actions={siteActions}
+      create={{ label: t.newSite.title, dialog: <AddSiteDialog /> }}
     />
   );
 }

@@ -12,6 +12,7 @@ import { Form } from "@/ui/Form";
 import { Card } from "@/ui/layout";
 import { Loaded, Notice } from "@/ui/states";
 import { CreateStreamDialog } from "../streams/dialogs";
+import { StoreInTableButton } from "../tasks/lazyDialogs";
 import { SilenceButton } from "../tasks/Silence";
 import { GuidedStart, useStartedEmpty } from "./GuidedStart";
 import { LiveTail } from "./LiveTail";
@@ -64,6 +65,7 @@ function PanelHeader({ title, subject, children }: { title: string; subject?: st
         {children}
       </div>
       <div className="inline wrap">
+        <StoreInTableButton filter={title} />
         <SilenceButton topic={title} />
         <Button variant="primary" icon={Send} onClick={() => openDialog(<PublishDialog subject={subject} />)}>
           {t.publish.submit}

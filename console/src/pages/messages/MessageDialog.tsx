@@ -9,6 +9,7 @@ import { Segmented } from "@/ui/controls";
 import { Dialog, useCloseDialog } from "@/ui/Dialog";
 import { Facts } from "@/ui/layout";
 import { Notice } from "@/ui/states";
+import { StoreInTableButton } from "../tasks/lazyDialogs";
 import { DeadLetterFacts } from "./DeadLetter";
 import { RecordConsumers } from "./RecordConsumers";
 
@@ -67,7 +68,9 @@ export function MessageDialog({ message }: { message: Message }) {
             </pre>
           </div>
         )}
-        <PayloadView value={value} size={size} />
+        <PayloadView value={value} size={size}>
+          {subject && <StoreInTableButton message={message} />}
+        </PayloadView>
         {stream && partition != null && offset != null && <RecordConsumers {...{ stream, partition, offset }} />}
       </div>
     </Dialog>
@@ -95,7 +98,7 @@ function propertyFacts(properties: Schema<"MessageProperties">): [label: string,
   ];
 }
 
-function PayloadView({ value, size }: { value: Message["value"]; size: number }) {
+function PayloadView({ value, size, children }: { value: Message["value"]; size: number; children: ReactNode }) {
   const bytes = toBytes(value).subarray(0, MAX_SHOWN_BYTES);
   const text = new TextDecoder().decode(bytes);
   const isJson = parseJson(text) !== undefined;
@@ -103,9 +106,10 @@ function PayloadView({ value, size }: { value: Message["value"]; size: number })
   const [view, setView] = useState<keyof typeof t.message.views>(isJson ? "json" : isBinary ? "hex" : "text");
   return (
     <div className="payload">
-      <div className="inline">
+      <div className="inline wrap">
         <Segmented label={t.message.view} value={view} options={t.message.views} onChange={setView} />
         <CopyButton text={view === "hex" ? hexDump(bytes) : toText(value)} />
+        <div className="toolbar-end">{children}</div>
       </div>
       {bytes.length < size && <Notice tone="warning">{t.message.truncated(format.bytes(bytes.length))}</Notice>}
       {view === "json" && !isJson && <Notice tone="warning">{t.message.notJson}</Notice>}

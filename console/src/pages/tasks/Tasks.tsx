@@ -1,40 +1,62 @@
-import { api, type Schema } from "@/api/client";
 import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { format } from "@/lib/format";
 import { backlogColumn, countColumn, lossColumn, stateColumn } from "@/ui/columns";
-import { confirmed, opens, PAUSE, RESUME } from "@/ui/FormDialog";
 import { Link } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
-import { EditRuleDialog, RuleDialog } from "./RuleDialog";
-import { forgetActions, SilenceButton } from "./Silence";
-import type { RuleKind } from "./templates";
-
-type Task = Schema<"StreamTaskStatus">;
+import { AllowListButton } from "./AllowList";
+import { RuleDialog, StoreInTableButton } from "./lazyDialogs";
+import { type RuleKind, TASK_TONES, type Task, useRuleActions } from "./ruleActions";
+import { SilenceButton } from "./Silence";
 
 const text = t.tasks;
 
 const deadLetters = lossColumn<Task>(text.deadLetters, "dead_lettered");
+const dropped = lossColumn<Task>(t.common.dropped, (task) => task.dropped + task.expired);
 
-const nameColumn: Column<Task> = {
+const KINDS: Record<string, string> = t.connectors.kinds;
+
+const nameColumn = (kind: RuleKind): Column<Task> => ({
   header: t.common.name,
-  cell: ({ name, creator }) => (
+  cell: ({ name, creator, kind: type }) => (
     <>
-      <b>{name}</b>
+      <Link to={`/${kind}s`} params={{ name }} className="name">
+        {name}
+      </Link>
+      {kind === "connector" && <span className="cell-note">{KINDS[type] ?? type}</span>}
       <span className="cell-note">{creator == null ? t.rules.fromFile : t.rules.creator(creator)}</span>
     </>
   ),
   layout: "lines",
-};
+});
 
-const columns: Column<Task>[] = [
+const state = stateColumn(text.states, TASK_TONES);
+
+const stateWithReasons = (kind: RuleKind): Column<Task> => ({
+  ...state,
+  cell: (task) => (
+    <>
+      {state.cell(task)}
+      {task.reasons.length > 0 && (
+        <span className="cell-note">
+          <Link to={`/${kind}s`} params={{ name: task.name }}>
+            {t.rules.showReasons}
+          </Link>
+        </span>
+      )}
+    </>
+  ),
+});
+
+const columns = (kind: RuleKind): Column<Task>[] => [
   {
     header: text.route,
-    cell: ({ from, to, silent, silent_groups = [] }) => (
+    cell: ({ from, to, remote, silent, silent_groups = [] }) => (
       <>
         <code>{from}</code>
         {to && <code className="cell-note">→ {to}</code>}
+        {remote && <code className="cell-note">{remote}</code>}
         {!!silent && (
           <span className="cell-note" title={silent_groups.join("\n")}>
             {t.silence.silent(silent, silent_groups.slice(0, 3).join(", "))}
@@ -44,14 +66,7 @@ const columns: Column<Task>[] = [
     ),
     layout: "lines",
   },
-  stateColumn(text.states, {
-    starting: "neutral",
-    running: "good",
-    retrying: "bad",
-    paused: "warning",
-    invalid: "bad",
-    promoted: "neutral",
-  }),
+  stateWithReasons(kind),
   backlogColumn(t.common.backlog, "backlog"),
   {
     header: text.oldest,
@@ -72,33 +87,18 @@ const columns: Column<Task>[] = [
         deadLetters.cell(task)
       ),
   },
-  lossColumn(t.common.dropped, ({ dropped, expired }) => dropped + expired),
-  { ...lossColumn(t.sites.unknownGaps, "gaps"), secondary: true },
+  {
+    ...dropped,
+    cell: (task) => (
+      <>
+        {dropped.cell(task)}
+        {task.gaps > 0 && <span className="cell-note">{t.rules.gaps(task.gaps)}</span>}
+      </>
+    ),
+  },
 ];
 
-const pipelineColumns = [nameColumn, ...columns];
-
-function pauseActions(kind: RuleKind, { name, state }: Task) {
-  if (state === "invalid") return [];
-  const input = { path: { name } };
-  const pause = () => api.post(`/${kind}s/{name}/pause`, input);
-  const resume = () => api.post(`/${kind}s/{name}/resume`, input);
-  return [
-    state === "paused"
-      ? confirmed({ ...RESUME, name, consequence: t.rules.resumeConsequence, run: resume })
-      : confirmed({ ...PAUSE, name, consequence: t.rules.pauseConsequence, run: pause }),
-  ];
-}
-
-/** Only the configuration file can change what it defines. */
-function editActions(kind: RuleKind, { name, creator }: Task) {
-  if (creator == null) return [];
-  const run = () => api.delete(`/${kind}s/{name}`, { path: { name } });
-  return [
-    opens(<EditRuleDialog kind={kind} name={name} />),
-    confirmed({ name, consequence: t.rules.deleteConsequence, run }),
-  ];
-}
+const pipelineColumns = [nameColumn("pipeline"), ...columns("pipeline")];
 
 const create = (kind: RuleKind) => ({ label: t.rules.create[kind], dialog: <RuleDialog kind={kind} /> });
 
@@ -110,44 +110,30 @@ export function Pipelines() {
       text={t.pipelines}
       columns={pipelineColumns}
       rowKey={({ name }) => name}
-      actions={(task) => [...forgetActions(task), ...pauseActions("pipeline", task), ...editActions("pipeline", task)]}
+      actions={useRuleActions("pipeline")}
       create={create("pipeline")}
       tools={<SilenceButton />}
     />
   );
 }
 
-const KINDS: Record<string, string> = t.connectors.kinds;
-
-const connectorColumns: Column<Task>[] = [
-  nameColumn,
-  {
-    header: t.common.type,
-    cell: ({ kind, remote }) => (
-      <>
-        {KINDS[kind] ?? kind}
-        <code className="cell-note">{remote}</code>
-      </>
-    ),
-    layout: "lines",
-  },
-  ...columns,
-];
+const connectorColumns = [nameColumn("connector"), ...columns("connector")];
 
 export function Connectors() {
-  const { canAlter } = usePermissions();
-  const [canPause, canDefine] = [canAlter("connectors"), canAlter("connector-definitions")];
-  const actions = (task: Task) => [
-    ...(canPause ? pauseActions("connector", task) : []),
-    ...(canDefine ? editActions("connector", task) : []),
-  ];
+  const canDefine = usePermissions().canAlter("connector-definitions");
   return (
     <ResourceList
       path="/connectors"
       text={t.connectors}
       columns={connectorColumns}
       rowKey={({ name }) => name}
-      actions={canPause || canDefine ? actions : undefined}
+      actions={useRuleActions("connector")}
+      tools={
+        <>
+          <AllowListButton />
+          <StoreInTableButton />
+        </>
+      }
       create={canDefine ? create("connector") : undefined}
     />
   );

@@ -1,7 +1,7 @@
-import type { t } from "@/i18n";
+import type { ruleEditor } from "@/i18n/ruleEditor";
+import type { RuleKind } from "../ruleActions";
 
-export type RuleKind = "pipeline" | "connector";
-type Templates = Partial<Record<keyof typeof t.rules.templates, string>>;
+type Templates = Partial<Record<keyof typeof ruleEditor.templates, string>>;
 
 /** The definitions from which a new pipeline or connector starts. */
 export const TEMPLATES: Record<RuleKind, Templates> = {
