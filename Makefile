@@ -315,6 +315,9 @@ bench-instructions: build python-clients ## benchmarks: fail if the instructions
 bench-workers: build clients ## benchmarks: compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/workers.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
 
+bench-serial: build python-clients ## benchmarks: measure the work per message that only one thread can do (BENCH_ARGS=--help)
+	$(CACHE)/venv/bin/python bench/resources/serial.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
+
 toolchain:
 	@scripts/install-toolchain.sh
 

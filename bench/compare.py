@@ -78,6 +78,8 @@ SCENARIOS = [
     mqtt("qos0-fan-out", "QoS 0, 1 to 1,000", "fan-out --subscribers 1000 --window 20", "neither"),
     mqtt("qos1-pairs", "QoS 1, 500 pairs", "pairs --publishers 500 --window 10 --qos 1", "RobustMQ"),
     mqtt("qos1-fan-in", "QoS 1, 1,000 to 1", "fan-in --publishers 1000 --window 1 --qos 1", "RobustMQ"),
+    mqtt("qos1-devices", "QoS 1, 1,000 pairs, one in flight", "pairs --publishers 1000 --window 1 --qos 1", "RobustMQ"),
+    mqtt("qos2-pairs", "QoS 2, 500 pairs", "pairs --publishers 500 --window 10 --qos 2", "RobustMQ"),
     nats("nats-pair", "NATS, 1 to 1", loads.NatsPubSub(1, 1_500_000)),
     nats("nats-fan-out", "NATS, 1 to 10", loads.NatsPubSub(10, 300_000)),
     nats("nats-request", "NATS request and reply", loads.NatsRequest(8, 40_000)),

@@ -38,6 +38,7 @@ LOADS = {
     **PAIRS,
     **{f"{name}-user": load for name, load in PAIRS.items()},
     **{f"{name}-subjects": partial(load, subjects=1_000) for name, load in PAIRS.items()},
+    "mqtt-qos2": pipelined.mqtt_qos2,
     "kafka-produce": pipelined.kafka_produce,
     "kafka-fetch": pipelined.kafka_fetch,
     "jetstream": pipelined.jetstream,

@@ -4,6 +4,9 @@
 Each load runs on RobustMQ, on the peers with and without fsync, and on a probe that only writes and syncs the same
 bytes at the same rate. The probe tells a slow disk from a stall of the server. The program writes
 bench/results/<date>-<commit>-latency.json, and from that file the section "Latency" of docs/benchmarks.md with its chart.
+
+A run in which the hypervisor has paused the machine is discarded as a whole, and repeated. No generator spins, because
+that causes such pauses.
 """
 
 import argparse
@@ -19,6 +22,7 @@ import time
 
 from benchlib import clusters, latency_page, loads, servers
 from benchlib.environment import ROOT, build, commit, log_progress, machine, run
+from benchlib.pauses import PauseDetector
 from benchlib.section import save_results
 
 # The title, the messages per second (None for one message at a time) and the payload bytes of each load.
@@ -31,6 +35,9 @@ LOADS = [
 CLUSTER_LOAD = ("Three nodes, one message in flight", None, 64)
 BACKGROUND_LOAD = ("2,500 per second with 4 KiB, retention and uploads", 2_500, 4_096)
 WARM_UP_SECONDS = 1
+# Pauses of this share of the time can change the 99th percentile.
+PAUSED_SHARE_MAX = 0.003
+ATTEMPTS = 3
 BLOCK = 4_096
 PROBE_FILE_BYTES = 64 << 20
 PROBE_WRITE_BYTES = 1 << 20
@@ -54,6 +61,7 @@ def probe(scratch, rate, size, options):
             first = len(latencies)
             count = min(int((now - began) * rate) + 1 - first, PROBE_WRITE_BYTES // size) if rate else 1
             if count == 0:
+                time.sleep(max(0, began + first / rate - now))
                 continue
             length = -(-count * size // BLOCK) * BLOCK
             position = position if position + length <= PROBE_FILE_BYTES else 0
@@ -143,6 +151,22 @@ def systems_of(load, options):
     }
 
 
+def run_without_pauses(run_system, rate, size, options):
+    """Returns the result of the first run in which the machine was not paused, or an error."""
+    for _ in range(ATTEMPTS):
+        # Otherwise the kernel would write one server's data while the next one waits for fsync.
+        os.sync()
+        with tempfile.TemporaryDirectory(prefix="robustmq-bench-", dir=options.directory) as directory:
+            began, stolen = time.monotonic(), stolen_seconds()
+            with PauseDetector() as pauses:
+                result = run_system(pathlib.Path(directory), rate, size, options)
+            steal = (stolen_seconds() - stolen) / (time.monotonic() - began)
+        if pauses.share <= PAUSED_SHARE_MAX:
+            return result | {"steal": steal}
+        log_progress(f"discarded a run, because the machine was paused for {pauses.share:.1%} of it")
+    return {"error": "the machine was paused", "steal": steal}
+
+
 def measure_all(options):
     results, longest = {}, options.seconds
     chosen = options.rate and [(f"{options.rate:,} per second with {options.size:,} bytes", options.rate, options.size)]
@@ -152,13 +176,7 @@ def measure_all(options):
         for name, run_system in systems_of(load, options).items():
             if options.only and name not in options.only:
                 continue
-            # Otherwise the kernel would write one server's data while the next one waits for fsync.
-            os.sync()
-            with tempfile.TemporaryDirectory(prefix="robustmq-bench-", dir=options.directory) as directory:
-                began, stolen = time.monotonic(), stolen_seconds()
-                one = run_system(pathlib.Path(directory), rate, size, options)
-                one["steal"] = (stolen_seconds() - stolen) / (time.monotonic() - began)
-            results[title][name] = one
+            one = results[title][name] = run_without_pauses(run_system, rate, size, options)
             log_progress(f"{title}: {' '.join(latency_page.cells(name, one))}")
     options.seconds = longest
     return results

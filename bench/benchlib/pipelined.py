@@ -27,6 +27,10 @@ def tuned(sock):
     return sock
 
 
+def connect(server, protocol):
+    return tuned(socket.create_connection(server.address(protocol)))
+
+
 def receive(sock, size):
     data = b""
     while len(data) < size:
@@ -43,7 +47,7 @@ def bursts_of_subjects(count):
 
 
 def nats_client(server, commands=""):
-    sock = tuned(socket.create_connection(server.address("nats")))
+    sock = connect(server, "nats")
     login = f',"user":"{server.user}","pass":"{PASSWORD}"' if server.user else ""
     sock.sendall(f'CONNECT {{"verbose":false{login}}}\r\n{commands}PING\r\n'.encode())
     assert b"PONG\r\n" in sock.makefile("rb", buffering=0), "the server closed the connection"
@@ -61,7 +65,7 @@ def nats(server, subjects=1):
 
 
 def mqtt_client(server, name):
-    sock = tuned(socket.create_connection(server.address("mqtt")))
+    sock = connect(server, "mqtt")
     flags, login = (0xC2, text(server.user) + text(PASSWORD)) if server.user else (0x02, b"")
     sock.sendall(packet(0x10, text("MQTT") + bytes([4, flags, 0, 0]) + text(name) + login))
     assert receive(sock, 4) == b"\x20\2\0\0"
@@ -88,6 +92,41 @@ def mqtt(server, qos, subjects=1):
                 subscriber.sendall(b"".join(b"\x40\2" + data[at : at + 2] for at in id_starts))
         if qos:
             assert receive(publisher, 4 * BURST) == b"".join(b"\x40\2" + packet_id for packet_id in ids)
+        yield BURST
+
+
+def mqtt_qos2(server):
+    """Both clients complete the handshake of QoS 2 for each message."""
+    subscriber, publisher = mqtt_client(server, "subscriber"), mqtt_client(server, "publisher")
+    topic = text("plant/line/0000")
+    subscriber.sendall(packet(0x82, b"\0\1" + topic + b"\2"))
+    assert receive(subscriber, 5)[-1] == 2
+    ids = [struct.pack(">H", number + 1) for number in range(BURST)]
+    packets = [packet(0x34, topic + packet_id + PAYLOAD) for packet_id in ids]
+    size = len(packets[0])
+    pubrec, pubrel, pubcomp = b"\x50\2", b"\x62\2", b"\x70\2"
+    while True:
+        publisher.sendall(b"".join(packets))
+        assert receive(publisher, 4 * BURST) == b"".join(pubrec + packet_id for packet_id in ids)
+        publisher.sendall(b"".join(pubrel + packet_id for packet_id in ids))
+
+        # The subscriber gets PUBLISH and PUBREL packets in any mix.
+        released, data = 0, b""
+        while released < BURST:
+            data += (chunk := subscriber.recv(1 << 16))
+            assert chunk, "the server closed the connection"
+            answers, at = [], 0
+            while at < len(data) and (end := at + (size if data[at] == 0x34 else 4)) <= len(data):
+                if data[at] == 0x34:
+                    answers.append(pubrec + data[end - len(PAYLOAD) - 2 : end - len(PAYLOAD)])
+                else:
+                    assert data[at : at + 2] == pubrel
+                    answers.append(pubcomp + data[at + 2 : end])
+                    released += 1
+                at = end
+            data = data[at:]
+            subscriber.sendall(b"".join(answers))
+        assert receive(publisher, 4 * BURST) == b"".join(pubcomp + packet_id for packet_id in ids)
         yield BURST
 
 

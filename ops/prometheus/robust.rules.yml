@@ -147,6 +147,14 @@ groups:
         annotations:
           summary: "A background job is far behind on {{ $labels.instance }}"
           runbook_url: docs/guides/monitor/runbook.md#robustbackgrounddelay
+      - alert: RobustSerialWork
+        expr: robust_alarm{alarm="serial_work"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "One lock or thread limits the throughput of {{ $labels.instance }}"
+          runbook_url: docs/guides/monitor/runbook.md#robustserialwork
       - alert: RobustUnknownGaps
         expr: robust_alarm{alarm="unknown_gaps"} == 1
         for: 0m

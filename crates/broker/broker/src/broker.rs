@@ -17,7 +17,7 @@ pub(crate) mod recovery;
 pub(crate) mod state;
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use broker_api::{BlockedReason, Durability, Now, Retention, SecureRandom, ShardId};
 use hashbrown::HashSet;
@@ -65,6 +65,7 @@ use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::shared_router::SharedRouter;
 use crate::routing::target::{TargetStream, target_stream_of};
+use crate::serial_work::{CommitTimes, SerialWork, TimedGuard, TimedMutex};
 use crate::sessions::shutdown::store_unacknowledged;
 use crate::sharding::relay::progress::ForwardProgress;
 use crate::sharding::shards::Shards;
@@ -76,7 +77,7 @@ const SPOOL_LOGS: u32 = 4;
 /// The broker of one tenant, shared by all workers.
 pub struct TenantBroker {
     pub(crate) shared: Arc<SharedState>,
-    state: Mutex<TenantState>,
+    state: TimedMutex<TenantState>,
     /// Serializes policy and ban changes.
     pub(crate) change_lock: Mutex<()>,
     /// Serializes the changes of the tenant's settings, and of its policies of queues and exchanges.
@@ -188,6 +189,7 @@ impl TenantBroker {
             batches,
             lag_counts: Arc::default(),
             counters: Counters::default(),
+            commit_times: CommitTimes::new(options.statistics_clock),
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),
             handles: AtomicU16::new(1),
@@ -236,7 +238,7 @@ impl TenantBroker {
 
         Ok(Arc::new(Self {
             shared,
-            state: Mutex::new(state),
+            state: TimedMutex::new(state, options.statistics_clock),
             change_lock: Mutex::default(),
             session_lag: Mutex::default(),
             policies_lock: Mutex::default(),
@@ -294,6 +296,7 @@ impl TenantBroker {
             has_searched_archive: false,
             unmeasured_bytes: 0,
             decoded_for_views: None,
+            unreported_commit_time: std::time::Duration::ZERO,
         }
     }
 
@@ -490,8 +493,13 @@ impl TenantBroker {
         self.shared.resources.blocked_reason()
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, TenantState> {
-        self.state.lock().expect("the broker lock is poisoned by an earlier panic")
+    /// Returns the serial work since the last call.
+    pub(crate) fn take_serial_work(&self) -> SerialWork {
+        SerialWork { lock: self.state.take_times(), commits: self.shared.commit_times.take() }
+    }
+
+    pub(crate) fn lock(&self) -> TimedGuard<'_, TenantState> {
+        self.state.lock()
     }
 
     /// Calls `read` under the state lock.

@@ -211,6 +211,8 @@ pub(crate) enum OrderEvent {
     Report,
     /// Another worker has delivered these writes and flushed its output.
     Delivered(Vec<WriteTicket>),
+    /// Another worker has delivered this worker's batch, and flushed its output.
+    Committed { publishes: Vec<PendingPublish>, tickets: Vec<WriteTicket> },
     /// More held messages of this publisher are ready.
     Release(ConnId),
     /// The wills of the named session are due. Its next connection waits for their delivery, which

@@ -26,6 +26,7 @@
 //! | `presence` | The connected clients, and their events until they are stored |
 //! | `client_history` | The recent events of each client name, on disk |
 //! | `routing` | The subscription index and route caches |
+//! | `serial_work` | Measures the time under the state lock, and the time for commits |
 //! | `context` | The interface through which components reach time, storage and connections |
 //!
 //! To follow a message, start at `broker/handlers/publish.rs`. The lock order is in
@@ -47,6 +48,7 @@ mod lag;
 mod limits;
 mod log_owners;
 mod node;
+mod offset_pages;
 mod pager;
 mod partitions;
 mod peers;
@@ -61,6 +63,7 @@ mod resource_policies;
 mod retained;
 mod routing;
 mod scheduler;
+mod serial_work;
 mod sessions;
 mod sharding;
 mod shared;
@@ -122,6 +125,7 @@ pub use routing::captures::Capture;
 pub use routing::groups::{SharedSubscriptionConfig, is_shared_queue, queue_key, queue_label};
 pub use routing::target::capture_exchange;
 pub use security::{Ban, BanTarget, Change, ChangeError, Quota, RateLimit};
+pub use serial_work::{LockTimes, SerialWork, StatisticsClock};
 pub use sessions::listing::{SessionStatus, SubscriptionStatus};
 pub use sharding::shards::message::fuzz_frame;
 pub use sharding::shards::placement::is_routed_write;

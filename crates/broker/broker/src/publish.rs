@@ -12,4 +12,5 @@ pub(crate) mod pending_atomic;
 pub(crate) mod pending_records;
 pub(crate) mod pending_relay;
 pub(crate) mod reorder;
+pub(crate) mod run;
 pub(crate) mod write;

@@ -33,6 +33,7 @@ use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::publish::pending::PendingCreate;
+use crate::publish::run::RunLookups;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::router::Route;
 use crate::sharding::shards::seals::Availability;
@@ -62,6 +63,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) permissions: Option<Arc<Permissions>>,
     /// The resolved destination, if the request publishes to a reply alias.
     pub(crate) reply_target: Option<Box<ReplyTarget>>,
+    /// The answers that the current publish shares with its neighbors in a run.
+    pub(crate) run: Option<Box<RunLookups>>,
     pub(crate) traffic: TrafficTally<'a>,
     message_limits: Option<MessageLimits>,
     pub(crate) deferred: DeferredWork,
@@ -89,6 +92,7 @@ impl<'a> RequestContext<'a> {
             requester: None,
             permissions: None,
             reply_target: None,
+            run: None,
             traffic: TrafficTally::new(&shared.counters),
             message_limits: None,
             deferred: DeferredWork::default(),

@@ -41,6 +41,7 @@ use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::router::Route;
 use crate::routing::shared_router::SharedRouter;
 use crate::routing::target::TargetStream;
+use crate::serial_work::CommitTimes;
 use crate::sharding::relay::progress::ForwardProgress;
 use crate::sharding::shards::message::Scope;
 use crate::sharding::shards::placement::CatalogChange;
@@ -68,6 +69,7 @@ pub(crate) struct SharedState {
     pub(crate) retained: RetainedStore,
     pub(crate) aliases: ReplyAliases,
     pub(crate) counters: Counters,
+    pub(crate) commit_times: CommitTimes,
     pub(crate) resources: Arc<ResourceMonitor>,
     /// The number of I/O workers, which divide the logs among them.
     pub(crate) workers: AtomicU16,

@@ -173,6 +173,7 @@ pub(crate) fn options(now: Now) -> TenantOptions {
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
         persists_client_history: true,
+        statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: Arc::<MemoryBudget>::default(),
         now,

@@ -643,6 +643,18 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
         family.sample(&[("task", delay.job)], delay.delay_ms / 1_000)?;
     }
 
+    let serial = monitor.serial_work();
+    let help =
+        "Time for which the busiest lock or thread of a kind was busy. A rate of 1 is its limit.";
+    let mut family = out.counters("serial_busy_seconds_total", help)?;
+    for (resource, time) in serial.busy {
+        family.sample(&[("resource", resource)], time.as_secs_f64())?;
+    }
+    let help = "Time for which threads have waited for the locks of tenants.";
+    out.counter("tenant_lock_wait_seconds_total", help, serial.lock_waited.as_secs_f64())?;
+    let help = "Longest time for which the lock of a tenant was held in the last minute.";
+    out.gauge("tenant_lock_longest_hold_seconds", help, serial.longest_lock_hold.as_secs_f64())?;
+
     let mut family = out.gauges("alarm", "1 while the alarm is active.")?;
     for &kind in AlarmKind::ALL {
         family.sample(&[("alarm", kind.name())], monitor.alarms.is_raised(kind))?;

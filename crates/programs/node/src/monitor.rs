@@ -9,6 +9,7 @@ mod alarms;
 mod damage;
 mod limit_log;
 mod offline_backlogs;
+mod serial_work;
 mod services;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,8 @@ use damage::DamageSampler;
 pub use damage::damage_owners;
 #[cfg(feature = "standard")]
 pub use damage::{shard_tier_fault, unrepaired_records};
+pub use serial_work::SerialTotals;
+use serial_work::SerialWorkSampler;
 use services::WatchedServices;
 
 /// Interval between samples.
@@ -179,6 +182,7 @@ pub struct HealthMonitor {
     rule_alarms: services::RuleAlarms,
     /// The longest delay of each background job.
     delays: Mutex<Vec<JobDelay>>,
+    serial_work: Mutex<SerialWorkSampler>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
     disk_threshold: AtomicU64,
@@ -269,6 +273,22 @@ impl HealthMonitor {
         AlarmSample { kind: AlarmKind::BackgroundDelay, load, message }
     }
 
+    /// Returns the serial work up to the last sample.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lock is poisoned.
+    pub fn serial_work(&self) -> SerialTotals {
+        self.serial_work.lock().expect("no panic under this lock").totals().clone()
+    }
+
+    fn sample_serial_work(&self, shards: &BTreeMap<u16, EngineStats>) -> AlarmSample {
+        let kernels = self.open_kernels();
+        let tenants = kernels.iter().flat_map(|tenants| tenants.take_serial_work()).collect();
+        let mut sampler = self.serial_work.lock().expect("no panic under this lock");
+        sampler.sample(Instant::now(), tenants, shards)
+    }
+
     /// Returns the time since the monitor started.
     pub fn uptime(&self) -> Duration {
         self.began.elapsed()
@@ -344,11 +364,12 @@ fn poll(
     let shards = sources.storage.stats_by_shard();
     let (sync_latency, stalled) =
         slowest_writer(progress, &shards, sources.write_delay, Instant::now());
+    let serial_work = monitor.sample_serial_work(&shards);
     let stats = shards.into_values().reduce(add_stats).unwrap_or_default();
     let kernel = monitor.kernel.lock().expect("no panic under this lock").clone();
     let all_kernels = monitor.open_kernels();
 
-    let mut samples = Vec::new();
+    let mut samples = vec![serial_work];
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
         let min_free = thresholds.min_disk_free.0;
         store_disk_figures(monitor, (free, size), min_free);

@@ -10,7 +10,7 @@ pub struct Alarm {
     pub number: u64,
     /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
     /// `session_drops`, `background_delay`, `storage_damage`, `object_tier`, `clock`,
-    /// `backup_failed`, `certificate` or `open_files`, and in a cluster
+    /// `backup_failed`, `certificate`, `open_files` or `serial_work`, and in a cluster
     /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader`, `slow_node`,
     /// `discarded_writes`, `relay_backlog`, `move_stalled`, `standby_lag` or `clock_skew`.
     /// Edge sync adds `sync_drops`, `site_silent`, `site_alarm` and `duplicate_site`.

@@ -29,6 +29,7 @@ use crate::read_state::ReadState;
 use crate::reader_pool::ReaderPool;
 use crate::stats;
 use crate::status::WriterStatus;
+use crate::thread_times::StorageThread;
 use crate::uploader::sharing;
 use crate::wal::pool::SegmentPool;
 use crate::wal::preallocator::SegmentPreallocator;
@@ -105,10 +106,12 @@ impl JournalEngine {
             error_after_close,
         ));
         let weak_queue = Arc::downgrade(&queue);
+        let syncer_status = status.clone();
         writer.set_syncer(Syncer::threaded(Arc::new(move || {
             if let Some(queue) = weak_queue.upgrade() {
                 queue.on_sync_complete();
             }
+            syncer_status.thread_times.record(StorageThread::Syncer);
         })));
 
         let preallocator = SegmentPreallocator::start(pool.clone()).map_err(OpenError::Thread)?;
@@ -324,7 +327,10 @@ fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &Read
         receiver.recv().unwrap_or(false)
     };
     while read_state.maintenance_signal.wait(MAINTENANCE_INTERVAL) {
-        while maintenance.step(&sync_barrier) && !read_state.maintenance_signal.is_stopped() {}
+        while maintenance.step(&sync_barrier) && !read_state.maintenance_signal.is_stopped() {
+            maintenance.record_thread_time();
+        }
+        maintenance.record_thread_time();
     }
 }
 
@@ -440,6 +446,7 @@ impl Engine for JournalEngine {
             health: self.leader().map_or_else(|| self.status.health_state.health(), Leader::health),
             metrics,
             histograms: stats::histograms(writer_metrics),
+            thread_times: self.status.thread_times.read(),
             ..self.read_state.counters.stats()
         }
     }

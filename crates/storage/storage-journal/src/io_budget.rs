@@ -59,7 +59,11 @@ impl BudgetState {
     /// Records background I/O, and returns the pressure if commits are running.
     fn note_background(&mut self, now: Instant) -> u32 {
         self.last_background = Some(now);
-        if is_within(self.last_sync, RECENT + self.median, now) { self.pressure } else { 0 }
+        if self.is_committing(now) { self.pressure } else { 0 }
+    }
+
+    fn is_committing(&self, now: Instant) -> bool {
+        is_within(self.last_sync, RECENT + self.median, now)
     }
 
     /// Adds the pause for a read that has just ended.
@@ -83,6 +87,11 @@ impl IoBudget {
     /// Records background I/O. Returns `true` if such I/O has delayed recent commits.
     pub(crate) fn note_background(&self) -> bool {
         self.lock().note_background(Instant::now()) > 0
+    }
+
+    /// Returns `true` if the WAL has been synced recently.
+    pub(crate) fn is_committing(&self) -> bool {
+        self.lock().is_committing(Instant::now())
     }
 
     /// Runs a read of up to `max_bytes`. Under pressure, the read waits for its turn and gets a

@@ -24,6 +24,7 @@ use crate::metrics::{Metrics, QueueStats};
 use crate::options::Options;
 use crate::read_state::ReadState;
 use crate::status::WriterStatus;
+use crate::thread_times::StorageThread;
 use crate::writer::encode::{self, EncodedStep};
 use crate::writer::in_flight::{FinishedWrites, GroupWrite, WriteGroup, WriteResult};
 use crate::writer::queue::{NextAction, WaitOptions, WriteQueue};
@@ -271,6 +272,7 @@ impl Leader {
                 NextAction::CompleteSync => {}
                 NextAction::Close => break,
             }
+            self.status.thread_times.record(StorageThread::Planner);
         }
 
         // Wait for the groups in flight, and release their writes before reporting the stop.

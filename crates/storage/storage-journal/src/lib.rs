@@ -62,6 +62,7 @@ mod repair;
 mod replica;
 mod stats;
 mod status;
+mod thread_times;
 pub mod tier;
 mod uploader;
 pub mod wal;

@@ -54,7 +54,7 @@ use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
 use crate::maintenance::scan::Scanner;
 use crate::maintenance::table_copies::TableCopies;
-use crate::maintenance::throttle::CopyThrottle;
+use crate::maintenance::throttle::{CopyThrottle, Pace};
 use crate::maintenance::turns::JobOrder;
 use crate::manifest::checkpoint::{Checkpoint, Rows, TableMerge};
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
@@ -63,6 +63,7 @@ use crate::patch::PatchTarget;
 use crate::quarantine;
 use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
+use crate::thread_times::StorageThread;
 use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
 
@@ -260,6 +261,11 @@ impl Maintenance {
         self.pins.clone()
     }
 
+    /// Adds the CPU time of the calling thread to the statistics of maintenance.
+    pub(crate) fn record_thread_time(&self) {
+        self.status.thread_times.record(StorageThread::Maintenance);
+    }
+
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
         let has_requested_seal = self.handle_damage(sync_barrier);
@@ -393,10 +399,8 @@ impl Maintenance {
         let (_, current) = self.segments.range()?;
         let sealed = self.read_state.waiting_segments();
         let allowed = self.options.segments as u64;
-        // On a full disk, or if one of them is damaged, flush every sealed segment.
-        let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed);
         let is_full = self.status.health_state.health() == Health::Full;
-        let is_urgent = is_full || (current - sealed..current).contains(&damaged);
+        let is_urgent = self.is_flush_urgent();
         let is_due = sealed > allowed || (is_urgent && sealed > 0);
         if !is_due {
             return None;
@@ -410,6 +414,15 @@ impl Maintenance {
         self.is_applied_through(last).then_some(last)
     }
 
+    /// Returns `true` on a full disk, or if a sealed segment is damaged. All sealed segments are then
+    /// flushed at once.
+    fn is_flush_urgent(&self) -> bool {
+        let (_, current) = self.segments.range().unwrap_or_default();
+        let sealed = current.saturating_sub(self.read_state.waiting_segments())..current;
+        let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed);
+        self.status.health_state.health() == Health::Full || sealed.contains(&damaged)
+    }
+
     /// Returns `true` if a segment is sealed and all its groups have been applied.
     fn is_applied_through(&self, segment: u64) -> bool {
         let applied = self.read_state.state().applied();
@@ -418,12 +431,17 @@ impl Maintenance {
 
     /// Flushes the segments up to `last` now. All their groups must have been applied.
     pub(crate) fn flush_through(&mut self, last: u64, sync: SyncBarrier<'_>) -> Result<(), String> {
-        self.flush(last, sync).map_err(|error| error.to_string())
+        self.flush(last, Pace::Fast, sync).map_err(|error| error.to_string())
     }
 
     /// Moves the live batches of the segments up to `last` to data files, and releases the
     /// segments.
-    fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
+    fn flush(
+        &mut self,
+        last: u64,
+        pace: Pace,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
         // Fail early if a replica still waits for the records that an earlier attempt requested.
         self.check_fetched(PatchTarget::Wal)?;
         // Segments of large, live batches become data files as they are. The rest is copied below.
@@ -434,7 +452,7 @@ impl Maintenance {
             flush::plan(&self.read_state, segment_id, self.options.dedicated_min_bytes);
         let mut written = Vec::new();
         let mut damaged_records = Vec::new();
-        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
+        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, pace, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
             let result = flush::write(
@@ -445,7 +463,7 @@ impl Maintenance {
                 &ranges,
                 segment_id,
                 &mut damaged_records,
-                &mut |bytes| limiter.take(bytes),
+                &mut |bytes| limiter.take_for_flush(bytes),
             );
             match result {
                 Ok(data_file) => {

@@ -334,7 +334,7 @@ fn write_files(
             &ranges,
             all_segments,
             &mut skipped,
-            &mut |_| {},
+            &mut |_| false,
         )?;
         written.push(file);
     }

@@ -5,6 +5,7 @@ mod health;
 use std::sync::atomic::AtomicUsize;
 
 use crate::metrics::Metrics;
+use crate::thread_times::ThreadTimes;
 use health::HealthState;
 
 /// The part of the writer's state that other threads read.
@@ -12,6 +13,7 @@ use health::HealthState;
 pub(crate) struct WriterStatus {
     pub(crate) health_state: HealthState,
     pub(crate) metrics: Metrics,
+    pub(crate) thread_times: ThreadTimes,
     /// The number of writes in the write queue.
     pub(crate) waiting: AtomicUsize,
 }

@@ -1,5 +1,7 @@
 //! The sizes, counters and health that an engine reports about itself.
 
+use std::time::Duration;
+
 use crate::removals::RemovalCounts;
 
 /// The estimated memory of a tenant's part of an engine's index, in bytes.
@@ -48,6 +50,8 @@ pub struct EngineStats {
     pub health: Health,
     /// The delays of the engine's background jobs.
     pub delays: Vec<JobDelay>,
+    /// The CPU time of each thread of which the engine has only one, by its name in the metrics.
+    pub thread_times: Vec<(&'static str, Duration)>,
     /// Engine-specific counters and gauges.
     pub metrics: Vec<Metric>,
     /// Engine-specific histograms.

@@ -67,6 +67,7 @@ fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOpti
         retained: <_>::default(),
         max_delayed_bytes: None,
         persists_client_history: true,
+        statistics_clock: None,
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),
         now: clock::now(),

@@ -287,6 +287,7 @@ fn tenant_options(
             retained: <_>::default(),
             max_delayed_bytes: None,
             persists_client_history: true,
+            statistics_clock: None,
             shared_subscriptions: <_>::default(),
             budget: settings.budget.clone(),
             now: read_clocks(),

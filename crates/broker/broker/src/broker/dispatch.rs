@@ -35,6 +35,7 @@ use crate::id_archive::transactional_id;
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
 use crate::presence::PresenceEvent;
+use crate::publish::run::RunLookups;
 use crate::queues::clients::CONSUMER_BYTES;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::request_context::RequestContext;
@@ -132,7 +133,17 @@ impl TenantHandle {
         let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
         cx.requester = Some(conn);
         self.finish_unsubscribe(cx, conn);
+        self.execute_run(cx, conn, requests);
+        self.end_run_lookups(cx);
+    }
 
+    #[inline(always)]
+    fn execute_run(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        requests: &mut RequestQueue,
+    ) {
         // `route` carries over to the next publish if that has the same destination, which then
         // needs no new authorization. `prepare` sets it, except for a delayed message.
         let mut route = None;
@@ -153,6 +164,7 @@ impl TenantHandle {
             // Authorize again after a routing change: a new binding can lead to a denied queue.
             if routing_epoch != cx.shared.router.epoch() {
                 route = None;
+                self.end_run_lookups(cx);
                 routing_epoch = cx.shared.router.epoch();
             }
             let is_authorized = route.is_some();
@@ -175,6 +187,9 @@ impl TenantHandle {
             if !is_admitted {
                 requests.pop_front();
             } else if let Some(route) = &route {
+                if next_shares_route && !is_authorized {
+                    cx.run = RunLookups::of(conn, route);
+                }
                 self.publish_prepared(cx, Some(reply_to), pop_publish(requests), route);
             } else {
                 self.publish_delayed(cx, reply_to, pop_publish(requests));
@@ -184,6 +199,7 @@ impl TenantHandle {
 
             if !next_shares_route {
                 route = None;
+                self.end_run_lookups(cx);
             }
             if cx.sink.should_yield(conn) {
                 return;
@@ -416,7 +432,12 @@ impl TenantHandle {
         match event.0 {
             // A reader thread has produced this event. Its permit is held until it is handled.
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
-            EventKind::Written(write) => self.on_written(cx, *write),
+            EventKind::Written(write) => {
+                let times = &broker.shared.commit_times;
+                let started = times.start();
+                self.on_written(cx, *write);
+                times.finish(self.worker, started, &mut self.unreported_commit_time);
+            }
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, *write, count),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),

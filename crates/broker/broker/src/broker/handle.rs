@@ -61,4 +61,6 @@ pub struct TenantHandle {
     pub(crate) unmeasured_bytes: usize,
     /// The last event-loop iteration that has decoded batches for filter views, and their memory.
     pub(crate) decoded_for_views: Option<(std::time::Instant, usize)>,
+    /// The time for commits that the shared figures do not contain yet.
+    pub(crate) unreported_commit_time: std::time::Duration,
 }

@@ -15,6 +15,7 @@ use crate::auth::caller::ServiceHost;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::retained::store::RetainedLimits;
 use crate::routing::groups::SharedSubscriptionConfig;
+use crate::serial_work::StatisticsClock;
 use crate::shared::Protocols;
 
 /// The settings of the default stream.
@@ -92,6 +93,8 @@ pub struct TenantOptions {
     pub budget: Arc<MemoryBudget>,
     /// The current time.
     pub now: Now,
+    /// The clock that measures the serial work. With `None`, it is reported as zero.
+    pub statistics_clock: Option<StatisticsClock>,
 }
 
 model::opaque_debug!(TenantOptions, default_stream);

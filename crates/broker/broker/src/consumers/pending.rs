@@ -14,9 +14,8 @@ use broker_api::{ConnId, UnsettledRecord};
 use bytes::{Buf, BufMut};
 
 use super::key_order::{KeyHash, KeyOrder};
+use crate::offset_pages::{GroupedOffsets, OffsetMap, PAGE_OFFSETS};
 
-/// The number of offsets that one page covers.
-const PAGE_OFFSETS: u64 = 64;
 const ENTRY_BYTES: usize = 28;
 /// The stored deadline of a record that has reached the delivery limit.
 const EXHAUSTED: i64 = i64::MIN;
@@ -65,14 +64,14 @@ impl UnackedRecord {
 /// The unsettled records of one consumer.
 #[derive(Debug, Default)]
 pub(super) struct PendingAcks {
-    pending: BTreeMap<u64, UnackedRecord>,
-    /// The pending records whose deadlines have not been handled, ordered by deadline.
-    deadlines: BTreeSet<(i64, u64)>,
+    pending: OffsetMap<UnackedRecord>,
+    /// The pending records whose deadlines have not been handled, grouped by deadline.
+    deadlines: GroupedOffsets<i64>,
     /// The pending records that are ready for redelivery.
     ready: BTreeSet<u64>,
     /// Records that have reached the delivery limit. They are not pending, but they stay in a
     /// stream that removes acknowledged records.
-    exhausted: BTreeMap<u64, UnackedRecord>,
+    exhausted: OffsetMap<UnackedRecord>,
     /// The newest records that have reached the delivery limit in other streams. They are not stored,
     /// and only monitoring uses them.
     abandoned: BTreeSet<u64>,
@@ -112,20 +111,20 @@ impl PendingAcks {
     pub(super) fn count_by_holder(&self) -> Option<BTreeMap<Holder, u64>> {
         (self.pending.len() <= ATTRIBUTED_MAX).then(|| {
             let mut counts = BTreeMap::new();
-            self.pending.values().for_each(|record| *counts.entry(record.holder).or_default() += 1);
+            for (_, record) in self.pending.iter() {
+                *counts.entry(record.holder).or_default() += 1;
+            }
             counts
         })
     }
 
     /// Returns the pending record with the lowest offset.
     pub(super) fn first(&self) -> Option<(u64, UnackedRecord)> {
-        self.pending.first_key_value().map(|(offset, record)| (*offset, *record))
+        self.pending.first().map(|(offset, record)| (offset, *record))
     }
 
     pub(super) fn get(&self, offset: u64) -> Option<UnackedRecord> {
-        // A new record is behind all others, where a search takes longest.
-        self.pending.last_key_value().filter(|(last, _)| offset <= **last)?;
-        self.pending.get(&offset).copied()
+        self.pending.get(offset).copied()
     }
 
     /// Returns the number of a record's next delivery, which is 1 for a new record.
@@ -137,12 +136,12 @@ impl PendingAcks {
     /// Returns the offsets of the pending records in a range, followed by those of the exhausted
     /// ones.
     pub(super) fn held(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
-        self.pending.range(range.clone()).chain(self.exhausted.range(range)).map(|(at, _)| *at)
+        self.pending.range(range.clone()).chain(self.exhausted.range(range)).map(|(at, _)| at)
     }
 
     /// Returns the lowest offset of a pending or exhausted record.
     pub(super) fn lowest(&self) -> Option<u64> {
-        self.pending.keys().next().into_iter().chain(self.exhausted.keys().next()).min().copied()
+        self.pending.first().into_iter().chain(self.exhausted.first()).map(|(at, _)| at).min()
     }
 
     /// Returns the offsets that are ready for redelivery, in order.
@@ -156,13 +155,13 @@ impl PendingAcks {
 
     /// Returns the earliest and the latest deadline.
     pub(super) fn deadlines(&self) -> Option<(i64, i64)> {
-        Some((self.deadlines.first()?.0, self.deadlines.last()?.0))
+        Some((self.deadlines.first()?.0, self.deadlines.last_group()?))
     }
 
     /// Records a delivery with the consumer sequence `sequence`.
     pub(super) fn deliver(&mut self, offset: u64, sequence: u64, deadline_ms: i64, holder: Holder) {
         self.abandoned.remove(&offset);
-        let record = self.pending.entry(offset).or_insert(UnackedRecord::new(sequence, 0, NEVER));
+        let record = self.pending.get_or_insert(offset, UnackedRecord::new(sequence, 0, NEVER));
         record.holder = holder;
         record.deliveries = record.deliveries.saturating_add(1);
         if record.deliveries == 2 {
@@ -185,7 +184,7 @@ impl PendingAcks {
 
     /// Sets the key of a record that has just become pending.
     pub(super) fn set_key(&mut self, offset: u64, key: KeyHash) {
-        if self.pending.contains_key(&offset) {
+        if self.pending.get(offset).is_some() {
             self.keys.get_or_insert_default().insert(offset, key);
         }
     }
@@ -193,33 +192,36 @@ impl PendingAcks {
     /// Sets the time at which a pending record is redelivered.
     pub(super) fn set_deadline(&mut self, offset: u64, deadline_ms: i64) {
         // A client can ask to retry a record that is already settled.
-        let Some(record) = self.pending.get_mut(&offset) else { return };
+        let Some(record) = self.pending.get_mut(offset) else { return };
         let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
         self.move_deadline(offset, before, deadline_ms);
     }
 
     fn move_deadline(&mut self, offset: u64, before: i64, deadline_ms: i64) {
-        if before != NEVER && !self.deadlines.remove(&(before, offset)) {
+        if before != NEVER && !self.deadlines.remove(before, offset) {
             self.ready.remove(&offset);
         }
         if deadline_ms != NEVER {
-            self.deadlines.insert((deadline_ms, offset));
+            self.deadlines.insert(deadline_ms, offset);
         }
         self.touch(offset);
     }
 
     /// Makes the next record whose deadline has passed ready for redelivery, and returns it.
     pub(super) fn take_due(&mut self, clock_ms: i64) -> Option<(u64, UnackedRecord)> {
-        self.deadlines.first().filter(|(deadline_ms, _)| *deadline_ms <= clock_ms)?;
-        let (_, offset) = self.deadlines.pop_first()?;
+        let (deadline_ms, offset) = self.deadlines.first()?;
+        if deadline_ms > clock_ms {
+            return None;
+        }
+        self.deadlines.remove(deadline_ms, offset);
         self.ready.insert(offset);
         Some((offset, self.get(offset)?))
     }
 
     /// Removes a pending or exhausted record. The next record with its key becomes due.
     pub(super) fn remove(&mut self, offset: u64) -> Option<UnackedRecord> {
-        let record = self.pending.remove(&offset).or_else(|| self.exhausted.remove(&offset))?;
-        if !self.deadlines.remove(&(record.deadline_ms, offset)) {
+        let record = self.pending.remove(offset).or_else(|| self.exhausted.remove(offset))?;
+        if !self.deadlines.remove(record.deadline_ms, offset) {
             self.ready.remove(&offset);
         }
         if record.deliveries > 1 {
@@ -260,13 +262,13 @@ impl PendingAcks {
             self.redelivered += 1;
         }
         if record.deadline_ms == EXHAUSTED {
-            self.exhausted.insert(offset, record);
+            *self.exhausted.get_or_insert(offset, record) = record;
             return;
         }
         if record.deadline_ms != NEVER {
-            self.deadlines.insert((record.deadline_ms, offset));
+            self.deadlines.insert(record.deadline_ms, offset);
         }
-        self.pending.insert(offset, record);
+        *self.pending.get_or_insert(offset, record) = record;
     }
 
     fn touch(&mut self, offset: u64) {
@@ -295,11 +297,11 @@ impl PendingAcks {
 
     /// Encodes a page. The result is empty if the page has no records.
     pub(super) fn encode_page(&self, page: u64) -> Vec<u8> {
-        let range = offsets_of(page);
+        let range = page * PAGE_OFFSETS..(page + 1) * PAGE_OFFSETS;
         let mut bytes = Vec::new();
         for (offset, record) in self.pending.range(range.clone()).chain(self.exhausted.range(range))
         {
-            bytes.put_u64_le(*offset);
+            bytes.put_u64_le(offset);
             bytes.put_u64_le(record.sequence);
             bytes.put_u32_le(record.deliveries);
             bytes.put_i64_le(record.deadline_ms);
@@ -331,8 +333,8 @@ impl PendingAcks {
 
     /// Returns the pending and the exhausted records.
     pub(super) fn export(&self) -> impl Iterator<Item = UnsettledRecord> {
-        self.pending.iter().chain(&self.exhausted).map(|(offset, record)| UnsettledRecord {
-            offset: *offset,
+        self.pending.iter().chain(self.exhausted.iter()).map(|(offset, record)| UnsettledRecord {
+            offset,
             sequence: record.sequence,
             deliveries: record.deliveries,
             is_exhausted: record.deadline_ms == EXHAUSTED,

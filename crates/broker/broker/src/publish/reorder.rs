@@ -78,6 +78,21 @@ impl<T> ReorderBuffers<T> {
         *slot = ReorderSlot::Ready(messages, bytes);
     }
 
+    /// Returns `true` if a slot is the next of its publisher, and no messages wait for it.
+    pub(crate) fn is_only_due(&self, id: SlotId) -> bool {
+        self.map.get(&id.publisher).is_some_and(|buffer| {
+            let is_followed = matches!(buffer.slots.get(1), Some(ReorderSlot::Ready(..)));
+            buffer.first == id.sequence && !is_followed
+        })
+    }
+
+    /// Removes a slot for which [`Self::is_only_due`] holds. The caller keeps its messages.
+    pub(crate) fn remove_due(&mut self, id: SlotId) {
+        debug_assert!(self.is_only_due(id), "the messages of a slot must not overtake others");
+        self.complete(id, Vec::new(), 0);
+        self.next(id.publisher);
+    }
+
     /// Takes the messages of a publisher's next slot if it is ready.
     pub(crate) fn next(&mut self, publisher: Publisher) -> Option<Vec<T>> {
         let buffer = self.map.get_mut(&publisher)?;

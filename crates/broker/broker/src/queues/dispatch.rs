@@ -195,6 +195,16 @@ impl Queues {
         Ok(targets)
     }
 
+    /// Returns `true` if these are all ordinary durable queues without a selector, a TTL or a limit.
+    pub(crate) fn accept_all_messages(&self, queues: &[QueueId]) -> bool {
+        let is_unconditional = |queue: &Queue| {
+            let options = queue.declaration.options();
+            let has_rules = queue.selector.is_some() || options.message_ttl_ms.is_some();
+            !has_rules && !queue.has_limits() && !options.is_stream
+        };
+        queues.iter().all(|id| id.is_durable() && self.get(*id).is_some_and(is_unconditional))
+    }
+
     /// Removes the stream queues from the accepting queues, and returns their names. Their ids are
     /// added to `taken`.
     pub(crate) fn take_stream_targets(

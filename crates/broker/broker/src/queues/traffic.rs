@@ -107,14 +107,15 @@ impl Traffic {
 
     /// Counts a message that was routed to this many queues, through an exchange or else by name.
     /// `exists` is asked before an exchange gets its counters.
-    pub(crate) fn count_publish(
+    pub(crate) fn count_publishes(
         &mut self,
         unix_ms: i64,
         exchange: Option<&Exchange>,
+        messages: usize,
         queues: usize,
         exists: impl FnOnce() -> bool,
     ) {
-        self.total.add(unix_ms, MessageEvent::Publish, 1);
+        self.total.add(unix_ms, MessageEvent::Publish, messages);
         let meter = match exchange {
             None => &mut self.direct,
             Some(exchange) => match self.exchanges.get_mut(exchange) {
@@ -123,8 +124,8 @@ impl Traffic {
                 None => return,
             },
         };
-        meter.add(unix_ms, MessageEvent::Publish, 1);
-        meter.add(unix_ms, MessageEvent::PublishOut, queues);
+        meter.add(unix_ms, MessageEvent::Publish, messages);
+        meter.add(unix_ms, MessageEvent::PublishOut, messages * queues);
     }
 }
 
@@ -173,7 +174,7 @@ mod tests {
         let exchange = Exchange::named(&exchange.to_string());
         let subject = model::render::amqp::parse(key.to_string().as_bytes()).unwrap();
         let address = Address::Subject(exchange.clone(), subject);
-        traffic.count_publish(0, Some(&exchange), 0, || true);
+        traffic.count_publishes(0, Some(&exchange), 1, 0, || true);
         traffic.count_unroutable(0, Some(&exchange), &address, MessageEvent::DropUnroutable)
     }
 

@@ -543,7 +543,7 @@ fn select_subscriptions(
     let guarantee = message.record.guarantee;
     if guarantee == DeliveryGuarantee::AtMostOnce
         || ranges::contains(&cursor.done, offset)
-        || cursor.inflight.contains(&offset)
+        || cursor.inflight.contains(offset)
     {
         return None;
     }

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use broker_api::{Delivery, Matched, Message, RecordState};
 use storage::{CursorState, ranges};
 
+use crate::offset_pages::OffsetSet;
+
 /// Maximum number of acknowledged ranges above the ack floor that the engine stores. Records in
 /// further ranges are redelivered after a crash.
 const DONE_RANGES_MAX: usize = 4096;
@@ -31,7 +33,7 @@ pub(crate) struct SessionCursor {
     pub(super) persisted: Option<CursorState>,
     /// The number of the flush that is writing that state, or 0 if none is in flight.
     pub(super) flush: u64,
-    pub(super) inflight: BTreeSet<u64>,
+    pub(super) inflight: OffsetSet,
     /// Acknowledged ranges at or above `next`, which are skipped when the log is read again.
     pub(super) done: Vec<Range<u64>>,
     /// Records that were delivered earlier, are not acknowledged, and await redelivery.
@@ -152,7 +154,7 @@ impl SessionCursor {
     pub(super) fn state_of(&self, offset: u64, processed: u64) -> RecordState {
         let is_buffered = || self.pending.iter().any(|record| record.offset == offset);
         let is_passed = offset < self.position(processed) || ranges::contains(&self.done, offset);
-        if self.inflight.contains(&offset) || self.returned.contains(&offset) {
+        if self.inflight.contains(offset) || self.returned.contains(&offset) {
             RecordState::Unacked
         } else if is_passed && !is_buffered() {
             RecordState::Consumed
@@ -185,7 +187,8 @@ impl SessionCursor {
         let next = if self.caught_up { u64::MAX } else { self.next };
         let is_buffered = |offset: &u64| *offset < next && !self.returned.contains(offset);
         let buffered = self.pending.iter().map(|record| record.offset).filter(is_buffered);
-        let delivered = self.inflight.range(..next).chain(self.returned.range(..next));
+        let in_flight = self.inflight.iter().take_while(|offset| *offset < next);
+        let delivered = in_flight.chain(self.returned.range(..next).copied());
         let unread = if next < end { ranges::gaps(&(next..end), &self.done) } else { Vec::new() };
         ((delivered.count() + buffered.count()) as u64, unread)
     }
@@ -193,7 +196,7 @@ impl SessionCursor {
     /// Returns the offsets that are in flight, buffered or awaiting redelivery.
     pub(crate) fn open(&self) -> impl Iterator<Item = u64> {
         let pending = self.pending.iter().map(|record| record.offset);
-        self.inflight.iter().chain(&self.returned).copied().chain(pending)
+        self.inflight.iter().chain(self.returned.iter().copied()).chain(pending)
     }
 
     /// Returns the acknowledged ranges at or above `from`.
@@ -245,9 +248,7 @@ impl SessionCursor {
         }
         let lost = ranges::gaps(&(floor..to), &self.settled(floor, processed));
 
-        let before = self.inflight.len();
-        self.inflight = self.inflight.split_off(&to);
-        let lost_in_flight = u32::try_from(before - self.inflight.len()).unwrap_or(u32::MAX);
+        let lost_in_flight = u32::try_from(self.inflight.remove_below(to)).unwrap_or(u32::MAX);
         self.returned = self.returned.split_off(&to);
         self.pending.retain(|record| record.offset >= to);
         self.pending_bytes =
@@ -307,7 +308,7 @@ impl SessionCursor {
     /// Rewinds to the oldest unacknowledged record after the connection detaches.
     pub(super) fn rewind(&mut self, processed: u64) {
         self.waiting = None;
-        self.returned.append(&mut self.inflight);
+        self.returned.extend(std::mem::take(&mut self.inflight).iter());
         self.rewind_to_unsettled(processed);
         self.is_sparse = true;
     }

@@ -83,6 +83,45 @@ impl Sessions {
         }
     }
 
+    /// Returns the connections to which `worker` can send transient messages of a route at once, with
+    /// their matching subscriptions. Returns `None` if one of the sessions has a backlog in `log`.
+    ///
+    /// The result is valid until that worker handles its next event. A backlog that arises meanwhile
+    /// cannot overtake these messages, because it waits for a [`SessionEvent::Flush`] of the worker.
+    pub(crate) fn direct_receivers(
+        &mut self,
+        worker: u16,
+        route: &Route,
+        log: LogId,
+        publisher: Option<ConnId>,
+    ) -> Option<Vec<(ConnId, Matched)>> {
+        let known_offline = self.offline.skip_set(None);
+        let mut receivers = Vec::new();
+        for (id, subscriptions) in &route.sessions {
+            if known_offline.contains(id.0) {
+                continue;
+            }
+            // The session can have ended since the route was computed.
+            let Some(session) = self.map.get_mut(id) else { continue };
+            if session.owner.is_none() {
+                known_offline.insert(id.0);
+                continue;
+            }
+
+            // A new connection gets nothing until its attach is confirmed.
+            let Some(owner) = session.attached_owner() else { continue };
+            let is_publisher = session.is_owned_by(publisher);
+            let Some(matched) = session.without_no_local(subscriptions, is_publisher) else {
+                continue;
+            };
+            if !session.admits_transient(log, worker, owner) {
+                return None;
+            }
+            receivers.push((owner, matched));
+        }
+        Some(receivers)
+    }
+
     /// Passes a stored record to each session's cursor, which is its position in the log. A session
     /// that cannot take the record now buffers it, or reads it from the log later (a catch-up).
     #[inline]
@@ -229,7 +268,7 @@ impl Sessions {
             // A record that is not in flight can have been delivered to an earlier connection, and
             // is settled separately. Only `RequeueUndelivered` applies whether it is in flight or
             // not.
-            let was_in_flight = cursor.inflight.remove(&tag.offset);
+            let was_in_flight = cursor.inflight.remove(tag.offset);
             if was_in_flight {
                 debug_assert!(session.outstanding > 0, "every delivery in flight is counted");
                 session.outstanding = session.outstanding.saturating_sub(1);

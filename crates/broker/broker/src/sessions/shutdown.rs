@@ -43,8 +43,8 @@ impl Sessions {
         let mut deliveries = Vec::new();
         for (id, slot) in self.map.slots().iter() {
             slot.for_each_cursor(|log, cursor| {
-                let offsets = cursor.inflight.iter().chain(&cursor.returned);
-                deliveries.extend(offsets.map(|offset| [id.0, log.0, *offset]));
+                let offsets = cursor.inflight.iter().chain(cursor.returned.iter().copied());
+                deliveries.extend(offsets.map(|offset| [id.0, log.0, offset]));
             });
         }
 

@@ -64,6 +64,22 @@ impl Sessions {
 }
 
 impl Session {
+    /// Returns `true` if `worker` can send a transient message now, because `log` has no backlog.
+    #[inline]
+    pub(super) fn admits_transient(&mut self, log: LogId, worker: u16, owner: ConnId) -> bool {
+        let Some(cursor) = self.cursors.get_mut(&log) else { return true };
+        if cursor.has_backlog() {
+            return false;
+        }
+
+        // Remember this worker, because it must flush the message before the owner's worker delivers
+        // a later backlog.
+        if worker != owner.worker && !cursor.senders.contains(&worker) {
+            cursor.senders.push(worker);
+        }
+        true
+    }
+
     /// Sends a delivery that needs no acknowledgement, without overtaking the session's backlog in
     /// the same log. If there is a backlog, the delivery waits behind it, or is dropped if too many
     /// bytes already wait. `total` counts the waiting bytes of all sessions.
@@ -75,20 +91,12 @@ impl Session {
         position: LogPosition,
         delivery: Delivery,
     ) {
-        let Some(cursor) = self.cursors.get_mut(&position.log) else {
-            cx.sink().deliver(owner, delivery);
-            return;
-        };
-        if !cursor.has_backlog() {
-            // Remember this worker, because it must flush this message before the owner's worker
-            // delivers a later backlog.
-            if cx.worker() != owner.worker && !cursor.senders.contains(&cx.worker()) {
-                cursor.senders.push(cx.worker());
-            }
+        if self.admits_transient(position.log, cx.worker(), owner) {
             cx.sink().deliver(owner, delivery);
             return;
         }
 
+        let cursor = self.cursors.get_mut(&position.log).expect("a backlog belongs to a cursor");
         let waiting = cursor.waiting.get_or_insert_with(|| {
             let messages = VecDeque::new();
             let total = total.clone();

@@ -177,6 +177,13 @@ impl Tenants {
         self.all().iter().flat_map(|broker| broker.job_delays()).collect()
     }
 
+    /// Returns the serial work of each tenant since the last call. Only one caller can use this.
+    pub fn take_serial_work(&self) -> Vec<PerTenant<crate::SerialWork>> {
+        let work_of =
+            |broker: &Arc<TenantBroker>| (broker.tenant().clone(), broker.take_serial_work());
+        self.all().iter().map(work_of).collect()
+    }
+
     /// Returns the shared consumers of each tenant whose home is this kernel, with at most `limit`
     /// of them by name. They include those on other shards.
     pub fn consumer_loads(&self, limit: usize) -> Vec<PerTenant<ConsumerLoads>> {

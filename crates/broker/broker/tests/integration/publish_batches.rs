@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    Alter, ConnId, Publish, QueueRequest, Reply, Request, Retention, StreamRef, StreamRequest,
+    Alter, ConnId, Overflow, Publish, QueueOptions, QueueRequest, Reply, Request, Retention,
+    StreamRef, StreamRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -194,4 +195,60 @@ fn interleaved_publishers_of_a_batch_keep_their_order_in_a_queue() {
         broker.start_batch([from(2, "1"), from(2, "2"), from(4, "3"), from(2, "4"), transient]);
     assert_eq!(outcomes(&mut broker, &ids), [Some(true); 5]);
     assert_eq!(drain(&mut broker, "q"), ["1", "2", "3", "4", "5"]);
+}
+
+#[test]
+fn worker_of_the_publisher_answers_a_batch_that_another_worker_delivers() {
+    let (_, mut broker) = setup();
+    broker.subscribe(conn(1), 1, "a", false);
+    let mut ids = broker.start_batch([publish(2, "a", "1"), publish(2, "a", "2")]);
+    ids.extend(broker.start_batch([publish(3, "a", "3"), publish(3, "a", "4")]));
+    while broker.sink.deliveries.len() < 4 {
+        assert!(broker.run_one_event());
+    }
+
+    // One of the two publishers is not on the worker of the log.
+    let committed = broker.withhold_event("Committed { publishes");
+    let answered = outcomes(&mut broker, &ids).into_iter().flatten().count();
+    assert_eq!(answered, 2);
+    broker.release_event(committed);
+    assert_eq!(outcomes(&mut broker, &ids), [Some(true); 4]);
+}
+
+#[test]
+fn run_for_a_queue_with_a_byte_limit_is_judged_message_by_message() {
+    let (_, mut broker) = setup();
+    let overflow = Overflow::RejectPublish;
+    let options = QueueOptions { max_bytes: Some(10), overflow, ..QueueOptions::default() };
+    queues::create_queue(&mut broker, "q", options);
+    let bodies = ["1", "too long for the queue", "3"];
+    let ids = broker.start_read(conn(2), bodies.map(|body| to_queue(body, AtLeastOnce).1).into());
+    assert_eq!(outcomes(&mut broker, &ids), [Some(true), Some(false), Some(true)]);
+    assert_eq!(drain(&mut broker, "q"), ["1", "3"]);
+}
+
+#[test]
+fn run_for_a_queue_keeps_its_order_with_a_transient_message() {
+    let (_, mut broker) = setup();
+    queues::declare(&mut broker, 1, queue("q", true));
+    let messages = [("1", AtLeastOnce), ("2", AtLeastOnce), ("3", AtMostOnce), ("4", AtLeastOnce)];
+    let run = messages.map(|(body, guarantee)| to_queue(body, guarantee).1);
+    let ids = broker.start_read(conn(2), run.into());
+    assert_eq!(outcomes(&mut broker, &ids), [Some(true); 4]);
+    assert_eq!(drain(&mut broker, "q"), ["1", "2", "3", "4"]);
+}
+
+#[test]
+fn run_of_transient_messages_reaches_connected_sessions_only() {
+    let (_, mut broker) = setup();
+    for (number, name) in [(1, "online"), (3, "offline")] {
+        broker.attach(conn(number), name, false, 10);
+        broker.subscribe(conn(number), 1, "a", true);
+    }
+    broker.disconnect(conn(3));
+    let run = ["1", "2", "3"].map(|body| Request::Publish(message("a", body, AtMostOnce)));
+    broker.start_read(conn(2), run.into());
+    broker.run_until_idle();
+    assert_eq!(broker.take(conn(1)), ["1", "2", "3"]);
+    assert_eq!(broker.stats().deliveries, 3);
 }

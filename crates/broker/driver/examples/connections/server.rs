@@ -121,6 +121,7 @@ pub(crate) fn tenant_options(settings: &Settings) -> TenantOptions {
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
         persists_client_history: true,
+        statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),
         now: read_clocks(),

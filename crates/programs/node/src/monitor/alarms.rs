@@ -33,6 +33,8 @@ pub enum AlarmKind {
     Memory,
     /// The fsync latency is high.
     SlowSyncs,
+    /// A lock or a thread of which there is only one limits the throughput.
+    SerialWork,
     /// An fsync has failed, and storage is read-only until a restart.
     StoragePoisoned,
     /// A certificate expires soon.
@@ -154,6 +156,7 @@ impl AlarmKind {
             Self::DiskSpace
                 | Self::Memory
                 | Self::SlowSyncs
+                | Self::SerialWork
                 | Self::StoragePoisoned
                 | Self::Certificate
                 | Self::OpenFiles
@@ -188,6 +191,7 @@ impl AlarmKind {
             | Self::Silence => Duration::from_secs(30),
             // These causes must last for up to a minute.
             Self::Backlog
+            | Self::SerialWork
             | Self::ObjectTier
             | Self::RelayBacklog
             | Self::MoveStalled

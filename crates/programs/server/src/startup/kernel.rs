@@ -268,6 +268,7 @@ fn options(
             tenant: Arc::default(),
             budget: budget.clone(),
             now: read_clocks(),
+            statistics_clock: Some(std::time::Instant::now),
         }
     })
 }

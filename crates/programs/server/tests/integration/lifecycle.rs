@@ -118,6 +118,7 @@ fn options(settings: Settings) -> OptionsFactory {
         retained: Default::default(),
         max_delayed_bytes: None,
         persists_client_history: true,
+        statistics_clock: None,
         shared_subscriptions: Default::default(),
         tenant: Arc::default(),
         budget: settings.budget.clone(),

@@ -160,7 +160,8 @@ pub(crate) fn plan(
 }
 
 /// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives
-/// the size of each batch, and `skipped` receives the damaged ones.
+/// the size of each batch, and returns `true` if the file must be synced now. `skipped` receives the
+/// damaged batches.
 pub(crate) fn write(
     vfs: &Arc<dyn Vfs>,
     read_state: &ReadState,
@@ -169,7 +170,7 @@ pub(crate) fn write(
     ranges: &[FlushRange],
     segment_id: u32,
     skipped: &mut Skipped,
-    on_progress: &mut dyn FnMut(usize),
+    on_progress: &mut dyn FnMut(usize) -> bool,
 ) -> io::Result<WrittenFile> {
     let mut writer = create(vfs, id, kind)?;
     let result = ranges.iter().try_for_each(|range| {
@@ -190,10 +191,9 @@ fn copy_batch(
     writer: &mut DataFileWriter,
     log: LogId,
     batch: &FlushCandidate<BatchLocation>,
-    on_progress: &mut dyn FnMut(usize),
+    on_progress: &mut dyn FnMut(usize) -> bool,
 ) -> io::Result<()> {
     let mut push = |bytes: &Bytes| {
-        on_progress(bytes.len());
         writer.push(Entry {
             log,
             base: batch.base,
@@ -202,7 +202,9 @@ fn copy_batch(
             appended_ms: batch.appended_ms,
             subjects: &batch.subjects,
             bytes,
-        })
+        })?;
+        let must_sync = on_progress(bytes.len());
+        if must_sync { writer.sync() } else { Ok(()) }
     };
 
     match fetch(reader, batch)? {

@@ -3,6 +3,7 @@
 use hashbrown::HashSet;
 use storage::Health;
 
+use super::throttle::Pace;
 use super::{Maintenance, MaintenanceError, SyncBarrier};
 use crate::files::FileId;
 use crate::patch::PatchTarget;
@@ -130,7 +131,10 @@ impl Maintenance {
         if let Some(last) = self.last_segment_to_flush()
             && self.check_fetched(PatchTarget::Wal).is_ok()
         {
-            return self.flush(last, sync).map(|()| true);
+            // An engine without threads must not depend on the time.
+            let can_wait = !self.options.retry.is_zero() && !self.is_flush_urgent();
+            let pace = if can_wait { Pace::Spread } else { Pace::Fast };
+            return self.flush(last, pace, sync).map(|()| true);
         }
 
         let needs_checkpoint = !self.dead.is_empty()

@@ -178,7 +178,9 @@ impl Store {
                     // Wake the worker after each step, because only it can seal and release
                     // segments.
                     wake();
+                    maintenance.record_thread_time();
                 }
+                maintenance.record_thread_time();
             }
         };
 

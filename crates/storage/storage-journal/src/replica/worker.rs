@@ -35,6 +35,7 @@ use crate::options::Options;
 use crate::raft_log::spans::SpanIndex;
 use crate::raft_log::{DecodedEntry, NextGroup, Placement, rows};
 use crate::read_state::CommittedBatch;
+use crate::thread_times::StorageThread;
 use crate::writer::syncer::Syncer;
 
 /// The size in bytes beyond which a WAL group takes no further entry.
@@ -194,7 +195,11 @@ impl Worker {
             return Ok(());
         }
         let shared = self.shared.clone();
-        self.store.writer.set_syncer(Syncer::threaded(Arc::new(move || shared.wake())));
+        let status = self.store.parts.status.clone();
+        self.store.writer.set_syncer(Syncer::threaded(Arc::new(move || {
+            shared.wake();
+            status.thread_times.record(StorageThread::Syncer);
+        })));
         let shared = self.shared.clone();
         self.store.start_threads(move || shared.wake())
     }
@@ -217,6 +222,7 @@ impl Worker {
                 self.wait_and_run_timers();
             }
             self.round();
+            self.store.parts.status.thread_times.record(StorageThread::Writer);
         }
         self.close();
     }

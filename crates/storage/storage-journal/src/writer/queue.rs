@@ -26,6 +26,7 @@ use crate::metrics::{Metrics, QueueStats};
 use crate::options::Options;
 use crate::read_state::ReadState;
 use crate::status::WriterStatus;
+use crate::thread_times::StorageThread;
 use crate::writer::WalWriter;
 use crate::writer::classify::{ConflictSet, WriteClass};
 use crate::writer::in_flight::{FinishedWrites, WriteGroup};
@@ -324,6 +325,7 @@ impl WriteQueue {
                 }
             }
             writer.mark_segment();
+            self.status.thread_times.record(StorageThread::Writer);
         }
     }
 

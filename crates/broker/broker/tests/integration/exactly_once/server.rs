@@ -118,6 +118,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, TenantHa
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
         persists_client_history: true,
+        statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         tenant: Arc::default(),
         budget: Arc::default(),

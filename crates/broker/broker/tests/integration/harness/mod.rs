@@ -215,6 +215,7 @@ impl TestConfig {
             retained: self.retained,
             max_delayed_bytes: self.max_delayed_bytes,
             persists_client_history: true,
+            statistics_clock: None,
             shared_subscriptions: self.shares,
             tenant: Arc::default(),
             budget: self.budget.clone(),

@@ -74,20 +74,32 @@ impl Publisher {
         true
     }
 
-    /// Publishes a random message without waiting for earlier acknowledgements.
+    /// Publishes a few random messages to one topic with one write, without waiting for earlier
+    /// acknowledgements.
     pub fn publish(&mut self, server: &mut Server, sent: &mut Vec<Sent>) {
-        if !self.is_connected || self.next.2 + 1 == WILL {
+        let count = [1, 1, 2, 4][server.choose(4)];
+        if !self.is_connected || self.next.2 >= WILL - count {
             return;
         }
-        self.next.2 += 1;
         let topic = ["t/a", "t/b", "u/c"][server.choose(3)];
+        let packets: Vec<_> = (0..count).map(|_| self.next_packet(server, topic, sent)).collect();
+        server.send(self.conn, &packets.concat());
+    }
+
+    fn next_packet(
+        &mut self,
+        server: &mut Server,
+        topic: &'static str,
+        sent: &mut Vec<Sent>,
+    ) -> Vec<u8> {
+        self.next.2 += 1;
         let qos = [0, 0, 0, 1, 1, 2][server.choose(6)];
         let retain = server.random.chance(30);
         let id: &[u8] = if qos == 0 { &[] } else { &[0, self.next.2] };
         let payload: &[u8] = if retain && server.random.chance(40) { b"" } else { b"x" };
         let body = [&text(topic)[..], id, &labeled(self.next), payload].concat();
-        server.send(self.conn, &packet(0x30 | qos << 1 | u8::from(retain), &body));
         sent.push(Sent { label: self.next, topic, qos });
+        packet(0x30 | qos << 1 | u8::from(retain), &body)
     }
 
     /// Connects again, either after closing the connection or by taking its session over.

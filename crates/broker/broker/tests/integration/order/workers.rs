@@ -12,7 +12,7 @@ use broker::{
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, ReadRequest, Reply, Request,
-    RequestId, Session, StreamDeclaration,
+    RequestId, RequestQueue, Session, StreamDeclaration,
 };
 use bytes::BytesMut;
 use model::limits::Limits;
@@ -141,6 +141,7 @@ impl Server {
             retained: config.retained,
             max_delayed_bytes: None,
             persists_client_history: true,
+            statistics_clock: None,
             shared_subscriptions: config.shares,
             tenant: Arc::default(),
             budget: config.budget,
@@ -199,7 +200,7 @@ impl Server {
         conn
     }
 
-    /// Sends a whole packet from a client to the server.
+    /// Sends whole packets from a client to the server.
     pub fn send(&mut self, conn: ConnId, packet: &[u8]) {
         self.feed(conn, Input::Bytes(&mut BytesMut::from(packet)));
     }
@@ -227,7 +228,10 @@ impl Server {
             handle.begin_batch();
             sink.has_batch = true;
         }
-        for (request_id, request) in out.requests.drain(..) {
+        let mut requests = RequestQueue::from(std::mem::take(&mut out.requests));
+        loop {
+            handle.publish_run(self.now, conn, &mut requests, sink);
+            let Some((request_id, request)) = requests.pop_front() else { break };
             self.rereads += usize::from(matches!(request, Request::Read(ReadRequest::Reread(_))));
             handle.request(self.now, conn, request_id, request, sink);
         }

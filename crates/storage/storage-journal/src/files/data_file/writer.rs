@@ -116,6 +116,14 @@ impl DataFileWriter {
         self.guarded(|writer| writer.take(&entry))
     }
 
+    /// Writes and syncs the batches so far, so that later syncs have less to write.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        self.guarded(|writer| {
+            writer.flush()?;
+            writer.sync_written()
+        })
+    }
+
     /// Returns the current size of the data part.
     pub fn bytes(&self) -> u64 {
         self.end() - layout::data_start(self.kind)
@@ -179,9 +187,14 @@ impl DataFileWriter {
         }
 
         if self.written - self.synced >= SYNC_BYTES {
-            self.data.fdatasync()?;
-            self.synced = self.written;
+            self.sync_written()?;
         }
+        Ok(())
+    }
+
+    fn sync_written(&mut self) -> io::Result<()> {
+        self.data.fdatasync()?;
+        self.synced = self.written;
         Ok(())
     }
 

@@ -154,7 +154,11 @@ impl TenantHandle {
                 if let [only] = &mut publishes[..] {
                     self.apply_effects(cx, only, appended.first());
                 }
-                self.deliver_committed(cx, publishes, visibility);
+                self.deliver_committed(cx, &publishes, visibility);
+                if publishes.len() > 1 && self.enqueue_batch(cx, &mut publishes) {
+                    return self.end_batch_write(cx, publishes, tickets);
+                }
+                self.finish_publishes(cx, publishes);
             }
             // The engine could not evaluate the write's condition. Load its subjects, and retry.
             Err(SubmitError::Condition(FailedCondition::Unresolved)) => {
@@ -195,15 +199,15 @@ impl TenantHandle {
         self.republish_published(cx, pending, appended.and_then(|appended| appended.previous));
     }
 
-    /// Delivers the publishes of one append to subscribers, queues and the readers of the log.
+    /// Delivers the publishes of one append to subscribers and to the readers of the log.
     fn deliver_committed(
         &mut self,
         cx: &mut RequestContext<'_>,
-        publishes: Vec<PendingPublish>,
+        publishes: &[PendingPublish],
         visibility: Visibility,
     ) {
         if visibility == Visibility::AtCommit {
-            self.deliver_to_subscribers(cx, &publishes, None);
+            self.deliver_to_subscribers(cx, publishes, None);
         }
         if let Some((log, last)) = publishes.last().and_then(|last| last.record.position()) {
             let sizes =
@@ -211,7 +215,6 @@ impl TenantHandle {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, sizes.sum::<usize>() - RECORD_BYTES);
         }
-        self.finish_publishes(cx, publishes);
     }
 
     /// Replies to the producer of a batch. Returns the records to deliver, or `None` if the write

@@ -17,6 +17,7 @@ use crate::routing::balance::BalanceStrategy;
 use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route};
 use crate::sessions::client_hash;
 use crate::sessions::waiting::LogPosition;
+use crate::shared::SharedState;
 use crate::streams::commits::CommitOffsets;
 
 impl TenantHandle {
@@ -32,11 +33,39 @@ impl TenantHandle {
     ) -> u32 {
         let mut matched = self.deliver_live(cx, message, route, stored);
         if !route.sessions.is_empty() {
-            let state = &mut *self.broker.lock();
-            matched +=
-                state.delivery_handler().deliver_to_sessions(cx, message, route, stored, None);
+            matched += self.deliver_to_route_sessions(cx, message, route, stored);
         }
         matched
+    }
+
+    /// Delivers a message to the sessions of a route, and returns their number. An unstored message
+    /// of a run takes the lock only if it is the first, or if a session has a backlog.
+    fn deliver_to_route_sessions(
+        &self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Route,
+        stored: Option<(LogId, u64)>,
+    ) -> u32 {
+        let run = cx.run.as_deref_mut().filter(|run| {
+            stored.is_none() && std::ptr::eq(&*run.route, route) && run.covers(message)
+        });
+        if let Some(run) = run {
+            if run.sessions.is_none() {
+                let log = default_log(cx.shared, message);
+                let sessions = &mut self.broker.lock().sessions;
+                run.sessions = sessions.direct_receivers(cx.worker, route, log, message.publisher);
+            }
+            if let Some(receivers) = &run.sessions {
+                for (conn, matched) in receivers {
+                    cx.sink.deliver(*conn, live_delivery(message, matched.clone()));
+                }
+                cx.traffic.add_deliveries(message, receivers.len());
+                return u32::try_from(route.sessions.len()).unwrap_or(u32::MAX);
+            }
+        }
+
+        self.broker.lock().delivery_handler().deliver_to_sessions(cx, message, route, stored, None)
     }
 
     /// Delivers a message to non-durable subscriptions and groups.
@@ -189,6 +218,7 @@ impl DeliveryHandler<'_> {
         stored: Option<(LogId, u64)>,
         from: Option<SessionId>,
     ) -> u32 {
+        forget_direct_receivers(cx);
         let position = position_of(self.commits, cx, message, stored);
         if let Some((log, offset)) = stored {
             // A session that is catching up skips the record, and must then be able to read it.
@@ -211,6 +241,7 @@ impl DeliveryHandler<'_> {
             return;
         };
 
+        forget_direct_receivers(cx);
         let position =
             position.unwrap_or_else(|| position_of(self.commits, cx, &delivery.message, None));
         if position.is_stored && position.offset > 0 {
@@ -229,6 +260,15 @@ impl DeliveryHandler<'_> {
     }
 }
 
+/// Makes the next publish of a run look at the sessions again. It could otherwise overtake a message
+/// that is about to wait behind a new backlog.
+#[inline]
+fn forget_direct_receivers(cx: &mut RequestContext<'_>) {
+    if let Some(run) = &mut cx.run {
+        run.sessions = None;
+    }
+}
+
 /// Returns the position of a message. An unstored one follows the default stream's records.
 pub(super) fn position_of(
     commits: &CommitOffsets,
@@ -239,9 +279,14 @@ pub(super) fn position_of(
     if let Some((log, offset)) = stored {
         return LogPosition { log, offset, is_stored: true };
     }
-    let default = &cx.shared.default_stream;
-    let log = message.subject().map_or(default.logs[0], |subject| default.log(subject, None, None));
+    let log = default_log(cx.shared, message);
     LogPosition { log, offset: commits.end(log), is_stored: false }
+}
+
+/// Returns the partition of the default stream that stores the subject of a message.
+fn default_log(shared: &SharedState, message: &Message) -> LogId {
+    let default = &shared.default_stream;
+    message.subject().map_or(default.logs[0], |subject| default.log(subject, None, None))
 }
 
 /// Chooses an eligible member behind a link, with a probability in proportion to its weight.

@@ -81,6 +81,9 @@ impl TenantHandle {
                     }
                 }
             }
+            OrderEvent::Committed { publishes, tickets } => {
+                self.reply_to_batch(cx, &publishes, tickets);
+            }
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
 
             OrderEvent::Attach(delayed) => {

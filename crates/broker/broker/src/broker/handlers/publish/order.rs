@@ -15,6 +15,7 @@ use std::sync::Arc;
 use broker_api::{AttachSession, ConnId, DetachSession, Message};
 use model::record::Address;
 
+use super::reply::reply_to_publisher;
 use crate::broker::handle::TenantHandle;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
@@ -90,6 +91,45 @@ impl TenantHandle {
     /// Ends a write, as soon as no message of its publisher waits for a broadcast.
     pub(super) fn end_write(&mut self, cx: &mut RequestContext<'_>, ticket: WriteTicket) {
         if !self.broadcasts.keep_ticket(ticket) {
+            self.return_ticket(cx, ticket);
+        }
+    }
+
+    /// Ends the write of a batch that has been delivered. The worker that has collected it replies
+    /// to its publishers and frees it, so that this work is not left to the one worker of the log.
+    pub(super) fn end_batch_write(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        publishes: Vec<PendingPublish>,
+        mut tickets: Vec<WriteTicket>,
+    ) {
+        tickets.retain(|ticket| !self.broadcasts.keep_ticket(*ticket));
+
+        let first = &publishes[0];
+        let worker = first.conn().map_or(self.worker, |conn| conn.worker);
+        // The replies for a relay log wait in the order of their offsets, which one worker must keep.
+        let is_relayed = first.record.log().is_some_and(|log| cx.shared.shards.is_relay_log(log));
+        if worker == self.worker || is_relayed {
+            self.reply_to_batch(cx, &publishes, tickets);
+            return;
+        }
+
+        // Flush first, so that the replies and the released messages cannot overtake the deliveries.
+        cx.sink.flush();
+        cx.post(worker, OrderEvent::Committed { publishes, tickets });
+    }
+
+    /// Replies to the publishers of a batch that has been delivered, and returns its tickets.
+    pub(super) fn reply_to_batch(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        publishes: &[PendingPublish],
+        tickets: Vec<WriteTicket>,
+    ) {
+        for pending in publishes {
+            reply_to_publisher(cx, pending);
+        }
+        for ticket in tickets {
             self.return_ticket(cx, ticket);
         }
     }

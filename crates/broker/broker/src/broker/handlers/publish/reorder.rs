@@ -74,6 +74,36 @@ impl TenantHandle {
         }
     }
 
+    /// Puts the publishes of a batch into their queues, unless one of them must be ordered with a
+    /// message outside the batch. Returns `false` in that case, and changes nothing.
+    pub(super) fn enqueue_batch(
+        &self,
+        cx: &mut RequestContext<'_>,
+        publishes: &mut [PendingPublish],
+    ) -> bool {
+        // Either all publishes of a batch have queues or none has.
+        if publishes[0].queues.is_none() {
+            return true;
+        }
+        let runs = publishes.chunk_by(|one, next| one.reorder_slot() == next.reorder_slot());
+        let slots: Vec<SlotId> = runs.filter_map(|run| run[0].reorder_slot()).collect();
+
+        let mut state = self.broker.lock();
+        if !slots.iter().all(|slot| state.reorder.is_only_due(*slot)) {
+            return false;
+        }
+        for slot in slots {
+            state.reorder.remove_due(slot);
+        }
+
+        let mut handler = state.delivery_handler();
+        for pending in publishes {
+            debug_assert!(pending.dead_letter().is_none(), "a dead letter has a write of its own");
+            handler.fill_queues(cx, pending);
+        }
+        true
+    }
+
     /// Like [`Self::finish_publishes`], but allocates no list for a message that waits for nothing.
     pub(super) fn finish_unwritten(
         &self,

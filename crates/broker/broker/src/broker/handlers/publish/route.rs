@@ -31,6 +31,7 @@ use crate::context::message::{detach, detached_address, remove_reply_address, re
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::{PublishOptions, PublishOrigin};
+use crate::publish::run::{RunLookups, SelectedQueues};
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::queues::room::QueueGrowth;
@@ -276,6 +277,22 @@ impl TenantHandle {
         if queues.is_empty() {
             return Ok(QueueTargets::default());
         }
+
+        let is_shareable = options.is_counted() && can_share_queues(message);
+        if is_shareable
+            && let Some(RunLookups { queues: Some(selected), .. }) =
+                queue_lookups(cx, queues, message)
+        {
+            selected.uncounted += 1;
+            return Ok(QueueTargets {
+                accepted: selected.accepted.clone(),
+                must_store: selected.must_store,
+                // The first message of the run is still being written.
+                must_wait: true,
+                ..QueueTargets::default()
+            });
+        }
+
         // A queue that is short of memory can spill a transient message to disk. Allow that only
         // without subscribers, because they would have to wait for the commit.
         let can_spill = !message.record.is_persistent() && subscribers == 0;
@@ -283,7 +300,34 @@ impl TenantHandle {
         if options.is_counted() {
             state.count_publish(cx, counted_exchange(&message.address), queues.len());
         }
-        select_or_spill(&state.queues, &state.reorder, cx, queues, message, can_spill)
+        let targets =
+            select_or_spill(&state.queues, &state.reorder, cx, queues, message, can_spill)?;
+
+        if is_shareable
+            && let Some(run) = queue_lookups(cx, queues, message)
+            && state.queues.accept_all_messages(queues)
+        {
+            run.queues = Some(SelectedQueues {
+                accepted: targets.accepted.clone(),
+                must_store: targets.must_store,
+                exchange: counted_exchange(&message.address).cloned(),
+                uncounted: 0,
+            });
+        }
+        Ok(targets)
+    }
+
+    /// Forgets the answers that the last publishes of a run have shared, and counts these publishes.
+    #[inline]
+    pub(crate) fn end_run_lookups(&self, cx: &mut RequestContext<'_>) {
+        if cx.run.is_none() {
+            return;
+        }
+        if let Some(SelectedQueues { accepted, exchange, uncounted: messages @ 1.., .. }) =
+            cx.run.take().and_then(|run| run.queues)
+        {
+            self.broker.lock().count_publishes(cx, exchange.as_ref(), messages, accepted.len());
+        }
     }
 
     /// Handles `WriteRequest::FindQueues`.
@@ -566,13 +610,42 @@ impl TenantState {
         exchange: Option<&Exchange>,
         queues: usize,
     ) {
+        self.count_publishes(cx, exchange, 1, queues);
+    }
+
+    /// Like [`Self::count_publish`], for several messages with the same queues.
+    fn count_publishes(
+        &mut self,
+        cx: &RequestContext<'_>,
+        exchange: Option<&Exchange>,
+        messages: usize,
+        queues: usize,
+    ) {
         // A delayed message can outlive its exchange.
         let exists = || {
             let name = exchange.and_then(declared_name);
             name.is_none_or(|name| self.catalog.exchange(name).is_some())
         };
-        self.queues.traffic.count_publish(cx.now.unix_ms, exchange, queues, exists);
+        self.queues.traffic.count_publishes(cx.now.unix_ms, exchange, messages, queues, exists);
     }
+}
+
+/// Returns `true` if a queue without a selector or a limit treats all such messages alike.
+fn can_share_queues(message: &Message) -> bool {
+    let properties = message.record.properties.as_deref();
+    message.record.is_persistent()
+        && properties.is_none_or(|all| all.priority.is_none() && all.expires_at_ms.is_none())
+}
+
+/// Returns the lookups of the current run, if the message belongs to it and goes to exactly the
+/// queues of its route. The headers of a message can select further ones.
+fn queue_lookups<'a>(
+    cx: &'a mut RequestContext<'_>,
+    queues: &[QueueId],
+    message: &Message,
+) -> Option<&'a mut RunLookups> {
+    let run = cx.run.as_deref_mut()?;
+    (run.covers(message) && run.route.queues == queues).then_some(run)
 }
 
 fn unshared(message: &mut Arc<Message>) -> &mut Message {
