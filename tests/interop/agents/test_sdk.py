@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 from decimal import Decimal
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import nats.errors
 import pydantic
@@ -70,6 +70,26 @@ INVOICE = Invoice(
     stamps={"a": b"abcd", "b": None},
     encoded="+/8=",
 )
+
+
+class Renamed(pydantic.BaseModel, extra="forbid"):
+    count: int = pydantic.Field(0, validation_alias="total")
+    scan: bytes = pydantic.Field(b"", serialization_alias="scanData")
+    first: int = pydantic.Field(0, validation_alias=pydantic.AliasPath("pages", 0))
+
+
+class Login(pydantic.BaseModel):
+    token: pydantic.SecretStr
+    raw: list[int] = pydantic.Field([], exclude=True)
+    anything: object = None
+
+
+class Pair(NamedTuple):
+    name: str
+    content: object
+
+
+RENAMED = Renamed(total=5, scan=b"\xff", pages=[7])
 
 
 def url(server):
@@ -300,6 +320,62 @@ async def test_step_returns_its_type_also_when_it_is_read_again(loop, client, to
     await client.call(token)
     assert seen == [[[Page(b"\xff")], None, undeclared]] * 2
     worker.cancel()
+
+
+async def step_results(client, agent, functions):
+    """Returns the results of the functions as steps, in the first execution and in a second one."""
+    seen = []
+
+    async def handle(task):
+        seen.append([await task.step("step", function) for function in functions])
+        if task.deliveries == 1:
+            raise RetryLater(0)
+
+    await request(client, "API.AGENT.REGISTER", name=agent)
+    worker = asyncio.create_task(client.serve(agent, handle))
+    await client.call(agent)
+    worker.cancel()
+    return seen
+
+
+@in_loop
+async def test_step_returns_an_equal_value_when_its_usual_json_would_change_it(loop, client, token, caplog):
+    class Session(pydantic.BaseModel):
+        key: pydantic.SecretBytes
+
+    def declared() -> list[Session]:
+        return [Session(key=b"\xff")]
+
+    login = Login(token="abc", raw=[1], anything=b"\xff")
+    undeclared = [RENAMED, login, Pair("a", b"\xff"), {datetime.date(2027, 1, 1): pydantic.SecretStr("abc")}]
+    assert await step_results(client, token, [declared, lambda: undeclared]) == [[declared(), undeclared]] * 2
+    assert "the result of step" not in caplog.text
+
+
+@in_loop
+async def test_step_warns_when_its_result_cannot_be_restored(loop, client, token, caplog):
+    class Local(pydantic.BaseModel):
+        count: int
+
+    assert await step_results(client, token, [lambda: Local(count=1)]) == [[{"count": 1}]] * 2
+    assert "the result of step step#1 is not equal to the Local" in caplog.text
+
+
+@in_loop
+async def test_model_with_different_aliases_keeps_its_values_in_a_call(loop, client, token):
+    async def repeat(renamed: Renamed):
+        return [renamed, None]
+
+    await request(client, "API.AGENT.REGISTER", name=token)
+    worker = asyncio.create_task(client.serve(token, repeat))
+    assert await client.call(token, RENAMED, output_type=list[Note | Renamed | None]) == [RENAMED, None]
+    assert await client.call(token, {"total": 5}) == [{"count": 5, "scanData": "", "first": 0}, None]
+    worker.cancel()
+
+
+@in_loop
+async def test_secret_stays_masked_in_a_call(loop, client):
+    assert await client.call("python", Login(token="abc", raw=[1])) == {"token": "**********", "anything": None}
 
 
 @in_loop

@@ -1,5 +1,7 @@
 """Carries the bytes in Pydantic models as base64. A model itself would read and write them as UTF-8 text.
 
+It also lets a model read its own JSON if it writes a field under one key and reads it from another.
+
 This module imports Pydantic, so it is imported only where a model or a hint occurs.
 """
 
@@ -67,7 +69,10 @@ class PublishedSchema(GenerateJsonSchema):
 
 
 class _MarkedSchema(GenerateJsonSchema):
-    """Generates a schema with the type `bytes` wherever a model needs decoded bytes."""
+    """Generates a schema with the type `bytes` wherever a model needs decoded bytes.
+
+    The entry `moves` of an object lists the fields that are written under a key from which they are not read.
+    """
 
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default", "skipped-discriminator"}  # noqa: RUF012
 
@@ -79,23 +84,101 @@ class _MarkedSchema(GenerateJsonSchema):
         has_own_encoding = schema["schema"]["type"] == "bytes" and "serialization" in schema | schema["schema"]
         return {} if has_own_encoding else super().function_before_schema(schema)
 
+    def model_fields_schema(self, schema: Any) -> Schema:
+        return super().model_fields_schema(schema) | self._moves(schema["fields"])
+
+    def typed_dict_schema(self, schema: Any) -> Schema:
+        return super().typed_dict_schema(schema) | self._moves(schema["fields"], can_have_names=True)
+
+    def dataclass_args_schema(self, schema: Any) -> Schema:
+        fields = {field["name"]: field for field in schema["fields"]}
+        return super().dataclass_args_schema(schema) | self._moves(fields, can_have_names=True)
+
+    def _moves(self, fields: dict[str, Any], *, can_have_names: bool = False) -> Schema:
+        """`can_have_names` is for the types that are written without their aliases when they are outside a model."""
+        moves = []
+        read_keys = []
+        for name, field in fields.items():
+            paths = self._read_paths(name, field)
+            read_keys += [path[0] for path in paths]
+            written = {field.get("serialization_alias", name)} | ({name} if can_have_names else set())
+            moves += [{"key": key, "name": name, "path": paths[0]} for key in sorted(written) if [key] not in paths]
+        return {"moves": moves, "read_keys": read_keys} if moves else {}
+
+    def _read_paths(self, name: str, field: Any) -> list[list[str | int]]:
+        """Returns the paths at which the validation looks for a field."""
+        config = self._config.config_dict
+        alias = field.get("validation_alias")
+        if alias is None or config.get("validate_by_alias") is False:
+            return [[name]]
+
+        # An alias is a key, a path, or a list of paths.
+        path: Any = [alias] if isinstance(alias, str) else alias
+        paths: list[list[str | int]] = path if isinstance(path[0], list) else [path]
+        accepts_name = config.get("populate_by_name") or config.get("validate_by_name")
+        return [*paths, [name]] if accepts_name else paths
+
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
         return {}
 
 
 def _is_marked(schema: Any) -> bool:
     if isinstance(schema, dict):
-        return schema.get("type") == "bytes" or any(map(_is_marked, schema.values()))
+        return schema.get("type") == "bytes" or "moves" in schema or any(map(_is_marked, schema.values()))
     return isinstance(schema, list) and any(map(_is_marked, schema))
 
 
+def _moves_for(value: dict[str, Any], schema: Schema) -> list[Schema]:
+    """Returns the moves that an object needs. It needs none if the model reads all of their keys."""
+    moves = [move for move in schema.get("moves", []) if move["key"] in value]
+    return moves if any(move["key"] not in schema["read_keys"] for move in moves) else []
+
+
+def _move_fields(value: dict[str, Any], schema: Schema) -> dict[str, Any]:
+    """Returns a copy of an object that has each field at the path from which the model reads it."""
+    moves = _moves_for(value, schema)
+    moved_keys = {move["key"] for move in moves}
+    others = {key: item for key, item in value.items() if key not in moved_keys}
+
+    moved: dict[Any, Any] = {}
+    for move in moves:
+        *parents, last = move["path"]
+        target = moved
+        for parent in parents:
+            # Pydantic also finds an index among the keys of a dictionary.
+            target = target.setdefault(parent, {})
+        target[last] = value[move["key"]]
+
+    # A validator of the model can expect the old keys, so they stay if the model ignores unknown keys.
+    ignores_unknown_keys = "additionalProperties" not in schema
+    kept = {key: value[key] for key in moved_keys if ignores_unknown_keys and key not in schema["read_keys"]}
+    return kept | moved | others
+
+
+def _best_alternative(value: Any, fitting: list[Schema]) -> Schema:
+    """Returns the alternative of a union by which a value is decoded."""
+    if not isinstance(value, dict) or not any(_moves_for(value, schema) for schema in fitting):
+        return fitting[0]
+
+    def known_keys(schema: Schema) -> int:
+        # A plain dictionary takes every key.
+        known = {*schema.get("properties", {}), *(move["key"] for move in schema.get("moves", []))}
+        return len(known & value.keys()) if known else len(value)
+
+    # Among equals, an alternative that reads the object as it is comes first.
+    return max(fitting, key=lambda schema: (known_keys(schema), not _moves_for(value, schema)))
+
+
 class Decoder:
-    """Decodes the base64 texts in the JSON data of a model, at the places where its hints have bytes."""
+    """Prepares the JSON data of a model for its validation.
+
+    It decodes the base64 texts at the places where the hints have bytes, and moves the fields to their aliases.
+    """
 
     def __init__(self, model: type[BaseModel]) -> None:
         self._root = model.model_json_schema(schema_generator=_MarkedSchema)
-        self._has_bytes = _is_marked(self._root)
-        if not self._has_bytes:
+        self._is_needed = _is_marked(self._root)
+        if not self._is_needed:
             return
 
         # A model can accept the names of its fields as well as their aliases.
@@ -103,10 +186,11 @@ class Decoder:
         for name, definition in self._root.get("$defs", {}).items():
             named = by_name.get(name, {})
             definition["properties"] = named.get("properties", {}) | definition.get("properties", {})
+            definition["named_properties"] = named.get("properties", {})
             definition["required_names"] = named.get("required", [])
 
     def decode(self, value: Any) -> Any:
-        return self._decode(value, self._root) if self._has_bytes else value
+        return self._decode(value, self._root) if self._is_needed else value
 
     def _resolve(self, schema: Any) -> Schema:
         if not isinstance(schema, dict):
@@ -120,14 +204,17 @@ class Decoder:
             fitting = [other for other in map(self._resolve, alternatives) if self._fits(value, other)]
             # In `str | bytes`, a text stays a text.
             is_text = any(other.get("type") == "string" for other in fitting)
-            return value if is_text or not fitting else self._decode(value, fitting[0])
+            return value if is_text or not fitting else self._decode(value, _best_alternative(value, fitting))
 
         if isinstance(value, str) and schema.get("type") == "bytes":
             return _from_base64(value)
         if isinstance(value, dict):
-            properties = schema.get("properties", {})
+            named = schema.get("named_properties", {})
+            moved = {move["key"]: named.get(move["name"]) for move in _moves_for(value, schema)}
+            properties = schema.get("properties", {}) | moved
             rest = schema.get("additionalProperties")
-            return {key: self._decode(item, properties.get(key, rest)) for key, item in value.items()}
+            decoded = {key: self._decode(item, properties.get(key, rest)) for key, item in value.items()}
+            return _move_fields(decoded, schema) if moved else decoded
         if isinstance(value, list):
             leading = dict(enumerate(schema.get("prefixItems", [])))
             return [self._decode(item, leading.get(index, schema.get("items"))) for index, item in enumerate(value)]
@@ -142,6 +229,8 @@ class Decoder:
         if not isinstance(value, dict):
             return True
 
+        # The schema lists each field under its name as well.
+        value = value | {move["name"]: value[move["key"]] for move in _moves_for(value, schema)}
         tags = {key: field["const"] for key, field in schema.get("properties", {}).items() if "const" in field}
         has_tags = all(value.get(key, tag) == tag for key, tag in tags.items())
         aliases: list[str] = schema.get("required", [])

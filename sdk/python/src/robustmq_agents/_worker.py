@@ -147,12 +147,16 @@ class Task:
             call = functools.partial(function, *args, **kwargs)
             result = await self._call_step(key, call, retries, retry_delay, retry_on)
 
-            types = _steps.describe(result)
-            stored = await _values.store(self._request_chunk, result, _values.STEP_BYTES)
+            data, types = _steps.describe(function, result)
+            stored = await _values.store(self._request_chunk, data, _values.STEP_BYTES)
             metadata = await _values.store(self._request_chunk, types, _values.ATTACHMENT_BYTES)
             await self._request(self._reply_subject, {"step": key, "result": stored, "metadata": metadata})
+
             # A later execution reads the result from JSON, and this one must see the same value.
-            return _steps.restore(key, function, _json.loads(_json.dumps(result)), types)
+            value, types = _json.loads(_json.dumps([data, types]))
+            restored = _steps.restore(key, function, value, types)
+            _steps.warn_if_changed(key, result, restored)
+            return restored
         except BaseException:
             # The handler can try the step again.
             self._steps.discard(key)
