@@ -129,13 +129,12 @@ pub(crate) fn fields(item: &Value, leading: &[&str]) -> String {
     let rank = |name: &str| leading.iter().position(|field| *field == name);
     rows.sort_by_key(|(name, _)| rank(name).unwrap_or(leading.len()));
 
-    let mut table = Table::new();
-    table.load_style(TableStyle::new());
-    table.add_rows(rows.into_iter().map(|(name, value)| vec![name.replace('_', " "), value]));
-    for shown in table.column_iter_mut() {
-        shown.set_padding((0, 2));
-    }
-    lines(&table)
+    // A `Table` would pad every line to the longest value, which can have megabytes.
+    let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
+    let line = |(name, value): (String, String)| {
+        format!("{:width$}  {value}", name.replace('_', " ")).trim_end().to_owned() + "\n"
+    };
+    rows.into_iter().map(line).collect()
 }
 
 /// Adds the name and the text of each nested value to `rows`. The suffix of a name gives the unit.
