@@ -3,9 +3,11 @@
 //! PostgreSQL gets the rows in a transaction that is rolled back. Other systems are asked as much as they
 //! answer without a record, and the result says what that leaves unchecked.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin_api::{ConnectorTestResult, PipelineOutput};
+use serde_json::{Map, Value};
 use service::LocalClient;
 use service::task::{
     InputRecord, PayloadDecoder, Reason, SubjectTemplate, TaskError, check_destination,
@@ -73,11 +75,30 @@ pub async fn test(
     records.extend(unroutable);
 
     let mut unchecked = Vec::from_iter(findings.unchecked.into_iter().map(str::to_owned));
+    if matches!(definition.kind, Kind::TableSink { .. }) {
+        unchecked.extend(note_empty_columns(&records));
+    }
     if records.is_empty() && definition.input().is_some() {
         unchecked.insert(0, NO_SAMPLES.to_owned());
     }
     let connection_error = remote.and(local).err().map(|TaskError(reason)| reason);
     ConnectorTestResult { connection_error, records, unchecked }
+}
+
+/// Names the columns that are null in all rows, which usually means that their paths are wrong.
+fn note_empty_columns(records: &[PipelineOutput]) -> Option<String> {
+    let mut has_value = BTreeMap::<String, bool>::new();
+    for record in records.iter().filter(|record| record.error.is_none()) {
+        let row: Map<String, Value> = serde_json::from_str(&record.payload).unwrap_or_default();
+        for (column, value) in row {
+            *has_value.entry(column).or_default() |= !value.is_null();
+        }
+    }
+
+    has_value.retain(|_, has_value| !*has_value);
+    let names = Vec::from_iter(has_value.into_keys()).join(", ");
+    let note = format!("No message has a value for these columns, so check their paths: {names}.");
+    (!names.is_empty()).then_some(note)
 }
 
 /// Checks the destinations on this server.
@@ -237,4 +258,22 @@ fn dead_letter(definition: &Definition, input: &InputRecord, reason: Reason) -> 
 
 fn payload_text(input: &InputRecord) -> String {
     String::from_utf8_lossy(&input.record.payload()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn note_names_only_the_columns_that_no_row_fills() {
+        let row = |json: &str| PipelineOutput {
+            subject: String::new(),
+            payload: json.to_owned(),
+            error: None,
+        };
+        let rows = [row(r#"{"a":1,"b":null,"c":null}"#), row(r#"{"a":null,"b":2,"c":null}"#)];
+
+        assert!(note_empty_columns(&rows).unwrap().ends_with("paths: c."));
+        assert_eq!(note_empty_columns(&[row(r#"{"a":1}"#)]), None);
+    }
 }
