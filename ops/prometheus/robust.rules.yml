@@ -139,14 +139,6 @@ groups:
         annotations:
           summary: "An offline session loses messages because the disk is nearly full on {{ $labels.instance }}"
           runbook_url: docs/guides/monitor/runbook.md#robustsessiondrops
-      - alert: RobustBackgroundDelay
-        expr: robust_alarm{alarm="background_delay"} == 1
-        for: 0m
-        labels:
-          severity: warning
-        annotations:
-          summary: "A background job is far behind on {{ $labels.instance }}"
-          runbook_url: docs/guides/monitor/runbook.md#robustbackgrounddelay
       - alert: RobustSerialWork
         expr: robust_alarm{alarm="serial_work"} == 1
         for: 0m
@@ -155,6 +147,14 @@ groups:
         annotations:
           summary: "One lock or thread limits the throughput of {{ $labels.instance }}"
           runbook_url: docs/guides/monitor/runbook.md#robustserialwork
+      - alert: RobustBackgroundDelay
+        expr: robust_alarm{alarm="background_delay"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A background job is far behind on {{ $labels.instance }}"
+          runbook_url: docs/guides/monitor/runbook.md#robustbackgrounddelay
       - alert: RobustUnknownGaps
         expr: robust_alarm{alarm="unknown_gaps"} == 1
         for: 0m

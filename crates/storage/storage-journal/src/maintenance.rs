@@ -54,7 +54,7 @@ use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
 use crate::maintenance::scan::Scanner;
 use crate::maintenance::table_copies::TableCopies;
-use crate::maintenance::throttle::{CopyThrottle, Pace};
+use crate::maintenance::throttle::{CopyThrottle, Urgency};
 use crate::maintenance::turns::JobOrder;
 use crate::manifest::checkpoint::{Checkpoint, Rows, TableMerge};
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
@@ -431,7 +431,7 @@ impl Maintenance {
 
     /// Flushes the segments up to `last` now. All their groups must have been applied.
     pub(crate) fn flush_through(&mut self, last: u64, sync: SyncBarrier<'_>) -> Result<(), String> {
-        self.flush(last, Pace::Fast, sync).map_err(|error| error.to_string())
+        self.flush(last, Urgency::Fast, sync).map_err(|error| error.to_string())
     }
 
     /// Moves the live batches of the segments up to `last` to data files, and releases the
@@ -439,7 +439,7 @@ impl Maintenance {
     fn flush(
         &mut self,
         last: u64,
-        pace: Pace,
+        urgency: Urgency,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
         // Fail early if a replica still waits for the records that an earlier attempt requested.
@@ -452,7 +452,8 @@ impl Maintenance {
             flush::plan(&self.read_state, segment_id, self.options.dedicated_min_bytes);
         let mut written = Vec::new();
         let mut damaged_records = Vec::new();
-        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, pace, &self.read_state);
+        let mut limiter =
+            CopyThrottle::new(self.options.bytes_per_second, urgency, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
             let result = flush::write(

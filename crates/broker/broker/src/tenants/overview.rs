@@ -20,6 +20,7 @@ use crate::context::metrics::BrokerStats;
 use crate::context::reserved_logs::DELAYED;
 use crate::context::tables::table;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
+use crate::serial_work::SerialWork;
 
 /// A value with the name of its tenant, which is empty for the default tenant.
 pub type PerTenant<T> = (Arc<str>, T);
@@ -178,7 +179,7 @@ impl Tenants {
     }
 
     /// Returns the serial work of each tenant since the last call. Only one caller can use this.
-    pub fn take_serial_work(&self) -> Vec<PerTenant<crate::SerialWork>> {
+    pub fn take_serial_work(&self) -> Vec<PerTenant<SerialWork>> {
         let work_of =
             |broker: &Arc<TenantBroker>| (broker.tenant().clone(), broker.take_serial_work());
         self.all().iter().map(work_of).collect()

@@ -11,7 +11,7 @@ use hashbrown::HashSet;
 use storage::{Health, LogId};
 
 use super::merge::{self, FileInfo};
-use super::throttle::{CopyThrottle, Pace};
+use super::throttle::{CopyThrottle, Urgency};
 use super::{Maintenance, MaintenanceError, SyncBarrier, flush};
 use crate::files::data_file::{DataFileKind, WrittenFile};
 use crate::fs::vfs::ROOT_DIR;
@@ -226,7 +226,7 @@ impl Maintenance {
     ) -> Result<Vec<WrittenFile>, MaintenanceError> {
         let mut written = Vec::new();
         let mut limiter =
-            CopyThrottle::new(self.options.bytes_per_second, Pace::Fast, &self.read_state);
+            CopyThrottle::new(self.options.bytes_per_second, Urgency::Fast, &self.read_state);
         let mut pace = |bytes| limiter.take(bytes);
 
         for (kind, sources) in parts {

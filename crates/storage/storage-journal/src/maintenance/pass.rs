@@ -10,7 +10,7 @@ use storage::Health;
 
 use super::deadlines::{Stage, Task};
 use super::merge::FileInfo;
-use super::throttle::Pace;
+use super::throttle::Urgency;
 use super::turns::Job;
 use super::{Maintenance, MaintenanceError, SyncBarrier};
 use crate::files::FileId;
@@ -110,7 +110,7 @@ impl Maintenance {
                 if !self.is_applied_through(end - 1) {
                     return Ok(false);
                 }
-                self.flush(end - 1, Pace::Fast, sync)?;
+                self.flush(end - 1, Urgency::Fast, sync)?;
             }
             // The segments are flushed, which is all that an upload needs.
             Stage::Flush { .. } if !task.is_erasure => {

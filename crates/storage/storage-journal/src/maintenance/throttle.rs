@@ -26,7 +26,7 @@ const SPREAD_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The urgency of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum Urgency {
     /// The copy is spread, unless something begins to wait for it.
     Spread,
     /// The copy is as fast as the rate limit allows.
@@ -79,10 +79,14 @@ pub(crate) struct CopyThrottle {
 
 impl CopyThrottle {
     /// Creates a limiter. A rate of 0 means no fixed limit.
-    pub(crate) fn new(bytes_per_second: u64, pace: Pace, read_state: &Arc<ReadState>) -> Self {
+    pub(crate) fn new(
+        bytes_per_second: u64,
+        urgency: Urgency,
+        read_state: &Arc<ReadState>,
+    ) -> Self {
         let since = Instant::now();
         let wal_bytes = read_state.counters.written_bytes.load(Ordering::Relaxed);
-        let spread = (pace == Pace::Spread).then(|| Spread::new(since, wal_bytes));
+        let spread = (urgency == Urgency::Spread).then(|| Spread::new(since, wal_bytes));
         Self { bytes_per_second, read_state: read_state.clone(), since, bytes: 0, spread }
     }
 

@@ -3,7 +3,7 @@
 use hashbrown::HashSet;
 use storage::Health;
 
-use super::throttle::Pace;
+use super::throttle::Urgency;
 use super::{Maintenance, MaintenanceError, SyncBarrier};
 use crate::files::FileId;
 use crate::patch::PatchTarget;
@@ -133,8 +133,8 @@ impl Maintenance {
         {
             // An engine without threads must not depend on the time.
             let can_wait = !self.options.retry.is_zero() && !self.is_flush_urgent();
-            let pace = if can_wait { Pace::Spread } else { Pace::Fast };
-            return self.flush(last, pace, sync).map(|()| true);
+            let urgency = if can_wait { Urgency::Spread } else { Urgency::Fast };
+            return self.flush(last, urgency, sync).map(|()| true);
         }
 
         let needs_checkpoint = !self.dead.is_empty()
