@@ -182,6 +182,7 @@ def test_history_survives_a_restart_unless_that_is_turned_off(configured, persis
     wait_for_value(api, "queues/jobs/history", "ready", 0)
     assert api.request("POST", "messages", {"queue": "jobs", "value": {"text": "x"}})[0] < 300
     wait_for_value(api, "queues/jobs/history", "ready", 1)
+    wait_for_value(api, "overview/history", "delayed", 0)
     server.stop()
     stopped_ms = time.time() * 1000
     server.start()
