@@ -20,6 +20,7 @@ use crate::auth::TrustedAccounts;
 use crate::monitor::HealthMonitor;
 use crate::net::tls::CertificateStore;
 use crate::os::{VERSION, logging, process};
+use crate::registry::replication::has_leaf_listener;
 use config::{
     self, Config, ConfigError, ConfigHistory, ConfigSources, HistoryEntry, LoadedConfig,
     ProtocolSection, ReloadMode, ValidatedConfig, ValueSource,
@@ -418,6 +419,7 @@ impl ConfigManager {
             configured_cluster_name: before.configured_cluster_name.clone(),
             stream_api: before.stream_api,
             domain: before.domain.clone(),
+            accepts_sites: before.accepts_sites,
             protocol_tenants: before.protocol_tenants.clone(),
             listeners: before.listeners.clone(),
             advertised_by_port: before.advertised_by_port.clone(),
@@ -495,6 +497,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         allows_headers: config.pub_sub.headers,
         stream_api: config.jetstream.enabled,
         domain: Some(config.jetstream.domain.clone()).filter(|domain| !domain.is_empty()),
+        accepts_sites: has_leaf_listener(config),
         stream_limits: config.jetstream.limits(),
         topology: broker_api::CurrentTopology::default(),
         channel_totals: Arc::default(),

@@ -328,6 +328,8 @@ pub struct Node {
     pub stream_api: bool,
     /// The name under which clients of connected servers reach this server's stream API.
     pub domain: Option<String>,
+    /// `true` if sites can connect and download the records of streams (ADR 56).
+    pub accepts_sites: bool,
     /// The limits on the streams of each tenant.
     pub stream_limits: crate::StreamLimits,
     /// The nodes of the cluster.

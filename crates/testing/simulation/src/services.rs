@@ -103,6 +103,7 @@ async fn start_site(process: &Process, context: &ServiceContext, links: &LeafLin
         up: filters_below(UPLOADED),
         urgent: Vec::new(),
         down: filters_below(DOWNLOADED),
+        replies: Vec::new(),
         schedule: Schedule::default(),
         live_first: false,
         bandwidth: None,

@@ -94,6 +94,18 @@ def test_each_protocol_answers_each_in_both_directions_through_outages(network):
     await_site(Api(hub), state="online", dropped_records=0)
 
 
+def test_answer_of_a_device_follows_the_acknowledgement_of_the_hubs_stream(network):
+    hub, site = network.hub(stream("commands", partitions=1)), network.site(down=["commands/#"])
+    with NatsPeer(site) as device, NatsPeer(hub) as application:
+        device.listen("commands/open")
+        application.ask("commands/open")
+        assert b'"stream":"commands"' in application.take_reply()
+
+        answer = device.take_request()
+        answer()
+        assert application.take_reply() == b"answer"
+
+
 def test_nats_request_needs_no_grant_for_its_reply(network):
     hub = SecureHub(network, SITE_GRANT, "allow consume subject commands/**")
     hub.js.add("commands", subjects=["commands.>"], no_ack=True)

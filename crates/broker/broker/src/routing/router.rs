@@ -160,6 +160,8 @@ pub(crate) struct Route {
     pub(crate) capture_lease: Option<Arc<AtomicI64>>,
     /// A pipeline or a connector needs the sender of each message.
     pub(crate) stores_sender: bool,
+    /// A site can download the subject, so one of its clients can still answer a stored request.
+    pub(crate) can_reach_sites: bool,
     /// The subject is that of a Sparkplug birth, so each message also becomes a certificate.
     pub(crate) is_birth: bool,
     /// The subject is a temporary topic, which is the only inbox that queues can receive.
@@ -209,6 +211,7 @@ impl Route {
         self.stream.as_ref().is_some_and(|stream| !stream.options.no_ack)
             && self.queues.is_empty()
             && self.conditional.is_empty()
+            && !self.can_reach_sites
     }
 
     /// Returns the number of connections, groups and sessions that receive a message. For a large
@@ -361,6 +364,8 @@ pub(crate) struct SubjectRouter {
     leases: HashMap<Subject, Arc<AtomicI64>>,
     view_filters: ViewFilters,
     pub(crate) captures: Captures,
+    /// See [`broker_api::Node::accepts_sites`].
+    pub(crate) accepts_sites: bool,
     round_robin: RoundRobinCounters,
     /// The source of the random round-robin start positions of named groups. Many routes carry only
     /// one message, so a fixed start would always choose the same member.
@@ -884,6 +889,7 @@ impl SubjectRouter {
         let lease = lease.or_else(|| self.view_filters.lease(subject));
         route.capture_lease = lease.or_else(|| self.leases.get(subject).cloned());
         route.stores_sender = stores_sender;
+        route.can_reach_sites = self.accepts_sites;
         route.is_birth = is_birth(subject.as_bytes());
     }
 

@@ -50,6 +50,9 @@ section! {
         /// Filters for the subjects that are downloaded and published at the site. For each of
         /// them, one stream of the hub must capture all its subjects.
         pub down: Vec<String> = Vec::new(),
+        /// Filters for the subjects on which the hub can answer the requests of the site's clients.
+        /// An inbox needs none. Every client that can send a request can cause a message there.
+        pub replies: Vec<String> = vec!["replies/#".to_owned()],
         /// Filters for the subjects that cross the link in both directions without being stored or
         /// renamed, for example requests to a service at the hub.
         pub shared: Vec<String> = Vec::new(),
@@ -157,6 +160,7 @@ impl SyncConfig {
             up,
             urgent,
             down,
+            replies: RemoteConfig::filters(&self.replies).map_err(|text| ("sync.replies", text))?,
             schedule: Schedule::parse(&self.schedule).map_err(|text| ("sync.schedule", text))?,
             live_first: self.live_first,
             is_managed: !self.managed.is_empty(),

@@ -35,7 +35,8 @@ fn start_site(
         .map_err(|error| format!("failed to start sync: {error}"))
 }
 
-fn has_leaf_listener(config: &Config) -> bool {
+/// Returns `true` if leaf nodes and sites can connect to this server.
+pub fn has_leaf_listener(config: &Config) -> bool {
     let index =
         super::protocols::all().iter().position(|protocol| protocol.name() == leafnode::NAME);
     config

@@ -213,7 +213,7 @@ struct Directory {
 impl Directory {
     fn new(context: &ServiceContext, tenant: &str) -> Arc<Self> {
         Arc::new(Self {
-            replies: Replies::new(context, tenant, "sync/hub-replies"),
+            replies: Replies::new(context, tenant, "sync/hub-replies", None),
             selections: Arc::default(),
             groups: tokio::sync::watch::Sender::default(),
             groups_memory: Mutex::default(),

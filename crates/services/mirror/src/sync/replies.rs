@@ -18,6 +18,8 @@ use std::sync::{Arc, Mutex};
 use broker_api::{
     AckLevel, Notice, Publish, Request, RequestError, SYNC_SERVICE, SessionRequest, Subscribe,
 };
+use model::filter::Filter;
+use model::generated_names::is_generated_queue;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, Exchange, Record};
 use serde::{Deserialize, Serialize};
@@ -92,6 +94,9 @@ pub(super) struct Replies {
     tenant: Arc<str>,
     /// The key of the bookmark. A server can be a site and a hub at once.
     bookmark: &'static str,
+    /// The subjects to which a site publishes replies. A hub has no list, because it publishes them
+    /// with the permissions of each site.
+    allowed: Option<Vec<Filter>>,
     usage: watch::Sender<Usage>,
     /// Held while the usage changes.
     changing: tokio::sync::Mutex<()>,
@@ -99,11 +104,17 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    pub(super) fn new(context: &ServiceContext, tenant: &str, bookmark: &'static str) -> Self {
+    pub(super) fn new(
+        context: &ServiceContext,
+        tenant: &str,
+        bookmark: &'static str,
+        allowed: Option<Vec<Filter>>,
+    ) -> Self {
         Self {
             context: context.clone(),
             tenant: tenant.into(),
             bookmark,
+            allowed,
             usage: watch::Sender::default(),
             changing: tokio::sync::Mutex::default(),
             relay: Mutex::default(),
@@ -206,7 +217,7 @@ impl Replies {
         let mut sent = Vec::with_capacity(replies.len());
         for (subject, mut record) in replies {
             let target = key.and_then(|key| key.open(site, &subject));
-            sent.push(target.map(|Target { address, correlation }| {
+            sent.push(self.check_target(target).map(|Target { address, correlation }| {
                 if correlation.is_some() {
                     record.properties_mut().correlation = correlation;
                 }
@@ -218,8 +229,8 @@ impl Replies {
         let mut outcomes = Vec::with_capacity(sent.len());
         for reply in sent {
             let outcome = match reply {
-                None => Err("a reply was dropped, because it belongs to no request".to_owned()),
-                Some((published, address)) => match published.await {
+                Err(reason) => Err(reason),
+                Ok((published, address)) => match published.await {
                     Ok(_) => Ok(()),
                     Err(error) if is_temporary(&error) => {
                         return Err(CopyError::of("publish a reply")(error));
@@ -233,6 +244,31 @@ impl Replies {
             outcomes.push(outcome);
         }
         Ok(outcomes)
+    }
+
+    /// Returns the target of a reply, or the reason why the reply is dropped.
+    ///
+    /// The responder does not see the real address, so its permissions cannot protect that. Without this
+    /// check, a client of a site could have a reply published wherever it likes.
+    fn check_target(&self, target: Option<Target>) -> Result<Target, String> {
+        let target = target.ok_or("a reply was dropped, because it belongs to no request")?;
+        let Some(allowed) = &self.allowed else { return Ok(target) };
+
+        let is_allowed = match &target.address {
+            Address::Subject(exchange, subject) => {
+                let is_listed = allowed.iter().any(|filter| filter.matches(subject));
+                exchange.is_shared() && (is_listed || subject.is_inbox())
+            }
+            Address::Queue(name) => is_generated_queue(name),
+        };
+        if is_allowed {
+            return Ok(target);
+        }
+        Err(format!(
+            "a reply to the {:.200} was dropped, because sync.replies does not list it; add the \
+             subject there, or request the reply in an inbox",
+            describe_address(&target.address)
+        ))
     }
 
     /// Starts the relay, unless it runs.
@@ -285,11 +321,15 @@ fn is_temporary(error: &RequestError) -> bool {
     )
 }
 
-fn describe_refusal(address: &Address, error: &RequestError) -> String {
-    let destination = match address {
+fn describe_address(address: &Address) -> String {
+    match address {
         Address::Subject(_, subject) => format!("subject {subject}"),
         Address::Queue(name) => format!("queue {}", String::from_utf8_lossy(name)),
-    };
+    }
+}
+
+fn describe_refusal(address: &Address, error: &RequestError) -> String {
+    let destination = describe_address(address);
     let remedy = if *error == RequestError::PermissionDenied {
         "; allow the site's user to publish there, or request the reply in an inbox"
     } else {

@@ -56,6 +56,9 @@ pub struct SiteSettings {
     pub urgent: Vec<Filter>,
     /// The subjects that are downloaded.
     pub down: Vec<Filter>,
+    /// The subjects, apart from inboxes, to which the replies of the hub can go. A change needs a
+    /// restart.
+    pub replies: Vec<Filter>,
     /// The times at which the site uploads.
     pub schedule: Schedule,
     /// `true` to upload new records before the backlog.
@@ -159,6 +162,8 @@ impl Site {
         settings: SiteSettings,
         message_bytes: usize,
     ) -> Result<Arc<Self>, CopyError> {
+        let replies =
+            Replies::new(context, "", "sync/site-replies", Some(settings.replies.clone()));
         let site = Arc::new(Self {
             name: settings.name.clone(),
             link: watch::Sender::new(LeafLinkState::default()),
@@ -171,7 +176,7 @@ impl Site {
             process: getrandom::u32().map_err(CopyError::other)?,
             message_bytes,
             ids: Arc::default(),
-            replies: Arc::new(Replies::new(context, "", "sync/site-replies")),
+            replies: Arc::new(replies),
         });
         lock(&site.downloads).settings = settings.is_managed.then(SettingsReport::default);
         site.uploads.iter().for_each(|status| lock(status).bandwidth = settings.bandwidth);

@@ -52,6 +52,7 @@ pub(crate) fn settings() -> SiteSettings {
         up: filters("store/#"),
         urgent: Vec::new(),
         down: Vec::new(),
+        replies: filters("replies/#"),
         schedule: Schedule::default(),
         live_first: false,
         bandwidth: None,

@@ -132,6 +132,22 @@ fn site_cannot_answer_the_request_that_another_site_has_got() {
 }
 
 #[test]
+fn client_of_a_site_cannot_direct_a_reply_to_an_unlisted_subject() {
+    for reply_to in ["door/open", "commands/reboot"] {
+        let (hub, site) = hub_and_site();
+        let victim = site.subscribe(Exchange::SHARED, reply_to);
+        site.publish_record("store.ask", request(reply_to));
+        let _link = site.link(&hub);
+
+        hub.publish(&reply_subject(&hub, "sites"), &["answer"]);
+        settle();
+
+        assert_eq!(received(&victim), [""; 0], "{reply_to}");
+        assert_eq!(hub.listed().download.dropped_records, 1, "{reply_to}");
+    }
+}
+
+#[test]
 fn site_drops_and_counts_a_reply_to_no_request() {
     let (hub, site) = hub_and_site();
     site.publish_record("store.ask", request("replies/a"));
