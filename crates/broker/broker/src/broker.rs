@@ -173,14 +173,12 @@ impl TenantBroker {
             Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
         let batches = Arc::new(BatchCache::new(budget.clone()));
         let is_cluster = shards.shard_channels.is_cluster();
-        let router = SharedRouter::new();
-        router.update(|router| router.accepts_sites = options.node.get().accepts_sites);
         let shared = Arc::new(SharedState {
             client_history: ClientHistory::new(budget.clone(), options.persists_client_history),
             presence: Presence::restore(&*engine, options.now.instant, is_cluster),
             events,
+            router: SharedRouter::for_node(&options.node.get()),
             node: options.node,
-            router,
             partitions: Arc::default(),
             shards,
             forwarding: ForwardProgress::default(),

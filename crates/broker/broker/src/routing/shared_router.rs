@@ -47,6 +47,13 @@ impl SharedRouter {
         }
     }
 
+    /// Returns an empty router with the settings of a server.
+    pub(crate) fn for_node(node: &broker_api::Node) -> Self {
+        let shared = Self::new();
+        shared.update(|router| router.accepts_sites = node.accepts_sites);
+        shared
+    }
+
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, SubjectRouter> {
         self.router.read().expect("the router lock is not poisoned")
     }
