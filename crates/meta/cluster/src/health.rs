@@ -62,7 +62,7 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         return Err(QuorumRisk::ChangingVoters(shard));
     }
 
-    let stays = |node: &NodeView| node.is_online && !node.is_draining && !node.serving.is_stopping;
+    let stays = |node: &NodeView| node.is_online && !node.is_going_offline();
     for (shard, voters) in voters_by_shard(view) {
         let has_fault = |node: &NodeView| match shard {
             0 => node.fault.is_some(),

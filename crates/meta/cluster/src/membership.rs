@@ -161,12 +161,13 @@ pub(crate) fn successors<'a>(
     view: &ClusterView,
     own: NodeId,
 ) -> Vec<&'a MemberStatus> {
-    let is_draining = |id| view.nodes.iter().any(|node| node.id == Some(id) && node.is_draining);
+    let is_going_offline =
+        |id| view.nodes.iter().any(|node| node.id == Some(id) && node.is_going_offline());
     let can_lead = |member: &&MemberStatus| {
         member.id != own && member.is_voter && member.is_in_sync && !member.is_full
     };
     let mut voters: Vec<_> = status.members.iter().filter(can_lead).collect();
-    voters.retain(|member| !is_draining(member.id));
+    voters.retain(|member| !is_going_offline(member.id));
     voters.sort_by_key(|voter| {
         (
             !voter.member.is_engine,

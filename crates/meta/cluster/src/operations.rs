@@ -493,7 +493,8 @@ impl Leader<'_> {
                 None => "no other node can".to_owned(),
             };
             return refused(format!(
-                "{subject} lead: a leader must be a voter that is in sync, has disk space and is not draining"
+                "{subject} lead: a leader must be a voter that is in sync, has disk space and is \
+                 neither draining nor stopping"
             ));
         };
 

@@ -627,8 +627,9 @@ fn successor(
     let members = shard.status().members;
     let can_lead = |replica: &&MemberStatus| {
         let name = &*replica.member.name;
-        let is_draining = view.node(name).is_some_and(|node| node.is_draining);
-        let is_able = replica.is_voter && replica.is_in_sync && !replica.is_full && !is_draining;
+        let is_going_offline = view.node(name).is_some_and(NodeView::is_going_offline);
+        let is_able =
+            replica.is_voter && replica.is_in_sync && !replica.is_full && !is_going_offline;
         // Skip a node with two replicas. It has lost its data, and its former replica still counts
         // as in sync for one lease.
         let has_two_replicas =
@@ -664,7 +665,7 @@ pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> 
         };
         return Err(OperationError::Refused(format!(
             "{subject} lead shard {id}: a leader must be one of its voters that is in sync, has \
-             disk space and is not draining"
+             disk space and is neither draining nor stopping"
         )));
     };
     Ok(shard.transfer_leadership(successor.id).await?)

@@ -194,6 +194,11 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// Returns `true` if the node is draining or shutting down, so that no shard may rely on it.
+    pub(crate) fn is_going_offline(&self) -> bool {
+        self.is_draining || self.serving.is_stopping
+    }
+
     /// Returns the node's replica of a data shard.
     pub fn replica_of(&self, shard: u16) -> Option<&ReplicaReport> {
         self.replicas.iter().find(|replica| replica.shard == shard)

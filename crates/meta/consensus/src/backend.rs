@@ -282,23 +282,41 @@ impl<C: Runtime> RaftBackend<C> {
             self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
         }
 
-        let is_decided = |metrics: &RaftMetrics<C>| {
-            metrics.current_term.number > status.term && metrics.current_leader.is_some()
-        };
-        let waiting = self.raft.wait(Some(OPERATION_TIMEOUT));
-        let mut elected = waiting.metrics(is_decided, "an election").await;
-
-        // Only a handover that is still storing its state gets more time. Without a quorum, the
-        // epoch has ended by now, and a longer wait would only delay a shutdown.
-        if elected.is_err() && self.local.has_epoch() {
-            let waiting = self.raft.wait(Some(TRANSFER_TIMEOUT - OPERATION_TIMEOUT));
-            elected = waiting.metrics(is_decided, "an election").await;
-        }
-        elected.map_err(ShardError::failed)?;
-
+        self.await_election(status.term).await?;
         match self.status().leader == Some(id) {
             true => Ok(()),
             false => Err(ShardError::failed("another node has won the election")),
+        }
+    }
+
+    /// Waits until a term after `term`, in which this node leads, has a leader.
+    async fn await_election(&self, term: u64) -> Result<(), ShardError> {
+        let began = C::now();
+        let mut metrics = self.raft.metrics();
+        loop {
+            {
+                let metrics = metrics.borrow_and_update();
+                let has_election_begun = metrics.current_term.number > term;
+                if has_election_begun && metrics.current_leader.is_some() {
+                    return Ok(());
+                }
+
+                // The other voters have stopped, and a longer wait would only delay a shutdown.
+                let has_quorum = leader_with_quorum(&metrics, &self.local).is_some();
+                if !has_election_begun && !has_quorum && !self.local.has_epoch() {
+                    return Err(ShardError::failed("no quorum of the voters answers"));
+                }
+            }
+
+            if began.elapsed() >= TRANSFER_TIMEOUT {
+                let reason = format!("no leader was elected within {TRANSFER_TIMEOUT:?}");
+                return Err(ShardError::failed(reason));
+            }
+
+            // The end of the lease and that of the epoch change no metrics, so they are polled.
+            if let Ok(Err(_)) = C::timeout(self.local.timing.retry(), metrics.changed()).await {
+                return Err(ShardError::failed("the replica has stopped"));
+            }
         }
     }
 }
