@@ -212,6 +212,7 @@ def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
         ("stream delete _default -y", 6, 'stream "_default" is managed by the server'),
         (f"publish {token} second", 1, f'subject "{token}": the stream is full'),
         ("user create al", 4, "robust-ctl setup"),
+        ("queue set jobs max-length=10", 4, "robust-ctl setup"),
     ]:
         assert expected in ctl.run(*command.split(), code=code)
 

@@ -596,20 +596,15 @@ impl ApiContext {
                 hint += " and a user of the default tenant";
             }
 
-            let mut error = HttpError::new(Code::PermissionDenied, text);
-            if self.identity.is_anonymous() {
-                hint += ", but no users exist; create the first administrator with \
-                    `robust-ctl setup`";
-                error = error.setup_required();
-            }
+            let error = HttpError::new(Code::PermissionDenied, text);
             return Err(self.explain(error.hint(hint)));
         }
         self.services()
     }
 
-    /// Turns 403 into 401 for an anonymous caller, because authenticating may help.
+    /// Turns 403 into 401 for an anonymous caller, which exists only as long as no user does.
     pub(super) fn explain(&self, error: HttpError) -> HttpError {
-        if self.identity.is_anonymous() { error.into_unauthenticated() } else { error }
+        if self.identity.is_anonymous() { error.require_setup() } else { error }
     }
 
     /// Waits for the next delivery or notice. The end of the login session is reported like a

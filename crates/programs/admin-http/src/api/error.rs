@@ -49,12 +49,6 @@ impl HttpError {
         self
     }
 
-    /// Marks an error that no login can resolve, because no user exists.
-    pub(super) fn setup_required(mut self) -> Self {
-        self.body.setup_required = true;
-        self
-    }
-
     /// Creates the error for a request that the current state does not allow.
     pub(super) fn conflict(message: impl Into<String>) -> Self {
         Self::new(Code::Conflict, message)
@@ -124,11 +118,22 @@ impl HttpError {
         self
     }
 
-    /// Turns "permission denied" into "unauthenticated", for anonymous callers.
-    pub(super) fn into_unauthenticated(mut self) -> Self {
-        if self.body.code == Code::PermissionDenied {
-            self.body.code = Code::Unauthenticated;
+    /// Turns "permission denied" into "unauthenticated", and says that a user must be created before
+    /// anyone can log in. It leaves other errors unchanged.
+    pub(super) fn require_setup(mut self) -> Self {
+        const ADVICE: &str =
+            "no users exist; create the first administrator with `robust-ctl setup`";
+
+        if self.body.code != Code::PermissionDenied {
+            return self;
         }
+
+        self.body.code = Code::Unauthenticated;
+        self.body.setup_required = true;
+        self.body.hint = Some(match self.body.hint.take() {
+            Some(hint) => format!("{hint}, but {ADVICE}"),
+            None => ADVICE.to_owned(),
+        });
         self
     }
 }
