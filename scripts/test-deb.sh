@@ -133,6 +133,8 @@ check "systemd rates the exposure of the service at 2.0 or less" \
     systemd-analyze security --offline=true --threshold=20 --no-pager \
     "$root/lib/systemd/system/robustmq.service"
 check "systemd starts it as its user, it answers, reloads, restarts and stops" boot
+check "init without the configuration of the service names it" \
+    within sh -c 'cd /tmp && robust-server init 2>&1 | grep -F -- "init --config /etc/robust/robust.toml" && rm -r data'
 check "root creates the first user" within robust-server init --config /etc/robust/robust.toml
 check "systemd starts it with the files that root created" boot
 

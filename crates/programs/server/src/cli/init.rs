@@ -11,12 +11,14 @@ use rustix::process::geteuid;
 use security::{ADMIN, User};
 
 use super::{ConfigArgs, one_line, print, print_error};
-use config::{EngineKind, ProtocolSection};
+use config::{EngineKind, ProtocolSection, ValueSource};
 use node::auth;
 use node::registry::engines;
 
 /// The file in the data directory that holds the generated password.
 const FILE: &str = "initial-admin";
+/// The configuration that the service of the Debian package reads.
+const SERVICE_CONFIG: &str = "/etc/robust/robust.toml";
 /// Maximum length of a password in bytes.
 const PASSWORD_MAX: u64 = 1024;
 
@@ -49,6 +51,14 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let (loaded, _) = args.config.load(sections).map_err(one_line)?;
     for warning in &loaded.warnings {
         print_error(warning);
+    }
+
+    let has_default_directory = loaded.source("data_dir") == ValueSource::Default;
+    if has_default_directory && Path::new(SERVICE_CONFIG).exists() {
+        print_error(&format!(
+            "this user is for a server that runs in the current directory; for the installed \
+             service, stop it and run `robust-server init --config {SERVICE_CONFIG}`"
+        ));
     }
 
     let config = &loaded.config;
