@@ -380,7 +380,6 @@ impl ApiContext {
     }
 
     /// Returns the address and the identity of the caller.
-    #[cfg(feature = "standard")]
     pub(super) fn caller(&self) -> (Peer, Identity) {
         (self.peer, self.identity.clone())
     }
