@@ -209,6 +209,14 @@ impl Config {
         let listen = sections.iter().map(|section| default_listeners(section.port)).collect();
         Self { listen, ..Self::default() }
     }
+
+    /// Returns `true` if an object tier is configured. The edge build has none.
+    pub fn has_tier(&self) -> bool {
+        #[cfg(feature = "standard")]
+        return !self.tier.url.is_empty();
+        #[cfg(not(feature = "standard"))]
+        return false;
+    }
 }
 
 fn loopback_addresses(port: u16) -> Addresses {

@@ -194,8 +194,7 @@ impl LoadedConfig {
 
         limits.drops_offline_backlogs = config.limits.drop_offline_backlogs;
         // With a tier, the oldest records are not on the disk, so their loss would free nothing.
-        #[cfg(feature = "standard")]
-        if !config.tier.url.is_empty() {
+        if config.has_tier() {
             limits.drops_offline_backlogs = false;
         }
 

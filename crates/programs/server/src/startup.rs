@@ -611,7 +611,7 @@ fn log_startup(loaded: &LoadedConfig) {
     }
     if loaded.config.storage.engine == EngineKind::Memory {
         tracing::info!("storage.engine is \"memory\": messages and users are lost at shutdown");
-    } else if loaded.config.tier.url.is_empty() {
+    } else if !loaded.config.has_tier() {
         let streams = loaded.config.streams.iter().map(|table| &table.values);
         for stream in streams.filter(|stream| stream.can_fill_disk()) {
             tracing::warn!(

@@ -58,10 +58,7 @@ pub fn start_history(status: &Arc<ServerStatus>, config: &Config) {
     }
     status.history.get_or_init(|| store);
     if persists {
-        #[cfg(feature = "standard")]
-        let has_tier = !config.tier.url.is_empty();
-        #[cfg(not(feature = "standard"))]
-        let has_tier = false;
+        let has_tier = config.has_tier();
         services.running.context.spawn(persistence::save_regularly(status.clone(), has_tier));
     }
 

@@ -128,7 +128,7 @@ impl RunningPrimary {
                 .as_ref()
                 .map(Promotion::from_bytes)
                 .transpose()?,
-            has_tier: !config.tier.url.is_empty(),
+            has_tier: config.has_tier(),
             directories,
             is_stopped: is_stopped.into(),
             shut_down: OnceLock::new(),
