@@ -134,16 +134,16 @@ static-checks: toolchain python-clients ## checks: formatting, layers and wordin
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
 
-lint: toolchain clients ## checks: clippy, and the Python, TypeScript and shell linters
+lint: toolchain clients ## checks: clippy for the standard and the edge build, and the Python, TypeScript and shell linters
 	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 	cargo clippy -q --workspace --all-targets --locked -- -D warnings
+	cargo clippy -q -p server --no-default-features --features edge --locked -- -D warnings
 	$(CACHE)/venv/bin/mypy --strict --no-error-summary --cache-dir $(CACHE)/mypy sdk/python/src docs/examples/agent-sdk
 	scripts/console.sh run lint
 	npm run --silent --prefix sdk/typescript lint
 	shellcheck -x .ci/run examples/*/run examples/support/run.sh scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
-lint-full: toolchain ## checks: clippy for the edge feature set, and rustdoc
-	cargo clippy -q -p server --no-default-features --features edge --locked -- -D warnings
+lint-full: toolchain ## checks: rustdoc
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
 unit: toolchain ## checks: the tests of all crates
