@@ -105,6 +105,7 @@ impl Server {
             retained: broker::RetainedLimits::default(),
             max_delayed_bytes: None,
             persists_client_history: true,
+            statistics_clock: None,
             shared_subscriptions: broker::SharedSubscriptionConfig::default(),
             tenant: Arc::default(),
             budget: Arc::default(),
