@@ -45,6 +45,8 @@ def write(node, stream, tag, count):
     client = mqtt.Client(node.address("mqtt"))
     client.paho.username_pw_set(USER, PASSWORD)
     client.connect()
+    # A retained message must not overtake a plain one, which the open transaction withholds until it times out.
+    client.reply_timeout = SETTLE_TIMEOUT
     for number, value in enumerate(values[count:]):
         # The home relays a retained message. The others go straight to their partitions.
         assert not client.publish(f"{stream}/{number}", value, 1, retain=number % 2 == 0).is_failure
