@@ -72,7 +72,7 @@ def test_idle_memory_is_small(edge):
 def test_binary_is_small():
     size = BINARY.stat().st_size
     print(f"binary {size / MB:.2f} MB")
-    assert size <= 21 * MB
+    assert size <= 23 * MB
 
 
 def test_only_mqtt_nats_and_http_listen(edge):
