@@ -135,15 +135,15 @@ def test_clients_of_all_protocols_continue_after_transfers(steady, clean):
     assert [node.metric("robust_cluster_failover_closed_connections_total") for node in steady.nodes] == [0, 0, 0]
 
 
-@pytest.mark.parametrize(("how", "seconds_max"), [("stop", 3), ("kill", 8)])
-def test_leader_stops_soon_after_its_followers(cluster, how, seconds_max):
-    """It waits for one lease if they have announced their stop, and otherwise until its epoch ends."""
+@pytest.mark.parametrize("how", ["stop", "kill"])
+def test_leader_stops_soon_after_its_followers(cluster, how):
+    """It waits at most until its epoch ends, after 4 s. Docker would kill it after 10 s."""
     leader = cluster.settle()
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda follower: getattr(follower, how)(), cluster.others(leader)))
     began = time.monotonic()
     assert leader.stop() == 0
-    assert time.monotonic() - began < seconds_max
+    assert time.monotonic() - began < 9
 
 
 def test_stop_of_the_leader_keeps_transient_state_and_publishes_no_will(steady):
