@@ -10,29 +10,45 @@ use hashbrown::HashMap;
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of tracked clients. Further clients are not limited.
 const CLIENTS_MAX: usize = 16_384;
+/// The shortest time between two sweeps, each of which visits the whole table.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The theoretical arrival time of each client: every connect advances it by the period divided by
-/// the limit. The keys are hashes, because a client id can have 64 KiB.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectRateLimiter(HashMap<u64, Instant>);
+pub(crate) struct ConnectRateLimiter {
+    /// The theoretical arrival time of each client: every connect advances it by the period divided
+    /// by the limit. The keys are hashes, because a client id can have 64 KiB.
+    arrivals: HashMap<u64, Instant>,
+    swept_at: Option<Instant>,
+}
 
 impl ConnectRateLimiter {
     /// Counts a connect. Returns `false`, without counting it, if the client has already used its
     /// `limit` connects for the period.
     pub(crate) fn try_connect(&mut self, client: &Bytes, limit: u64, now: Instant) -> bool {
         let each = WINDOW / u32::try_from(limit.max(1)).unwrap_or(u32::MAX);
-        let client = self.0.hasher().hash_one(client);
-        let until = self.0.get(&client).map_or(now, |until| now.max(*until)) + each;
+        let client = self.arrivals.hasher().hash_one(client);
+        let tracked = self.arrivals.get(&client).copied();
+        let until = tracked.map_or(now, |until| now.max(until)) + each;
         if until > now + WINDOW {
             return false;
         }
-        if self.0.len() >= CLIENTS_MAX {
-            self.0.retain(|_, until| *until > now);
-        }
-        if self.0.len() < CLIENTS_MAX {
-            self.0.insert(client, until);
+
+        if tracked.is_some() || self.make_room(now) {
+            self.arrivals.insert(client, until);
         }
         true
+    }
+
+    /// Forgets the clients that have their whole limit again, if the table is full and a sweep is
+    /// due. Returns whether another client fits.
+    fn make_room(&mut self, now: Instant) -> bool {
+        let is_sweep_due = self.swept_at.is_none_or(|swept_at| now >= swept_at + SWEEP_INTERVAL);
+        if self.arrivals.len() >= CLIENTS_MAX && is_sweep_due {
+            self.arrivals.retain(|_, until| *until > now);
+            self.swept_at = Some(now);
+        }
+
+        self.arrivals.len() < CLIENTS_MAX
     }
 }
 
@@ -61,8 +77,21 @@ mod tests {
         for client in 0..2 * CLIENTS_MAX {
             assert!(limiter.try_connect(&Bytes::from(client.to_string()), 1, now));
         }
-        assert_eq!(limiter.0.len(), CLIENTS_MAX);
+        assert_eq!(limiter.arrivals.len(), CLIENTS_MAX);
         assert!(limiter.try_connect(&Bytes::from_static(b"later"), 1, now + WINDOW));
-        assert_eq!(limiter.0.len(), 1);
+        assert_eq!(limiter.arrivals.len(), 1);
+    }
+
+    #[test]
+    fn full_table_still_limits_its_clients() {
+        let mut limiter = ConnectRateLimiter::default();
+        let now = Instant::now();
+        for client in 0..CLIENTS_MAX {
+            assert!(limiter.try_connect(&Bytes::from(client.to_string()), 2, now));
+        }
+
+        let client = Bytes::from_static(b"0");
+        assert!(limiter.try_connect(&client, 2, now));
+        assert!(!limiter.try_connect(&client, 2, now));
     }
 }
