@@ -22,17 +22,22 @@ fn block_bytes(layout: Layout) -> isize {
     layout.size().next_multiple_of(GRANULE).cast_signed()
 }
 
+fn add_live_bytes(bytes: isize) {
+    // Each access to a thread-local is slow in unoptimized code, so there is only one.
+    LIVE.with(|live| live.set(live.get() + bytes));
+}
+
 // SAFETY: both methods pass their arguments to the system allocator unchanged, and the counter
 // neither allocates nor has a destructor.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        LIVE.set(LIVE.get() + block_bytes(layout));
+        add_live_bytes(block_bytes(layout));
         // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        LIVE.set(LIVE.get() - block_bytes(layout));
+        add_live_bytes(-block_bytes(layout));
         // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { System.dealloc(block, layout) }
     }
