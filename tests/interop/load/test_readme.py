@@ -32,6 +32,7 @@ STATEMENTS = {
         "| Stable | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
         "| Missing | STOMP, MQTT-SN, CoAP, Kerberos,",
         "The first build takes about {build_minutes[0]} minutes on two fast cores, and {build_minutes[1]} ",
+        "`make test` then takes about {test_minutes} minutes on the fast ones.",
         "on these ports: {ports}.",
         "<http://localhost:{http_port}>",
         "that of {peers}]",
@@ -50,6 +51,7 @@ STATEMENTS = {
         "| 稳定 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
         "| 不支持 | STOMP、MQTT-SN、CoAP、Kerberos、",
         "约需 {build_minutes[0]} 分钟，在较慢的双核机器上约需 {build_minutes[1]} 分钟。",
+        "`make test` 在较快的机器上约需 {test_minutes} 分钟。",
         "端口如下：{ports}。",
         "<http://localhost:{http_port}>",
         "相对于 {peers} 的倍数",
@@ -70,6 +72,13 @@ CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 def build_minutes():
     return re.search(r"in (\d+) to (\d+) minutes on two cores", (ROOT / "Makefile").read_text()).groups()
+
+
+def measured_minutes(command):
+    """Returns the stored duration of a command with an empty cache, rounded to minutes."""
+    page = (ROOT / "docs/internals/benchmarks.md").read_text()
+    minutes, seconds = re.search(rf"^\| `{command}`.*?\| (\d+):(\d+) \|", page, re.MULTILINE).groups()
+    return round(int(minutes) + int(seconds) / 60)
 
 
 def default_ports(listeners):
@@ -131,6 +140,7 @@ def readme(request, robustmq, monkeypatch):
         "ports": comma.join(f"{name} {listed(numbers)}" for name, numbers in ports.items()),
         "http_port": http_port,
         "build_minutes": build_minutes(),
+        "test_minutes": measured_minutes("make test"),
     }
     prose = " ".join(CODE_BLOCK.sub("", (ROOT / request.param).read_text()).split())
     return prose, [statement.format(**facts) for statement in STATEMENTS[request.param]]
@@ -161,7 +171,8 @@ def test_diagram_shows_the_protocols():
     assert sorted(shown) == sorted(set(PROTOCOLS.values()))
 
 
-def test_quick_start_has_the_build_time_of_the_makefile():
+def test_makefile_and_quick_start_have_the_measured_build_time():
+    assert int(build_minutes()[0]) == measured_minutes("make run")
     assert "{} to {} minutes".format(*build_minutes()) in " ".join((ROOT / "docs/start.md").read_text().split())
 
 
