@@ -676,5 +676,11 @@ def test_client_id_quota_applies_to_all_its_connections_together(configured):
     # Each connection stays below the rate, and together they send the bytes of seven seconds.
     with contextlib.ExitStack() as stack:
         wires = [stack.enter_context(RawClient(server.address("kafka"))) for _ in range(10)]
+        started = time.monotonic()
         times = [throttle_ms(wire, rate * 7 // 10) for wire in wires]
-    assert times[0] == 0 and times[-1] > 0, times
+        assert times[0] == 0 and max(times) > 0, times
+
+        # A data shard can answer before the coordinator of the rate. That response has no throttle time,
+        # but the connection pauses all the same. The fifth one owes 2.5 s, after a burst of one second.
+        throttle_ms(wires[4], 1)
+        assert time.monotonic() - started > 2, times
