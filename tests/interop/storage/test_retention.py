@@ -14,8 +14,9 @@ from confluent_kafka.admin import (
     OffsetSpec,
 )
 
+from harness.api import Api
 from harness.kafka import finish, java
-from harness.mqtt import V5, V311, Client
+from harness.mqtt import V5, V311, Client, properties
 from harness.servers import start_server
 from harness.waiting import TIMEOUT, wait_until
 
@@ -263,3 +264,23 @@ def test_rejection_and_memory_metrics_are_exported(configured):
     assert status == 200
     for name in ("robust_publishes_rejected_total", "robust_memory_used_bytes", "robust_memory_budget_bytes"):
         assert name in page, name
+
+
+def test_interest_stream_keeps_the_records_that_its_sessions_skip(own_server):
+    api, address = Api(own_server), own_server.address("mqtt")
+    stream = {"filters": ["orders/#"], "settings": {"retention_policy": "interest"}}
+    assert api.request("PUT", "streams/orders", stream)[0] == 201
+    small_packets = properties("CONNECT", MaximumPacketSize=200)
+
+    with Client(address) as publisher, Client(address, V5, "reader", expiry=60, properties=small_packets) as reader:
+        publisher.publish("orders/new", b"before the subscription", 1)
+        reader.subscribe("orders/new", 1)
+        reader.subscribe("orders/watched", 0)
+        publisher.publish("orders/new", b"too large" * 50, 1)
+        publisher.publish("orders/watched", b"not acknowledged", 1)
+        publisher.publish("orders/new", b"processed", 1)
+        assert {reader.next().payload, reader.next().payload} == {b"not acknowledged", b"processed"}
+
+        # The last record leaves once the session has passed all four.
+        wait_until(lambda: api.get("streams/orders")["records"] < 4, "the processed record is deleted")
+        assert api.get("streams/orders")["records"] == 3

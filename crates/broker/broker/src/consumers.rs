@@ -13,6 +13,7 @@
 //! Changed state is written by the periodic flush, or at once for a confirmed acknowledgement. After
 //! a crash, the records that were settled since the last write are redelivered.
 
+mod acknowledged;
 pub(crate) mod acquire;
 pub(crate) mod consumer;
 mod key_order;
@@ -76,7 +77,7 @@ pub(crate) struct SharedConsumers {
     saturated: HashSet<ConsumerId>,
     /// The logs whose consumers have changes to write.
     changed_logs: BTreeSet<LogId>,
-    /// The logs whose interest retention waits for sessions. The sweep removes stale entries.
+    /// The logs whose streams keep unread records. The sweep removes stale entries.
     keeping_unread: BTreeSet<LogId>,
     /// The events that the handler has yet to publish.
     advisories: Vec<ConsumerAdvisory>,
@@ -84,6 +85,8 @@ pub(crate) struct SharedConsumers {
     last_id: u64,
     /// The estimated memory in bytes.
     memory: usize,
+    /// The estimated memory of the sets of acknowledged records at the last sweep, in bytes.
+    acknowledged_memory: usize,
 }
 
 /// A consumer in the list of its partition.
@@ -101,7 +104,7 @@ impl SharedConsumers {
 
     /// Estimates the memory of all consumers in bytes, with their requests and pending records.
     pub(crate) fn memory(&self) -> usize {
-        self.memory
+        self.memory + self.acknowledged_memory
     }
 
     /// Returns the number of consumers of a log.
@@ -254,6 +257,8 @@ pub(crate) enum ConsumerEvent {
     Written(LogId, Vec<ReplyTo>, Option<SubmitError>),
     /// The deletion of consumed records has completed. It has failed for these offsets.
     Removed(LogId, Vec<Range<u64>>),
+    /// The write of a log's acknowledged records has completed. It has failed for these pages.
+    AcknowledgedWritten(LogId, BTreeSet<u64>),
     /// The receivers of a deleted consumer must be told.
     Deleted(DeletedConsumer),
 }

@@ -198,7 +198,8 @@ pub(crate) struct Context<'a> {
     /// A required packet was too large for the client.
     pub(crate) send_failed: bool,
     settled: Vec<DeliveryTag>,
-    unsubscribed: Vec<DeliveryTag>,
+    /// The deliveries that end without an acknowledgement of the client.
+    unacknowledged: Vec<(Settlement, DeliveryTag)>,
     deleted_rows: Vec<(Bytes, Option<Bytes>)>,
 }
 
@@ -209,7 +210,7 @@ impl<'a> Context<'a> {
             out,
             send_failed: false,
             settled: Vec::new(),
-            unsubscribed: Vec::new(),
+            unacknowledged: Vec::new(),
             deleted_rows: Vec::new(),
         }
     }
@@ -221,7 +222,12 @@ impl<'a> Context<'a> {
 
     /// Returns a delivery whose subscription ended while it was in transit.
     pub(crate) fn return_delivery(&mut self, tag: DeliveryTag) {
-        self.unsubscribed.push(tag);
+        self.unacknowledged.push((Settlement::Unsubscribed, tag));
+    }
+
+    /// Ends a delivery that the client will not acknowledge, because it was dropped or has QoS 0.
+    pub(crate) fn discard(&mut self, tag: DeliveryTag) {
+        self.unacknowledged.push((Settlement::Discard, tag));
     }
 
     /// Deletes a session state row, atomically with the settlements of this input.
@@ -232,7 +238,7 @@ impl<'a> Context<'a> {
     /// Sends the batched requests. A delivery's row is deleted in the same write that settles it,
     /// because a crash between the two would send the message again.
     pub(crate) fn finish(self) {
-        let Self { out, settled, unsubscribed, deleted_rows, .. } = self;
+        let Self { out, settled, unacknowledged, deleted_rows, .. } = self;
         // `Settle` always gets the tags. If rows are deleted, their write gets the tags too.
         let settled_with_rows = if deleted_rows.is_empty() { Vec::new() } else { settled.clone() };
 
@@ -242,11 +248,10 @@ impl<'a> Context<'a> {
                 outcome: Settlement::Ack,
             }));
         }
-        if !unsubscribed.is_empty() {
-            out.send_oneway(SessionRequest::Settle(Settle {
-                tags: unsubscribed,
-                outcome: Settlement::Unsubscribed,
-            }));
+        for run in unacknowledged.chunk_by(|(outcome, _), (next, _)| outcome == next) {
+            let (outcome, _) = run[0];
+            let tags = run.iter().map(|(_, tag)| *tag).collect();
+            out.send_oneway(SessionRequest::Settle(Settle { tags, outcome }));
         }
 
         if !deleted_rows.is_empty() {

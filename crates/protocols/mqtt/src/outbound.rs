@@ -408,7 +408,7 @@ impl Outbound {
             let drops = is_denied(&waiting.message);
             match waiting.tag {
                 Some(tag) if drops && waiting.options.shared => cx.return_delivery(tag),
-                Some(tag) if drops => cx.settle(tag),
+                Some(tag) if drops => cx.discard(tag),
                 Some(_) | None => {}
             }
             !drops
@@ -423,10 +423,10 @@ impl Outbound {
         while let Some(index) = self.in_flight.iter().position(is_unsent_and_denied) {
             let sent = &mut self.in_flight[index];
             // The tag is taken so that `finish` does not settle it.
-            if sent.shared
-                && let Some(tag) = sent.tag.take()
-            {
-                cx.return_delivery(tag);
+            match sent.tag.take() {
+                Some(tag) if sent.shared => cx.return_delivery(tag),
+                Some(tag) => cx.discard(tag),
+                None => {}
             }
             self.finish(index, cx);
         }
@@ -498,7 +498,7 @@ impl Outbound {
 
         // The client acknowledges neither a dropped message nor one with QoS 0.
         if let Some(tag) = outgoing.tag {
-            cx.settle(tag);
+            cx.discard(tag);
         }
     }
 
@@ -604,7 +604,7 @@ impl Outbound {
             if !is_sent {
                 // Treat the message as delivered [MQTT-3.1.2-25].
                 if let Some(tag) = tag {
-                    cx.settle(tag);
+                    cx.discard(tag);
                 }
                 return;
             }
@@ -646,6 +646,9 @@ impl Outbound {
         }
         // A message that cannot be sent is treated as delivered [MQTT-3.1.2-25].
         if !is_sent {
+            if let Some(tag) = sent.tag.take() {
+                cx.discard(tag);
+            }
             self.finish(index, cx);
         }
     }

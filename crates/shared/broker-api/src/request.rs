@@ -498,10 +498,14 @@ pub enum Settlement {
     /// The client never received the message. It is requeued without counting a delivery.
     RequeueUndelivered,
     /// The subscription has ended. Acts as [`Self::RequeueUndelivered`] if other consumers can
-    /// receive the message, and as [`Self::Ack`] for a session's own deliveries.
+    /// receive the message, and as [`Self::Discard`] for a session's own deliveries.
     Unsubscribed,
     /// The message is dead-lettered ([`QueueOptions::dead_letter`]).
     Reject,
+    /// No acknowledgement will come, because the message was dropped or sent at most once. Acts as
+    /// [`Self::Ack`], except that its record still waits for a first reader
+    /// ([`crate::Retention::keep_unread`]).
+    Discard,
 }
 
 /// Settles deliveries of this connection.

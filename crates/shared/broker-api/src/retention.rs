@@ -21,9 +21,10 @@ pub struct Retention {
     /// If `true`, appends beyond `max_bytes` or `max_records` are rejected. Otherwise the oldest
     /// records are discarded.
     pub discard_new: bool,
-    /// If `true`, [`crate::Consumption::Interest`] leaves a record in the stream until it has had a
-    /// durable reader, and until all sessions have passed it. Otherwise the record leaves as soon as no
-    /// consumer needs it, and sessions pin it. It is `false` under the other policies.
+    /// If `true`, [`crate::Consumption::Interest`] leaves a record in the stream until a durable
+    /// reader has received and acknowledged it, and all sessions have passed it. Otherwise the record
+    /// leaves as soon as no consumer needs it, and sessions pin it. It is `false` under the other
+    /// policies.
     pub keep_unread: bool,
     /// Selects deletion by age and size, compaction by key, or both.
     pub cleanup: Cleanup,

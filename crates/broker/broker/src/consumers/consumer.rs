@@ -40,8 +40,10 @@ pub(super) const REMOVALS_UNCHECKED: u64 = u64::MAX;
 pub(super) struct Effects {
     /// The state must be written.
     pub(super) is_changed: bool,
-    /// The offsets that the consumer no longer needs.
-    pub(super) released: Vec<Range<u64>>,
+    /// The offsets that were delivered and are now settled.
+    pub(super) settled: Vec<Range<u64>>,
+    /// The offsets that the position has passed, and that can include undelivered records.
+    pub(super) passed: Range<u64>,
     pub(super) advisories: Vec<ConsumerAdvisory>,
     /// The paused connections for which the consumer waits.
     pub(super) paused: Vec<ConnId>,
@@ -50,10 +52,10 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    pub(super) fn release(&mut self, offsets: Range<u64>) {
-        match self.released.last_mut() {
-            Some(last) if last.end == offsets.start => last.end = offsets.end,
-            Some(_) | None => self.released.push(offsets),
+    pub(super) fn settle(&mut self, offset: u64) {
+        match self.settled.last_mut() {
+            Some(last) if last.end == offset => last.end += 1,
+            Some(_) | None => self.settled.push(offset..offset + 1),
         }
     }
 }
@@ -191,6 +193,11 @@ impl Consumer {
     /// Returns `true` if a client has the same user as the creator.
     pub(super) fn is_creator(&self, client: Option<&Principal>) -> bool {
         user_name(self.creator.as_deref()) == user_name(client)
+    }
+
+    /// Returns `true` if the consumer's acknowledgement ends a record's wait for its first reader.
+    pub(super) fn is_durable_reader(&self) -> bool {
+        self.config.is_stored && !self.config.is_ephemeral
     }
 
     pub(super) fn push_config(&self) -> Option<&PushConfig> {
@@ -591,7 +598,7 @@ impl Consumer {
     /// Removes an unsettled record.
     pub(super) fn settle(&mut self, offset: u64, effects: &mut Effects) {
         if self.acks.remove(offset).is_some() {
-            effects.release(offset..offset + 1);
+            effects.settle(offset);
             self.raise_floor(offset, effects);
         }
     }

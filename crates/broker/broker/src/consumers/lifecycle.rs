@@ -225,17 +225,9 @@ impl SharedConsumers {
             }
         }
 
-        let skipped = 0..consumer.position.next;
         self.insert(id, Box::new(consumer), rules);
         let replaced_config = None;
         write_config(cx, ops, put.reply_to, id, replaced_config);
-
-        // With `keeps_unread`, the stream keeps records until their subject has a durable reader.
-        // This consumer can be the first, so a scan may now remove the records before its start.
-        if rules.keeps_unread {
-            self.by_log.entry(put.log).and_modify(|partition| partition.queue_scan(skipped));
-            self.schedule_scan(cx, put.log);
-        }
     }
 
     /// Applies a put to an existing consumer.
@@ -461,7 +453,7 @@ impl SharedConsumers {
             let name = ConsumerName { stream: stream.name.clone(), partition, name: Bytes::new() };
             let ids: Vec<ConsumerId> = self.of_partition(&name).map(|entry| entry.id).collect();
             ids.into_iter().for_each(|id| self.remove(cx, timers, id, ops));
-            self.drop_partition(cx, LogId(*log));
+            self.drop_partition(cx, LogId(*log), ops);
         }
     }
 
@@ -521,6 +513,10 @@ impl SharedConsumers {
         // writes can still be reading that.
         partition.interested = Default::default();
         partition.acked_by_sessions = None;
+        if !partition.rules.keeps_unread {
+            partition.acknowledged.remove(0..u64::MAX);
+            self.changed_logs.insert(log);
+        }
         for id in ids {
             let Some(consumer) = self.map.get_mut(&id) else {
                 debug_assert!(false, "a listed consumer exists");

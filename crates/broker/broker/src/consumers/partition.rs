@@ -3,22 +3,22 @@
 //! An append does not visit the consumers. A consumer that has demand registers its filters, the
 //! subjects of new records are looked up in that index, and only the matches are woken. On a stream
 //! with interest retention the same scan finds the records that no consumer needs. A stream that
-//! keeps unread records also waits for its sessions, and scans the records again that they acknowledge.
+//! keeps unread records also waits for its sessions, and deletes only [`AcknowledgedRecords`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use broker_api::{ConsumerConfig, Consumption};
+use broker_api::Consumption;
 use catalog::Stream;
 use hashbrown::HashMap;
 use model::subject::Subject;
 use storage::ranges;
 
+use super::acknowledged::AcknowledgedRecords;
 use super::consumer::Consumer;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::partitions::interest::{ConsumerIndex, SharedIndex};
-use crate::routing::shared_router::SharedRouter;
 
 /// The number of queued ranges above which they are merged into one.
 const UNSCANNED_MAX: usize = 65_536;
@@ -60,8 +60,10 @@ pub(super) struct PartitionConsumers {
     pub(super) waiting_filtered: ConsumerIndex,
     /// All consumers, if the stream has interest retention.
     pub(super) interested: SharedIndex,
-    /// The offsets that all durable sessions have acknowledged, if the stream keeps unread records and
-    /// has such sessions.
+    /// The records that a durable reader has acknowledged, if the stream keeps unread records.
+    pub(super) acknowledged: AcknowledgedRecords,
+    /// The offsets that all durable sessions have acknowledged or skipped, if the stream keeps
+    /// unread records and has such sessions.
     pub(super) acked_by_sessions: Option<Vec<Range<u64>>>,
     /// The records below this offset were scanned or are listed in `unscanned`.
     pub(super) scanned_to: u64,
@@ -110,7 +112,10 @@ impl PartitionConsumers {
 
     /// Returns `true` if the partition needs no state.
     pub(super) fn is_unused(&self) -> bool {
-        let is_busy = self.is_scanning || self.writing.is_some() || self.has_changes();
+        let is_busy = self.is_scanning
+            || self.writing.is_some()
+            || self.has_changes()
+            || self.acknowledged.has_changes();
         self.count == 0 && !self.has_interest_retention() && !is_busy
     }
 
@@ -185,7 +190,6 @@ impl PartitionConsumers {
     pub(super) fn release_unneeded(
         &mut self,
         consumers: &ConsumerMap,
-        router: &SharedRouter,
         run: Range<u64>,
         subject: &Subject,
     ) {
@@ -193,14 +197,12 @@ impl PartitionConsumers {
         // that they have not settled.
         let mut passed = run;
         let mut unsettled = Vec::new();
-        let mut has_durable_consumer = false;
         self.interested.read().matches(subject, |id| {
             if !passed.is_empty()
                 && let Some(consumer) = consumers.get(&id)
             {
                 passed.end = passed.end.min(consumer.position.next).max(passed.start);
                 unsettled.extend(consumer.acks.held(passed.clone()));
-                has_durable_consumer |= is_durable_reader(&consumer.config);
             }
         });
         if passed.is_empty() {
@@ -213,29 +215,11 @@ impl PartitionConsumers {
         if let Some(acked) = &self.acked_by_sessions {
             unneeded = ranges::intersect(&unneeded, acked);
         }
-
-        // A stream that keeps unread records removes none until their subject has a durable reader,
-        // which is a consumer or a session.
-        let awaits_first_reader = self.rules.keeps_unread
-            && !has_durable_consumer
-            && !self.is_read_by_session(router, subject);
-        if !awaits_first_reader {
-            self.removable.extend(unneeded);
+        if self.rules.keeps_unread {
+            unneeded = self.acknowledged.intersect(&unneeded);
         }
+        self.removable.extend(unneeded);
     }
-
-    /// Returns `true` if a durable session subscribes to `subject`. The acknowledged offsets cannot
-    /// tell, because a session's cursor also passes the subjects that it does not subscribe to.
-    #[inline]
-    fn is_read_by_session(&self, router: &SharedRouter, subject: &Subject) -> bool {
-        let has_sessions = self.acked_by_sessions.is_some();
-        has_sessions && router.read().has_durable_session(subject)
-    }
-}
-
-/// Returns `true` if the records that a consumer has passed no longer wait for their first reader.
-fn is_durable_reader(config: &ConsumerConfig) -> bool {
-    config.is_stored && !config.is_ephemeral
 }
 
 /// Sorts ranges, and merges those that overlap or touch.

@@ -8,7 +8,7 @@ use catalog::Catalog;
 use storage::{LogId, Op, SubmitError, WriteMode};
 
 use super::partition::normalized;
-use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, StreamRules, rows};
+use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, StreamRules, acknowledged, rows};
 use crate::context::EventContext;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
@@ -87,12 +87,17 @@ impl SharedConsumers {
     }
 
     /// Deletes the records of a log that consumption has released. This is a write of its own,
-    /// because a full disk accepts it and rejects the state.
+    /// because a full disk always accepts it, but can reject the state.
     pub(super) fn remove_consumed(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
         // The partition can have been deleted or moved since its write was scheduled.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
 
         let removable = normalized(std::mem::take(&mut partition.removable));
+        if partition.rules.keeps_unread && !removable.is_empty() {
+            removable.iter().for_each(|offsets| partition.acknowledged.remove(offsets.clone()));
+            self.changed_logs.insert(log);
+        }
+
         for ranges in removable.chunks(DELETED_RANGES_MAX) {
             let ranges = ranges.to_vec();
             let reason = Op::CountRemovals(storage::RemovalReason::NoInterest);
@@ -118,10 +123,41 @@ impl SharedConsumers {
         }
     }
 
+    /// Stores the changes of a log's acknowledged records.
+    ///
+    /// The write must precede those of the readers' positions. Otherwise a crash could leave a
+    /// record that its reader never gets again, and that still waits for an acknowledgement. It uses
+    /// the reserve, so that cursors do not overtake it, and so that readers can empty a full disk.
+    pub(crate) fn write_acknowledged(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
+        // A session also reads logs that have no consumers.
+        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        if !partition.acknowledged.has_changes() {
+            return;
+        }
+
+        let (pages, mut ops) = partition.acknowledged.take_changes(log);
+        ops.insert(0, Op::UseReserve);
+        cx.submit(ops, WriteMode::Async, cx.worker(), move |result| {
+            let failed = if result.is_ok() { BTreeSet::new() } else { pages };
+            ConsumerEvent::AcknowledgedWritten(log, failed)
+        });
+    }
+
+    /// Makes the next flush repeat the pages that [`Self::write_acknowledged`] has failed to store.
+    pub(crate) fn on_acknowledged_written(&mut self, log: LogId, failed: BTreeSet<u64>) {
+        if !failed.is_empty()
+            && let Some(partition) = self.by_log.get_mut(&log)
+        {
+            partition.acknowledged.mark_changed(failed);
+            self.changed_logs.insert(log);
+        }
+    }
+
     /// Removes the consumed records of a log. It then writes the changes of the log's consumers,
     /// unless a write is in flight.
     pub(crate) fn write(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
         self.remove_consumed(cx, log);
+        self.write_acknowledged(cx, log);
         // The partition can have been deleted or moved since this write was scheduled.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         if partition.writing.is_some() || !partition.has_changes() {
@@ -199,13 +235,22 @@ impl SharedConsumers {
         self.changed_logs.insert(log);
     }
 
-    /// Fails the confirmations that wait for a write to a deleted log.
-    pub(super) fn drop_partition(&mut self, cx: &mut impl EventContext<ConsumerEvent>, log: LogId) {
-        let waiting = self.by_log.remove(&log).map(|partition| {
-            [partition.confirmations, partition.during_scan, partition.before_scan]
-        });
-        for reply_to in waiting.into_iter().flatten().flatten() {
-            cx.reject(reply_to, RequestError::NotFound);
+    /// Fails the confirmations that wait for a write to a deleted log, and adds the removal of its
+    /// acknowledged records to `ops`.
+    pub(super) fn drop_partition(
+        &mut self,
+        cx: &mut impl EventContext<ConsumerEvent>,
+        log: LogId,
+        ops: &mut Vec<Op>,
+    ) {
+        if let Some(mut partition) = self.by_log.remove(&log) {
+            partition.acknowledged.remove(0..u64::MAX);
+            ops.extend(partition.acknowledged.take_changes(log).1);
+
+            let waiting = [partition.confirmations, partition.during_scan, partition.before_scan];
+            for reply_to in waiting.into_iter().flatten() {
+                cx.reject(reply_to, RequestError::NotFound);
+            }
         }
         self.update_partition(log);
     }
@@ -218,7 +263,7 @@ impl SharedConsumers {
         catalog: &Catalog,
     ) -> Result<Vec<Op>, OpenError> {
         let scan = |table| TableScanner::new(cx.engine(), table).flatten();
-        let orphans = self.load(
+        let mut orphans = self.load(
             cx,
             timers,
             catalog,
@@ -226,6 +271,22 @@ impl SharedConsumers {
             &mut scan(table::CONSUMER_STATE),
         )?;
         catalog.streams().for_each(|stream| self.configure_stream(cx, timers, stream));
+
+        // A stream that keeps unread records is never spread, so these rows do not move.
+        for (key, row) in scan(table::ACKNOWLEDGED) {
+            let corrupt = || OpenError::Row(table::ACKNOWLEDGED);
+            let (log, page) = acknowledged::parse_key(&key).ok_or_else(corrupt)?;
+            let partition = self.by_log.get_mut(&log);
+            let Some(partition) = partition.filter(|partition| partition.rules.keeps_unread) else {
+                orphans.push(Op::Remove { table: table::ACKNOWLEDGED, key });
+                continue;
+            };
+            partition.acknowledged.restore(page, &row).map_err(|_| corrupt())?;
+
+            // If the log has lost its last records, new ones can get their offsets.
+            let end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
+            partition.acknowledged.remove(end..u64::MAX);
+        }
         Ok(orphans)
     }
 

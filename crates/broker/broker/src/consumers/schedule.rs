@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use broker_api::{
-    Acknowledgement, ConnId, ConsumerError, Consumption, DeliveryMode, PullRequest, Reply,
-    RequestError, SecureRandom,
+    Acknowledgement, ConnId, ConsumerError, Consumption, DeliveryMode, DeliveryTag, PullRequest,
+    Reply, RequestError, SecureRandom,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -26,7 +26,6 @@ use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::routing::shared_router::SharedRouter;
 
 /// Delay before an unreadable log is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,9 +155,47 @@ impl SharedConsumers {
         let ids: Vec<ConsumerId> = self.saturated.iter().filter(can_continue).copied().collect();
         ids.into_iter().for_each(|id| self.wake(cx, id));
 
-        // Cursors also change outside of flushes, for example when a session ends.
+        self.acknowledged_memory = 0;
         for log in self.keeping_unread.clone() {
+            // Cursors also change outside of flushes, for example when a session ends.
             self.on_cursors_changed(cx, log);
+            self.sweep_acknowledged(cx, log);
+        }
+    }
+
+    /// Forgets the acknowledged records that the limits of their stream have removed.
+    fn sweep_acknowledged(&mut self, cx: &impl Context, log: LogId) {
+        // The stream can have been deleted.
+        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        let first = cx.engine().bounds(log).map_or(0, |bounds| bounds.first);
+        partition.acknowledged.remove(0..first);
+
+        self.acknowledged_memory += partition.acknowledged.memory();
+        if partition.acknowledged.has_changes() {
+            self.changed_logs.insert(log);
+        }
+    }
+
+    /// Ends the wait of the records that a durable session has received and acknowledged. They are
+    /// scanned once the session's cursor is stored.
+    #[inline]
+    pub(crate) fn on_session_acknowledged(&mut self, tags: &[DeliveryTag]) {
+        if self.keeping_unread.is_empty() {
+            return;
+        }
+
+        for run in
+            tags.chunk_by(|tag, next| (tag.source, tag.offset + 1) == (next.source, next.offset))
+        {
+            let log = LogId(run[0].source);
+            if let Some(partition) = self.by_log.get_mut(&log)
+                && partition.rules.keeps_unread
+            {
+                let offsets = run[0].offset..run[run.len() - 1].offset + 1;
+                partition.acknowledged.insert(offsets.clone());
+                partition.queue_scan(offsets);
+                self.changed_logs.insert(log);
+            }
         }
     }
 
@@ -257,12 +294,7 @@ impl SharedConsumers {
         let floor = consumer.floor();
         let mut effects = Effects::default();
         consumer.reset(offset, &mut effects)?;
-
-        // Release the skipped records only under interest retention. A work queue keeps them,
-        // because they were not acknowledged.
-        if self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention()) {
-            effects.release(floor..consumer.position.next);
-        }
+        effects.passed = floor..consumer.position.next;
 
         self.apply(cx, timers, id, effects);
         self.confirm_when_written(cx, log, reply_to);
@@ -461,7 +493,6 @@ impl SharedConsumers {
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        router: &SharedRouter,
         log: LogId,
         ranges: Vec<Range<u64>>,
         scanned: Result<ScannedSubjects, ReadError>,
@@ -492,7 +523,7 @@ impl SharedConsumers {
         for (run, subject) in runs {
             partition.take_waiting_for(&subject, &mut self.map, &mut woken);
             if partition.has_interest_retention() {
-                partition.release_unneeded(&self.map, router, run, &subject);
+                partition.release_unneeded(&self.map, run, &subject);
             }
         }
 
@@ -540,19 +571,26 @@ impl SharedConsumers {
         if effects.is_changed && is_stored {
             must_schedule_flush = partition.changed.insert(id);
         }
-        if !effects.released.is_empty() {
-            match partition.rules.consumption {
-                Consumption::Limits => {}
-                Consumption::WorkQueue => {
-                    must_schedule_flush |= partition.removable.is_empty();
-                    partition.removable.extend(effects.released);
-                }
-                Consumption::Interest => {
-                    // Other consumers can still need these records, which the scan finds out.
-                    effects.released.into_iter().for_each(|range| partition.queue_scan(range));
-                    self.schedule_scan(cx, log);
-                }
+        let has_released = !effects.settled.is_empty() || !effects.passed.is_empty();
+        match partition.rules.consumption {
+            // A work queue keeps the records that were only passed.
+            Consumption::WorkQueue if !effects.settled.is_empty() => {
+                must_schedule_flush |= partition.removable.is_empty();
+                partition.removable.extend(effects.settled);
             }
+            Consumption::Interest if has_released => {
+                let ends_wait = partition.rules.keeps_unread && consumer.is_durable_reader();
+                // Other consumers can still need these records, which the scan finds out.
+                for offsets in effects.settled {
+                    if ends_wait {
+                        partition.acknowledged.insert(offsets.clone());
+                    }
+                    partition.queue_scan(offsets);
+                }
+                partition.queue_scan(effects.passed);
+                self.schedule_scan(cx, log);
+            }
+            Consumption::Limits | Consumption::WorkQueue | Consumption::Interest => {}
         }
         if must_schedule_flush {
             self.changed_logs.insert(log);

@@ -63,13 +63,7 @@ impl SharedConsumers {
         let delivered = state.unsettled.iter().filter(|record| record.offset < next.min(end));
         delivered.for_each(|record| consumer.acks.import(record));
 
-        // Release the skipped records only under interest retention. A work queue keeps them,
-        // because they were not acknowledged.
-        let has_interest_retention =
-            self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention());
-        if has_interest_retention && old_ack_floor < next {
-            effects.release(old_ack_floor..next);
-        }
+        effects.passed = old_ack_floor..next;
 
         self.apply(cx, timers, id, effects);
         self.confirm_when_written(cx, log, reply_to);

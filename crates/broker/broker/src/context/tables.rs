@@ -76,6 +76,8 @@ tables! {
     CONSUMERS = "consumers", None;
     /// Their positions and unsettled records: key = log id, consumer id, optional page.
     CONSUMER_STATE = "consumer_state", None;
+    /// The records that wait no longer for their first reader: key = log id, page.
+    ACKNOWLEDGED = "acknowledged", None;
     /// The bookmarks of writers: key = log id, a key chosen by the writer.
     BOOKMARKS = storage::BOOKMARKS_TABLE, None;
     /// The offset after each bookmark value that is on disk: key = that of the bookmark.

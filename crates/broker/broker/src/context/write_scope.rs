@@ -14,6 +14,7 @@ use super::tables::table;
 
 /// The tables whose rows belong to a partition. Their keys start with the log id, in big endian.
 const PARTITION_TABLES: &[Table] = &[
+    table::ACKNOWLEDGED,
     table::BOOKMARKS,
     table::BOOKMARK_ENDS,
     table::COMPACTION,

@@ -38,7 +38,7 @@ impl Queues {
         }
 
         match outcome {
-            Settlement::Ack => {
+            Settlement::Ack | Settlement::Discard => {
                 self.acknowledge(id, &entry);
                 timers.flush_soon(cx);
             }

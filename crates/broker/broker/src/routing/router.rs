@@ -768,17 +768,6 @@ impl SubjectRouter {
         sessions
     }
 
-    /// Returns `true` if a durable session subscribes to a subject of the shared exchange.
-    pub(crate) fn has_durable_session(&self, subject: &Subject) -> bool {
-        let is_durable = |target: &RouteTarget| matches!(target, RouteTarget::Durable { .. });
-        let mut found = false;
-        self.matching_filters(&Exchange::SHARED, subject, |items| match items {
-            Items::Few(targets) => found |= targets.iter().any(is_durable),
-            Items::Many(set) => found |= set.iter().any(is_durable),
-        });
-        found
-    }
-
     /// Reports the keys of the filters of an exchange that can match a subject.
     pub(crate) fn matching_keys(
         &self,

@@ -244,26 +244,22 @@ impl Sessions {
         }
     }
 
-    /// Settles deliveries of a session. Returns `false` if a tag is unknown. The caller then calls
-    /// [`Sessions::resume`], because the window may have opened.
+    /// Settles deliveries of a session, and removes the unknown ones from `tags`. The caller then
+    /// calls [`Sessions::resume`], because the window may have opened.
     pub(crate) fn settle(
         &mut self,
         cx: &mut impl EventContext<SessionEvent>,
         timers: &mut Timers<impl Sized>,
         commits: &CommitOffsets,
         id: SessionId,
-        tags: &[DeliveryTag],
+        tags: &mut Vec<DeliveryTag>,
         outcome: Settlement,
-    ) -> bool {
-        let Some(session) = self.map.get_mut(&id) else { return false };
+    ) {
+        let Some(session) = self.map.get_mut(&id) else { return tags.clear() };
 
-        let mut are_all_known = true;
-        for tag in tags {
+        tags.retain(|tag| {
             let log = LogId(tag.source);
-            let Some(cursor) = session.cursors.get_mut(&log) else {
-                are_all_known = false;
-                continue;
-            };
+            let Some(cursor) = session.cursors.get_mut(&log) else { return false };
 
             // A record that is not in flight can have been delivered to an earlier connection, and
             // is settled separately. Only `RequeueUndelivered` applies whether it is in flight or
@@ -273,24 +269,24 @@ impl Sessions {
                 debug_assert!(session.outstanding > 0, "every delivery in flight is counted");
                 session.outstanding = session.outstanding.saturating_sub(1);
             } else if outcome != Settlement::RequeueUndelivered {
-                are_all_known &= settle_earlier_delivery(cursor, tag.offset, outcome);
-                continue;
+                return settle_earlier_delivery(cursor, tag.offset, outcome);
             }
 
             match outcome {
-                Settlement::Ack | Settlement::Unsubscribed | Settlement::Reject => {
-                    cursor.settle(tag.offset)
-                }
+                Settlement::Ack
+                | Settlement::Discard
+                | Settlement::Unsubscribed
+                | Settlement::Reject => cursor.settle(tag.offset),
                 Settlement::Requeue | Settlement::RequeueUndelivered => {
                     cursor.returned.insert(tag.offset);
                     cursor.rewind_to_unsettled(commits.get(log));
                 }
             }
-        }
+            true
+        });
 
         self.dirty.insert(id);
         timers.flush_soon(cx);
-        are_all_known
     }
 
     /// Drops a session's buffered messages, so that they are read from the log and authorized
@@ -414,15 +410,16 @@ fn buffer_or_catch_up(
 /// Settles a record that is not in flight. A delivery to an earlier connection can be acknowledged
 /// before it is redelivered. Returns `false` for any other settlement.
 fn settle_earlier_delivery(cursor: &mut SessionCursor, offset: u64, outcome: Settlement) -> bool {
-    if outcome == Settlement::Ack {
+    if matches!(outcome, Settlement::Ack | Settlement::Discard) {
         let was_buffered = cursor.remove_pending(offset);
         if was_buffered {
             return true;
         }
     }
 
-    let is_acknowledged = matches!(outcome, Settlement::Ack | Settlement::Unsubscribed);
-    if !is_acknowledged || !cursor.is_ahead(offset) {
+    let is_final =
+        matches!(outcome, Settlement::Ack | Settlement::Discard | Settlement::Unsubscribed);
+    if !is_final || !cursor.is_ahead(offset) {
         return false;
     }
     cursor.returned.remove(&offset);

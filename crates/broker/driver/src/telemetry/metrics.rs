@@ -457,7 +457,7 @@ fn guarantee_label(guarantee: DeliveryGuarantee) -> GuaranteeLabel {
 
 fn outcome_label(settlement: Settlement) -> OutcomeLabel {
     match settlement {
-        Settlement::Ack => OutcomeLabel::Acknowledged,
+        Settlement::Ack | Settlement::Discard => OutcomeLabel::Acknowledged,
         Settlement::Requeue | Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
             OutcomeLabel::Returned
         }

@@ -703,7 +703,8 @@ impl ResumableConnection {
     }
 
     /// Returns the tags that the held requests acknowledge. Removes the held settlements, except
-    /// for those of carried deliveries, for rejections and for those whose reply the session awaits.
+    /// for those of carried deliveries, for rejections, for discards, and for those whose reply
+    /// the session awaits.
     fn take_acks_in_doubt(&mut self) -> Vec<DeliveryTag> {
         let mut in_doubt = Vec::new();
         for held in &mut self.held {
@@ -714,7 +715,8 @@ impl ResumableConnection {
                 if settle.outcome == Settlement::Ack {
                     in_doubt.extend(&settle.tags);
                 }
-                if held.id.is_none() && settle.outcome != Settlement::Reject {
+                let is_kept = matches!(settle.outcome, Settlement::Reject | Settlement::Discard);
+                if held.id.is_none() && !is_kept {
                     settle.tags.retain(|tag| self.tags.is_carried(tag));
                 }
             }

@@ -81,8 +81,8 @@ impl Tags {
     ///
     /// For a message that only an earlier leader has delivered, the outcome decides:
     /// - An acknowledgement is sent. It is also remembered, to suppress a redelivery.
-    /// - A rejection is sent but not remembered, because a suppressed redelivery is acknowledged,
-    ///   which would lose the dead letter.
+    /// - A rejection or a discard is sent but not remembered, because a suppressed redelivery is
+    ///   acknowledged, which would lose the dead letter or the unread record.
     /// - Any other outcome is not sent, because the leader may be delivering the message anew.
     pub(super) fn on_settle(&mut self, settle: &mut Settle) {
         let is_ack = settle.outcome == Settlement::Ack;
@@ -92,7 +92,7 @@ impl Tags {
                 if is_ack {
                     self.states.insert(*tag, TagState::Acknowledged);
                 }
-                is_ack || settle.outcome == Settlement::Reject
+                is_ack || matches!(settle.outcome, Settlement::Reject | Settlement::Discard)
             }
         });
 

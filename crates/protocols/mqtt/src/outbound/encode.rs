@@ -176,7 +176,7 @@ pub(crate) fn send_once(
         drop_unsendable(message, cx);
     }
     if let Some(tag) = tag {
-        cx.settle(*tag);
+        cx.discard(*tag);
     }
 }
 

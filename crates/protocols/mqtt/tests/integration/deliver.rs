@@ -89,7 +89,7 @@ fn message_expiry_drops_expired_and_reports_remaining_time() {
         Delivery { message: message("a", record), ..stored("a", AtLeastOnce, place) }
     };
     let output = script.deliver(&[until(1_000_000, 1), until(1_009_001, 2)]);
-    assert_eq!(output, "PUBLISH a q1 #1 expires=10; drop a; settle 1");
+    assert_eq!(output, "PUBLISH a q1 #1 expires=10; drop a; discard 1");
 }
 
 // covers: [MQTT-3.3.4-9] [MQTT-3.3.4-10] [MQTT-4.9.0-1] [MQTT-4.9.0-2] [MQTT-4.9.0-3]
@@ -309,7 +309,7 @@ fn oversized_delivery_is_dropped_and_counted() {
     script.subscribed("#", AtLeastOnce);
     let topic = "a/topic/that/is/too/long";
     let output = script.deliver(&[live(topic, AtMostOnce), stored(topic, AtLeastOnce, 7)]);
-    assert_eq!(output, format!("drop {topic}; drop {topic}; settle 7"));
+    assert_eq!(output, format!("drop {topic}; drop {topic}; discard 7"));
 }
 
 // covers: [MQTT-4.3.3-1] [MQTT-4.3.3-2] [MQTT-4.3.3-3] [MQTT-4.3.3-4] [MQTT-4.3.3-5] [MQTT-4.3.3-6]
@@ -393,9 +393,9 @@ fn delivery_without_mqtt_topic_is_dropped() {
         ..stored("a", AtLeastOnce, 3)
     };
     let queue = record::Address::Queue(Bytes::from_static(b"q"));
-    assert_eq!(script.deliver(&[nameless(queue)]), "drop a queue; settle 3");
+    assert_eq!(script.deliver(&[nameless(queue)]), "drop a queue; discard 3");
     let none = record::Address::shared(model::subject::Subject::NONE);
-    assert_eq!(script.deliver(&[nameless(none)]), "drop ; settle 3");
+    assert_eq!(script.deliver(&[nameless(none)]), "drop ; discard 3");
 }
 
 #[test]

@@ -194,7 +194,7 @@ fn inflight_message_does_not_expire() {
         script.deliver(&[redelivered(once), redelivered(twice), until(1_001_000, ExactlyOnce, 3)]);
     assert_eq!(
         output,
-        "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; drop a; settle 3"
+        "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; drop a; discard 3"
     );
 }
 

@@ -574,8 +574,12 @@ fn show_request(request: &Request) -> String {
         }
         Request::Session(SessionRequest::Settle(settle)) => {
             let places: Vec<_> = settle.tags.iter().map(|tag| tag.offset.to_string()).collect();
-            let how =
-                if settle.outcome == broker_api::Settlement::Ack { "settle" } else { "return" };
+            let how = match settle.outcome {
+                broker_api::Settlement::Ack => "settle",
+                broker_api::Settlement::Discard => "discard",
+                broker_api::Settlement::Unsubscribed => "return",
+                other => panic!("unexpected outcome {other:?}"),
+            };
             format!("{how} {}", places.join(" "))
         }
         other => panic!("unexpected request {other:?}"),

@@ -166,7 +166,7 @@ impl TenantHandle {
             }
             ConsumerEvent::Scan(log) => scan = consumers.begin_scan(cx, log),
             ConsumerEvent::Scanned(log, ranges, read) => {
-                consumers.finish_scan(cx, timers, &cx.shared.router, log, ranges, read);
+                consumers.finish_scan(cx, timers, log, ranges, read);
             }
 
             ConsumerEvent::Counted(description, read) => {
@@ -204,6 +204,9 @@ impl TenantHandle {
                 consumers.on_written(cx, timers, log, confirmations, error.as_ref());
             }
             ConsumerEvent::Removed(log, failed) => consumers.on_removed(log, failed),
+            ConsumerEvent::AcknowledgedWritten(log, failed) => {
+                consumers.on_acknowledged_written(log, failed);
+            }
             ConsumerEvent::Deleted(consumer) => {
                 SharedConsumers::announce_deletion(cx, &lookup, secrets, consumer);
             }

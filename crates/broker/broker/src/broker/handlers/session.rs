@@ -97,6 +97,10 @@ impl SessionHandler<'_> {
         // the cursors, that message would be delivered again as a new one.
         if put.rows.iter().any(|(_, value)| value.is_none()) {
             self.sessions.take_cursors_of(id, self.commits, &mut ops);
+            // The acknowledged records must be stored before the cursors that have passed them.
+            for tag in &put.settled {
+                self.consumers.write_acknowledged(cx, LogId(tag.source));
+            }
         }
 
         // Settle the deliveries that came from queues. A tag names its source, which is a stream's

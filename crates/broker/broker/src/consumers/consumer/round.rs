@@ -503,6 +503,8 @@ impl Consumer {
                 let deadline_ms = self.ack_deadline(round.clock_ms, 1);
                 let holder = Holder::of(pull.conn, 0);
                 self.acks.deliver_new(&offsets, self.sequence + 1, deadline_ms, holder);
+            } else if self.holds_records {
+                offsets.iter().for_each(|offset| round.effects.settle(*offset));
             }
             self.first_deliveries += count;
             self.count_deliveries(round, count);
@@ -628,7 +630,7 @@ impl Consumer {
         }
         // No acknowledgement will release these records, or those that a snapshot has skipped.
         if is_unacknowledged || passed.start < self.position.snapshot_end {
-            effects.release(passed);
+            effects.passed = passed;
         }
     }
 
@@ -852,6 +854,8 @@ impl Consumer {
         if self.config.ack_policy != AckPolicy::None {
             let deadline_ms = self.ack_deadline(round.clock_ms, record.deliveries);
             self.acks.deliver(record.offset, record.sequence, deadline_ms, holder);
+        } else if self.holds_records {
+            round.effects.settle(record.offset);
         }
         round.output.add_records(to, receivers, [record]);
     }

@@ -1,5 +1,7 @@
 //! Interest and work-queue retention.
 
+use broker_api::{SessionRequest, Settle, Settlement};
+
 use super::*;
 
 fn stream(consumption: Consumption) -> Jobs {
@@ -101,10 +103,20 @@ fn add_session(jobs: &mut Jobs, conn: ConnId, name: &str) {
 
 /// Acknowledges the deliveries of a session that have these indexes.
 fn session_ack(jobs: &mut Jobs, conn: ConnId, indexes: &[usize]) {
+    session_settle(jobs, conn, indexes, Settlement::Ack);
+}
+
+fn session_settle(jobs: &mut Jobs, conn: ConnId, indexes: &[usize], outcome: Settlement) {
     let deliveries = jobs.broker.take_deliveries(conn);
     let tags = indexes.iter().map(|index| deliveries[*index].tag.unwrap()).collect();
-    let settle = broker_api::Settle { tags, outcome: broker_api::Settlement::Ack };
-    jobs.broker.request(conn, broker_api::SessionRequest::Settle(settle));
+    jobs.broker.request(conn, SessionRequest::Settle(Settle { tags, outcome }));
+}
+
+/// Returns the offsets of the records that remain once the cursors of idle sessions have moved.
+fn stored_after_sweeps(jobs: &mut Jobs) -> Vec<u64> {
+    jobs.advance(1_000);
+    jobs.advance(1_000);
+    stored(jobs)
 }
 
 #[test]
@@ -177,12 +189,92 @@ fn expiring_durable_consumer_releases_the_records_that_it_acknowledges() {
 #[test]
 fn session_does_not_release_the_records_of_other_subjects() {
     let mut jobs = keeping_unread();
-    jobs.publish("a b");
     jobs.broker.attach(conn(3), "one", false, 10);
     jobs.broker.subscribe(conn(3), 1, "jobs/a", true);
-    jobs.advance(1_000);
-    jobs.advance(1_000);
-    assert_eq!(stored(&mut jobs), [1]);
+    jobs.publish("b a b");
+    session_ack(&mut jobs, conn(3), &[0]);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0, 2]);
+}
+
+#[test]
+fn session_does_not_release_the_records_from_before_its_subscription() {
+    let mut jobs = keeping_unread();
+    jobs.publish_many(2);
+    add_session(&mut jobs, conn(3), "late");
+    jobs.publish_many(1);
+    session_ack(&mut jobs, conn(3), &[0]);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0, 1]);
+
+    // The session does not hold the records that it has skipped.
+    jobs.put("c", config()).unwrap();
+    assert_eq!(jobs.pull("c", 2), [0, 1]);
+    jobs.ack("c", [0, 1]);
+    assert!(stored(&mut jobs).is_empty());
+}
+
+#[test]
+fn session_releases_only_with_an_acknowledgement() {
+    for outcome in [Settlement::Discard, Settlement::Unsubscribed, Settlement::Reject] {
+        let mut jobs = keeping_unread();
+        add_session(&mut jobs, conn(3), "one");
+        jobs.publish_many(1);
+        session_settle(&mut jobs, conn(3), &[0], outcome);
+        assert_eq!(stored_after_sweeps(&mut jobs), [0], "{outcome:?}");
+    }
+}
+
+#[test]
+fn durable_consumer_releases_only_the_records_that_it_receives() {
+    use ConsumerStart::{Last, LastPerSubject, New, Offset};
+
+    let cases: [(_, &[u64]); 4] =
+        [(New, &[0, 1, 2]), (Last, &[0, 1]), (LastPerSubject, &[1]), (Offset(1), &[0])];
+    for (start, waiting) in cases {
+        for ack_policy in [AckPolicy::None, AckPolicy::All, AckPolicy::Explicit] {
+            let mut jobs = keeping_unread();
+            jobs.publish("a b b");
+            jobs.put("c", ConsumerConfig { start, ack_policy, ..config() }).unwrap();
+            let received = jobs.pull("c", 3);
+            if ack_policy != AckPolicy::None && !received.is_empty() {
+                jobs.ack("c", received);
+            }
+            assert_eq!(stored(&mut jobs), waiting, "{start:?} {ack_policy:?}");
+            assert_eq!(stored(&mut jobs.restarted()), waiting, "{start:?} {ack_policy:?}");
+        }
+    }
+}
+
+#[test]
+fn new_filters_do_not_release_the_records_that_the_consumer_has_passed() {
+    let mut jobs = keeping_unread();
+    jobs.put("c", filtered(&["jobs/a"])).unwrap();
+    jobs.publish("b a");
+    assert_eq!(jobs.pull("c", 1), [1]);
+    jobs.ack("c", [1]);
+    assert_eq!(stored(&mut jobs), [0]);
+
+    jobs.put("c", filtered(&["jobs/+"])).unwrap();
+    assert_eq!(stored(&mut jobs.restarted()), [0]);
+}
+
+#[test]
+fn acknowledgement_outlasts_its_reader_and_a_restart() {
+    let mut jobs = keeping_unread();
+    jobs.put("holds", ConsumerConfig { is_ephemeral: true, ..config() }).unwrap();
+    add_session(&mut jobs, conn(3), "one");
+    jobs.publish_many(2);
+    session_ack(&mut jobs, conn(3), &[1]);
+    jobs.broker.disconnect(conn(3));
+    jobs.broker.attach(conn(4), "one", true, 10);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0, 1]);
+
+    let mut jobs = jobs.restarted();
+    assert_eq!(jobs.pull("holds", 2), [0, 1]);
+    jobs.ack("holds", [0, 1]);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0]);
+
+    (0..10).for_each(|_| jobs.advance(1_000));
+    assert_eq!(jobs.broker.engine.scan("acknowledged", b"", 9), []);
 }
 
 #[test]

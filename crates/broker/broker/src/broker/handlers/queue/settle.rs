@@ -25,6 +25,10 @@ impl DeliveryHandler<'_> {
         settle: Settle,
     ) {
         let conn = reply_to.conn;
+        // A queue removes a discarded message like an acknowledged one.
+        let outcome =
+            if settle.outcome == Settlement::Discard { Settlement::Ack } else { settle.outcome };
+
         let mut settled_queues = Vec::new();
         let mut session_tags = Vec::new();
         let mut returned_tags = Vec::new();
@@ -32,7 +36,7 @@ impl DeliveryHandler<'_> {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
                     settled_queues.push(unacked.queue);
-                    self.queues.settle_one(cx, self.timers, unacked, settle.outcome, Some(conn));
+                    self.queues.settle_one(cx, self.timers, unacked, outcome, Some(conn));
                 }
                 // The tag is from a queue, but the connection no longer holds its delivery.
                 None if self.queues.get(QueueId(tag.source)).is_some() => returned_tags.push(tag),
@@ -43,20 +47,25 @@ impl DeliveryHandler<'_> {
         let mut has_settled_all = true;
         if !returned_tags.is_empty() {
             has_settled_all &=
-                self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut settled_queues);
+                self.settle_returned(cx, conn, &returned_tags, outcome, &mut settled_queues);
         }
         if !session_tags.is_empty() {
             if let Some(id) = self.connections.session_of(conn) {
-                let Self { sessions, timers, connections, commits, .. } = self;
-                has_settled_all &=
-                    sessions.settle(cx, timers, commits, id, &session_tags, settle.outcome);
+                let Self { sessions, consumers, timers, connections, commits, .. } = self;
+                let tag_count = session_tags.len();
+                sessions.settle(cx, timers, commits, id, &mut session_tags, settle.outcome);
+                has_settled_all &= session_tags.len() == tag_count;
+
+                if settle.outcome == Settlement::Ack {
+                    consumers.on_session_acknowledged(&session_tags);
+                }
                 sessions.resume(cx, connections, id);
             } else {
                 has_settled_all = false;
             }
         }
 
-        let has_requeued = settle.outcome != Settlement::Ack;
+        let has_requeued = outcome != Settlement::Ack;
         self.after_settle(cx, conn, settled_queues, has_requeued);
         if has_settled_all {
             cx.reply(reply_to, Reply::Done);
