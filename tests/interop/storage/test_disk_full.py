@@ -19,6 +19,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.amqp import connect
 from harness.api import Api
 from harness.ctl import Ctl
+from harness.full_disk import check_remedies
 from harness.librdkafka import begin, settings, transactional_producer
 from harness.mqtt import V5, V311, Client
 from harness.nats import RawClient
@@ -222,6 +223,10 @@ def test_transaction_that_stops_retention_is_aborted_on_a_full_disk(small_disk):
     assert api.request("POST", "transactions/big.topic/abort")[0] == 200
     filler.stop()
     assert api.get("streams/big.topic")["records"] == filler.stored
+
+
+def test_full_disk_accepts_every_change_that_frees_space(small_disk, tmp_path_factory):
+    check_remedies(small_disk, tmp_path_factory.mktemp("ctl"), [small_disk.directory])
 
 
 def test_consumer_joins_its_group_on_a_full_disk(small_disk):

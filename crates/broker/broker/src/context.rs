@@ -15,6 +15,7 @@ pub(crate) mod message;
 pub(crate) mod metrics;
 pub(crate) mod promotion_gaps;
 pub(crate) mod random;
+pub(crate) mod reserve;
 pub(crate) mod reserved_logs;
 pub(crate) mod sink;
 pub(crate) mod tables;
@@ -32,6 +33,7 @@ use self::batch_cache::BatchCache;
 use self::ids::SessionId;
 use self::loader::Loader;
 use self::metrics::Counters;
+use self::reserve::ReserveUse;
 use self::sink::ConnectionSink;
 use self::turn_steps::TurnSteps;
 use crate::context::sink::ReplyTo;
@@ -92,6 +94,9 @@ pub(crate) trait Context {
 
     /// Wakes worker 0, which runs all timers, so that it recomputes its poll timeout.
     fn wake_timer_worker(&self);
+
+    /// Lets a write of rows that can free space succeed on a full disk, within the tenant's allowance.
+    fn use_reserve(&self, purpose: ReserveUse, ops: &mut Vec<Op>);
 
     /// Submits a write whose result is not needed.
     fn submit_detached(&self, ops: Vec<Op>, mode: WriteMode);

@@ -56,7 +56,9 @@ pub fn server_value(engine: &dyn Engine, name: &str) -> Option<Bytes> {
 ///
 /// Returns [`OpenError`] if the write fails.
 pub fn put_server_value(engine: &dyn Engine, name: &str, value: Bytes) -> Result<(), OpenError> {
-    write_blocking(engine, vec![Op::Put { table: table::NODE, key: server_key(name), value }])
+    // These values are few, and include the settings with which an operator frees a full disk.
+    let row = Op::Put { table: table::NODE, key: server_key(name), value };
+    write_blocking(engine, vec![Op::UseReserve, row])
 }
 
 /// Replaces the rows of a table in all tenants for which `change` returns a value. No kernel may be open

@@ -26,6 +26,7 @@ use crate::client_history::record::{ClientRecord, HistoryEvent, HistoryEventKind
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
 use crate::context::metrics::{Counters, TrafficTally};
+use crate::context::reserve::ReserveUse;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::context::turn_steps::TurnSteps;
@@ -543,6 +544,10 @@ impl Context for RequestContext<'_> {
 
     fn wake_timer_worker(&self) {
         self.post(0, EventKind::Tick);
+    }
+
+    fn use_reserve(&self, purpose: ReserveUse, ops: &mut Vec<Op>) {
+        self.shared.resources.use_reserve(&*self.shared.engine, purpose, ops);
     }
 
     fn submit_detached(&self, ops: Vec<Op>, mode: WriteMode) {

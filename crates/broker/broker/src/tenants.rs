@@ -433,7 +433,7 @@ impl Tenants {
             return Err(TenantError::NotFound(name.to_owned()));
         };
 
-        let mut ops = vec![self.removal_row(&name, number)];
+        let mut ops = vec![Op::UseReserve, self.removal_row(&name, number)];
         if self.shard_channels().is_cluster() {
             // A data shard deletes a tenant only when it gets this tombstone.
             let key = Bytes::copy_from_slice(&number.to_be_bytes());

@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 
 /// The name of the file in the data directory.
 const FILE: &str = "config-changes.json";
+/// The name of the file that replaces it at the next change.
+const NEXT_FILE: &str = "config-changes.json.new";
+/// The bytes by which the file can grow while the disk is full.
+const SPARE_BYTES: usize = 8 << 10;
 /// Maximum number of entries in the history.
 const HISTORY_MAX: usize = 1_000;
 
@@ -25,6 +29,12 @@ pub struct ConfigHistory {
     pub values: BTreeMap<String, String>,
     /// The latest changes, oldest first.
     pub history: Vec<HistoryEntry>,
+}
+
+/// Opens the file of the next change, and keeps the space that it has.
+fn open_next(data_dir: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600).open(data_dir.join(NEXT_FILE))
 }
 
 /// One change of one or more keys.
@@ -90,14 +100,23 @@ impl ConfigHistory {
     ///
     /// Returns the I/O error if the file cannot be written or synced.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
-        let temporary = data_dir.join(format!("{FILE}.new"));
-        let mut options = OpenOptions::new();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(self)?)?;
+        let text = serde_json::to_vec_pretty(self)?;
+        let mut file = open_next(data_dir)?;
+        file.write_all(&text)?;
+        file.set_len(text.len() as u64)?;
         file.sync_all()?;
-        std::fs::rename(&temporary, data_dir.join(FILE))?;
-        File::open(data_dir)?.sync_all()
+
+        std::fs::rename(data_dir.join(NEXT_FILE), data_dir.join(FILE))?;
+        File::open(data_dir)?.sync_all()?;
+        self.reserve_space(data_dir);
+        Ok(())
+    }
+
+    /// Allocates the file of the next [`Self::write`], so that a setting that frees space can be
+    /// changed on a full disk. If that fails, the write reports the cause when it meets it too.
+    pub fn reserve_space(&self, data_dir: &Path) {
+        let bytes = serde_json::to_vec_pretty(self).map_or(0, |text| text.len()) + SPARE_BYTES;
+        let _ = open_next(data_dir).and_then(|mut file| file.write_all(&vec![b' '; bytes]));
     }
 
     /// Returns the history with `values` applied; `None` removes an override. No entry is added if

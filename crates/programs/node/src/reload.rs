@@ -150,6 +150,10 @@ impl ConfigManager {
         targets: ReloadTargets,
     ) -> Arc<Self> {
         declare_imports(&targets.imports, &started.config);
+        if !started.config.cluster.is_enabled() {
+            started.history.reserve_space(&started.config.data_dir);
+        }
+
         let loaded = Mutex::new(started.clone());
         let applied = Notify::new();
         let kernel = Mutex::default();

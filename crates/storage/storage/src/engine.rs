@@ -224,10 +224,10 @@ pub enum Op {
         /// The key.
         key: Bytes,
     },
-    /// Changes nothing. As the first operation, it lets the write put rows and policies while the disk or the
-    /// write queue is full, like a write that frees space. It is meant for the few rows without
-    /// which a consumer cannot acknowledge messages (ADR 15), a transaction cannot end (ADR 76) or a
-    /// kernel cannot open.
+    /// Changes nothing. As the first operation, it lets the write add rows, policies and records while
+    /// the disk or the write queue is full, like a write that frees space. It is meant for the few
+    /// bytes without which data cannot be deleted, a consumer cannot acknowledge messages (ADR 15), a
+    /// transaction cannot end (ADR 76) or a kernel cannot open.
     UseReserve,
 }
 

@@ -125,7 +125,8 @@ impl Engine for MemoryEngine {
         }
         // A full engine refuses only appends, so that other writes can still free memory.
         let is_full = self.limit.is_some_and(|limit| self.records.total_bytes() >= limit);
-        if is_full && write.ops.iter().any(|op| matches!(op, Op::Append(_))) {
+        let uses_reserve = matches!(write.ops.first(), Some(Op::UseReserve));
+        if is_full && !uses_reserve && write.ops.iter().any(|op| matches!(op, Op::Append(_))) {
             callback(Err(SubmitError::Full));
             return;
         }

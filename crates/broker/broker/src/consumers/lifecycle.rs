@@ -22,6 +22,7 @@ use super::{ConsumerEvent, ConsumerTimer, DeletedConsumer, SharedConsumers, Stre
 use crate::auth::principal::Principal;
 use crate::context::ids::ConsumerId;
 use crate::context::metrics::add;
+use crate::context::reserve::ReserveUse;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::timers::Timers;
@@ -251,7 +252,11 @@ impl SharedConsumers {
     ) {
         let before = self.replace_config(cx, id, config).map(Box::new);
         let stored = self.map.get(&id).filter(|consumer| consumer.config.is_stored);
-        let ops = stored.map(|consumer| rows::config_op(id, consumer)).into_iter().collect();
+        let mut ops = Vec::from_iter(stored.map(|consumer| rows::config_op(id, consumer)));
+        // Under interest retention, narrower filters delete records.
+        if stored.is_some_and(|consumer| consumer.holds_records) {
+            cx.use_reserve(ReserveUse::Settings, &mut ops);
+        }
         write_config(cx, ops, reply_to, id, before);
     }
 

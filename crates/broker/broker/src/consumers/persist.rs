@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broker_api::{Reply, RequestError};
+use broker_api::{Consumption, Reply, RequestError};
 use bytes::Bytes;
 use catalog::Catalog;
 use storage::{LogId, Op, SubmitError, WriteMode};
@@ -11,6 +11,7 @@ use super::partition::normalized;
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, StreamRules, acknowledged, rows};
 use crate::context::EventContext;
 use crate::context::ids::ConsumerId;
+use crate::context::reserve::ReserveUse;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{OpenError, TableScanner, table, write_error};
 use crate::context::timers::Timers;
@@ -175,6 +176,9 @@ impl SharedConsumers {
             written.push((id, pages));
         }
         partition.writing = Some(written);
+        if partition.rules.consumption != Consumption::Limits {
+            cx.use_reserve(ReserveUse::Deletion, &mut ops);
+        }
 
         // The write must be durable only if a client waits for its confirmation.
         let confirmations = std::mem::take(&mut partition.confirmations);

@@ -66,6 +66,7 @@ impl CrossScopeWrite {
         // shard.
         let is_bookmark_value = |op: &Op| log_of(op) == Some(BOOKMARK_VALUES);
 
+        let ops = if let [Op::UseReserve, rest @ ..] = ops { rest } else { ops };
         match (self, ops) {
             (Self::Catalog, _) => {
                 ops.iter().all(|op| !changes_records(op) || is_bookmark_value(op))

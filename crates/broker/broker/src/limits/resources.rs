@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Clients are notified when publishing is blocked and when it resumes. Reads, acknowledgements and
-//! other requests that free capacity continue to work.
+//! other requests that free capacity continue to work, some of them with the
+//! [reserve](crate::context::reserve).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -18,10 +19,11 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use broker_api::{BlockedReason, RequestError};
 use catalog::Stream;
 use model::budget::{MemoryAccount, MemoryClass, PressureLevel};
-use storage::{Engine, Health, LogId, SubmitError};
+use storage::{Engine, Health, LogId, Op, SubmitError};
 
 use super::memory::{Priority, available};
 use crate::context::Context;
+use crate::context::reserve::{ReserveAllowance, ReserveUse, row_growth};
 
 /// Number of consecutive healthy checks after which publishing resumes, if a write failed as
 /// disk-full but the engine never reported itself full.
@@ -65,6 +67,7 @@ pub(crate) struct ResourceMonitor {
     next_sequence: AtomicU64,
     /// A bit set of the overloaded workers.
     overloaded_workers: AtomicU64,
+    reserve: ReserveAllowance,
 }
 
 impl ResourceMonitor {
@@ -93,6 +96,38 @@ impl ResourceMonitor {
         let low_memory = self.low_memory.load(Ordering::Relaxed)
             || self.budget.pressure() >= PressureLevel::RejectPublishes;
         low_memory.then_some(RequestError::ResourceExhausted)
+    }
+
+    /// Returns the error for a change of settings, or `None` if it can be stored. Neither a quota
+    /// nor low memory refuses it, because a lower limit is the remedy for both.
+    pub(crate) fn settings_error(&self) -> Option<RequestError> {
+        match self.health.load(Ordering::Relaxed) {
+            HEALTH_POISONED => Some(RequestError::StorageUnavailable),
+            HEALTH_FULL if self.reserve.is_used_up(ReserveUse::Settings) => {
+                Some(RequestError::ResourceExhausted)
+            }
+            _ => None,
+        }
+    }
+
+    /// Lets a write of rows use the reserve while the disk is full, within the tenant's allowance.
+    pub(crate) fn use_reserve(&self, engine: &dyn Engine, purpose: ReserveUse, ops: &mut Vec<Op>) {
+        if self.is_disk_full() && self.reserve.take(purpose, row_growth(engine, ops)) {
+            ops.insert(0, Op::UseReserve);
+        }
+    }
+
+    /// Returns `true` if a record of `bytes` that deletes others can be stored, although the disk or
+    /// the tenant's storage quota is full. It then counts against the allowance.
+    pub(crate) fn admit_deletion(&self, bytes: usize) -> bool {
+        let lacks_space = self.is_disk_full() || self.is_over_quota();
+        lacks_space
+            && self.memory_error().is_none()
+            && self.reserve.take(ReserveUse::Deletion, bytes.cast_signed())
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.health.load(Ordering::Relaxed) == HEALTH_FULL
     }
 
     /// Returns `true` if the tenant has reached its storage quota.
@@ -172,6 +207,9 @@ impl ResourceMonitor {
     pub(crate) fn update_health(&self, reported: Health) {
         self.update_storage_health(reported);
         self.update_low_memory();
+        if !self.is_disk_full() && !self.is_over_quota() {
+            self.reserve.renew();
+        }
     }
 
     /// Adopts a worse health at once. Only a full disk can recover, not a failed engine.

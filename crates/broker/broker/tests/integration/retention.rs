@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    Alter, Declare, Declared, Durability, Published, QueueRequest, ReadRequest, Reply, Request,
-    RequestError, Retention, StreamDeclaration, StreamRef, StreamRequest,
+    AckLevel, Alter, Declare, Declared, Durability, Publish, Published, QueueRequest, ReadRequest,
+    Reply, Request, RequestError, Retention, StreamDeclaration, StreamRef, StreamRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::DeliveryGuarantee;
+use model::record::{Address, DeliveryGuarantee, Record};
+use model::subject::Subject;
 use storage::memory::MemoryEngine;
 
+use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, conn};
 use crate::publish::{name, read_from, records};
 
@@ -141,6 +143,56 @@ fn retention_with_discard_new_rejects_publish_when_full() {
     assert_eq!(visible(&mut broker, "t"), ["1", "2"]);
 }
 
+/// Returns a broker with the stream `t`, whose publishes a full disk has begun to reject.
+fn on_full_disk() -> TestBroker {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, "t", "t/#", Retention::default());
+    publish_all(&mut broker, "t/a", &["1", "2", "3"]);
+
+    engine.set_full(true);
+    let reply = broker.publish(conn(1), "t/a", "4", AtLeastOnce);
+    assert!(matches!(reply, Reply::Error(RequestError::ResourceExhausted)), "{reply:?}");
+    broker
+}
+
+fn alter_t(broker: &mut TestBroker, retention: Retention) -> Reply {
+    let alter =
+        Alter { stream: name("t"), retention, filters: None, options: None, dry_run: false };
+    broker.request(conn(9), StreamRequest::Alter(Box::new(alter))).unwrap()
+}
+
+#[test]
+fn shorter_retention_is_accepted_on_a_full_disk() {
+    let mut broker = on_full_disk();
+    // A change that replaces its row uses no allowance, so it can be repeated.
+    for _ in 0..3_000 {
+        let retention = Retention { max_records: Some(1), ..Retention::default() };
+        let reply = alter_t(&mut broker, retention);
+        assert!(matches!(reply, Reply::Declared(_)), "{reply:?}");
+    }
+    assert_eq!(visible(&mut broker, "t"), ["3"]);
+}
+
+#[test]
+fn deletions_of_retained_messages_use_a_limited_part_of_a_full_disk() {
+    let mut broker = on_full_disk();
+    let mut delete = || {
+        let mut record = Record { retain: true, ..Record::default() };
+        record.make_persistent();
+        let subject = Subject::from_canonical("t/a".into()).unwrap();
+        let mut publish = Publish::new(Address::shared(subject), record);
+        publish.ack_level = AckLevel::Stored;
+        matches!(broker.request(conn(1), Request::Publish(publish)), Some(Reply::Published(_)))
+    };
+    let accepted = (0..10_000).take_while(|_| delete()).count();
+    assert!((100..5_000).contains(&accepted), "{accepted}");
+
+    let retention = Retention { max_records: Some(1), ..Retention::default() };
+    let reply = alter_t(&mut broker, retention);
+    assert!(matches!(reply, Reply::Declared(_)), "the operator has another allowance: {reply:?}");
+}
+
 #[test]
 fn retention_change_applies_on_next_append_and_survives_restart() {
     let mut broker = setup();
@@ -219,7 +271,7 @@ fn spool_record_is_removed_when_queues_have_settled_it() {
     };
     broker.request(conn(1), QueueRequest::Declare(Declare::Queue(declare)));
     let mut publish = crate::harness::message("x", "held", AtLeastOnce);
-    publish.to = model::record::Address::Queue(Bytes::from_static(b"q"));
+    publish.to = Address::Queue(Bytes::from_static(b"q"));
     broker.request(conn(1), Request::Publish(publish));
     let stored_bytes = |broker: &TestBroker| -> u64 {
         spools

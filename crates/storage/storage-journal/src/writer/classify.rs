@@ -61,13 +61,16 @@ impl WriteClass {
         let lazy = write.mode != WriteMode::Durable;
         // A write without operations is a barrier: it only waits for earlier writes.
         let mut class = Self { bytes: WRITE_BYTES, control: true, lazy, delay_ms: 0, requests: 1 };
-        // A leading `UseReserve` makes the rows and policies of this write count as control, so
-        // that they are accepted on a full disk.
+        // A leading `UseReserve` makes the rows, policies and records of this write count as
+        // control, so that they are accepted on a full disk.
         let uses_reserve = matches!(write.ops.first(), Some(Op::UseReserve));
 
         for op in &write.ops {
             let OpClass { bytes, control, lazy } = match op {
-                Op::Append(append) => class.count_append(append),
+                Op::Append(append) => {
+                    let of_append = class.count_append(append);
+                    OpClass { control: of_append.control || uses_reserve, ..of_append }
+                }
                 Op::CreateLog { .. } | Op::Advance { .. } => OpClass::urgent_data(0),
                 Op::Import { part, .. } => OpClass::urgent_data(part.bytes()),
                 Op::SetRetention { .. } => OpClass { bytes: 0, control: uses_reserve, lazy: true },

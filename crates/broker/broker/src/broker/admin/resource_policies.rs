@@ -16,6 +16,7 @@ use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_permission;
 use crate::context::Context;
 use crate::context::ids::QueueId;
+use crate::context::reserve::ReserveUse;
 use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
 use crate::queues::consumers::ConsumedQueue;
@@ -85,19 +86,24 @@ impl TenantBroker {
         author: &CallerInfo,
     ) -> Result<(), ChangeError> {
         let engine = &*self.shared.engine;
+        let write = |mut ops| {
+            self.shared.resources.use_reserve(engine, ReserveUse::Settings, &mut ops);
+            write_blocking(engine, ops).map_err(change_error)
+        };
+
         let mut ops = vec![op];
         if kind == PolicyKind::Operator {
             // An operator policy defines no routes, so its author is not recorded.
-            write_blocking(engine, ops).map_err(change_error)?;
+            write(ops)?;
         } else if is_removal {
             ops.push(RouteKey::policy(name).remove_op());
-            write_blocking(engine, ops).map_err(change_error)?;
+            write(ops)?;
             self.lock().creators.remove(RouteKey::policy(name), &mut Vec::new());
         } else {
             // Record the author twice: in a temporary table to get its row, and after the write in
             // the real table, where the row is discarded.
             self.record_policy_author(&mut Creators::default(), name, author, &mut ops);
-            write_blocking(engine, ops).map_err(change_error)?;
+            write(ops)?;
             self.record_policy_author(&mut self.lock().creators, name, author, &mut Vec::new());
         }
         Ok(())
@@ -183,9 +189,10 @@ impl TenantBroker {
             let changes = effective_queues.iter().flat_map(|(id, queue)| {
                 state.topology_handler().set_effective_queue(cx, *id, queue)
             });
-            let ops = changes.collect::<Vec<_>>();
+            let mut ops = changes.collect::<Vec<_>>();
             let sender = sender.clone();
             if !ops.is_empty() {
+                cx.use_reserve(ReserveUse::Settings, &mut ops);
                 // Submit under the lock, so that no later change of the catalog overtakes this
                 // write.
                 let batch = WriteBatch { ops, mode: WriteMode::Durable };

@@ -56,6 +56,7 @@ use crate::broker::handlers::stream::fetch::partition_source;
 use crate::cleanup::RESOURCE_STEPS;
 use crate::context::ids::SessionId;
 use crate::context::random::random_id;
+use crate::context::reserve::ReserveUse;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, allocate_log, catalog_ops};
 use crate::context::write_scope::CrossScopeWrite;
@@ -774,6 +775,7 @@ impl StreamHandler<'_> {
                 let discards_new = stream.retention.discard_new;
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);
             }
+            cx.use_reserve(ReserveUse::Settings, &mut ops);
         }
 
         // If a byte limit was added or removed, or the limit per subject has changed, reply only
@@ -821,7 +823,7 @@ impl StreamHandler<'_> {
             alter.retention.rules.clone_from(&old.retention.rules);
         }
         // Reject early, so that settings that the engine cannot store do not take effect in memory.
-        if let Some(error) = cx.shared.resources.storage_error()
+        if let Some(error) = cx.shared.resources.settings_error()
             && !alter.dry_run
         {
             return Err(error);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_api::{Publish, Published, Reply, RequestError};
-use storage::WriteMode;
+use storage::{Op, WriteMode};
 
 use super::order::publisher_of;
 use super::persist::{PlannedWrite, has_copies};
@@ -18,6 +18,45 @@ use crate::publish::durability::{ReplyTime, Visibility};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_subscribers, shared_route};
+
+/// The space that the write of a message can take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DiskSpace {
+    Free,
+    /// Also the reserve of a full disk.
+    Reserve,
+}
+
+/// Returns `true` if a message without capacity is stored all the same, because it is the marker
+/// that deletes a retained message, a key or an object. It then counts against the allowance.
+#[cold]
+fn is_admitted_deletion(
+    cx: &RequestContext<'_>,
+    routed: &RoutedPublish,
+    options: &PublishOptions,
+    rejection: &RequestError,
+) -> bool {
+    /// Maximum size of a marker. That of an object describes the object.
+    const MARKER_BYTES_MAX: usize = 4 << 10;
+    /// The stored size of a record besides its content.
+    const OVERHEAD_BYTES: usize = 64;
+
+    let record = &routed.message.record;
+    let is_rollup =
+        options.extras.stream_write.as_ref().is_some_and(|write| write.rollup.is_some());
+    let clears_retained =
+        record.retain && record.value.as_ref().is_none_or(|value| value.is_empty());
+    let is_marker = (is_rollup || clears_retained) && record.size() <= MARKER_BYTES_MAX;
+
+    // The relay to another shard has no reserve, and a publish that can block must not overtake the
+    // blocked ones of its connection.
+    let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
+    let is_local = stream.is_none_or(|stream| stream.logs.iter().all(|log| cx.is_local(*log)));
+    let can_be_stored =
+        is_local && !options.block_when_full && *rejection == RequestError::ResourceExhausted;
+
+    is_marker && can_be_stored && cx.shared.resources.admit_deletion(record.size() + OVERHEAD_BYTES)
+}
 
 impl TenantHandle {
     /// Publishes a message that has passed the limit checks.
@@ -64,11 +103,14 @@ impl TenantHandle {
         if routed.dead_letter.is_none()
             && let Some(rejection) = self.capacity_error(cx, &routed, &options)
         {
+            if is_admitted_deletion(cx, &routed, &options, &rejection) {
+                return self.persist_alone(cx, routed, options, DiskSpace::Reserve);
+            }
             return self.handle_no_capacity(cx, routed, options, rejection);
         }
         match self.batch_target(cx, &routed, &options) {
             Some((conn, log)) => self.add_to_batch(cx, conn, log, routed, &options),
-            None => self.persist_alone(cx, routed, options),
+            None => self.persist_alone(cx, routed, options, DiskSpace::Free),
         }
     }
 
@@ -80,6 +122,7 @@ impl TenantHandle {
         cx: &mut RequestContext<'_>,
         routed: RoutedPublish,
         options: PublishOptions,
+        space: DiskSpace,
     ) {
         // Submit the open batch first, because its messages were published before this one.
         self.submit_batch(cx.sink);
@@ -117,6 +160,9 @@ impl TenantHandle {
 
         if pending.dead_letter().is_some() {
             self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
+        }
+        if space == DiskSpace::Reserve {
+            write.ops.insert(0, Op::UseReserve);
         }
         let publisher = publisher_of(cx, &pending.message);
         write.push_publishes(PendingBatch { visibility, ..PendingBatch::new(vec![pending]) });
