@@ -111,6 +111,10 @@ pub(crate) trait Context {
     /// Adds to [`Self::turn_steps`].
     fn add_turn_steps(&mut self, steps: usize);
 
+    /// Adds to the estimated work of the publishes of this request or event, in the unit of
+    /// [`Self::turn_steps`]. A loop over publishes ends early if they have been slow.
+    fn note_publish_steps(&self, steps: usize);
+
     /// Returns the fields of a message that selectors test.
     fn selector_fields(&self, message: &Message) -> selector::Fields;
 

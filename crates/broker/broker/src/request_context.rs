@@ -45,6 +45,11 @@ use crate::streams::measurement::{Measurement, MeasurementWaiter};
 /// The steps of schema checks after which a request cannot add another message.
 const SCHEMA_STEPS_MAX: usize = 8_000_000;
 
+/// The steps of publishes after which the worker checks its clock. They take about 0.1 ms.
+pub(crate) const SLOW_STEPS: usize = 32 << 10;
+/// The steps of delivering a message to one subscriber.
+const RECEIVER_STEPS: usize = 64;
+
 /// The limits of a single message.
 #[derive(Clone, Copy)]
 pub(crate) struct MessageLimits {
@@ -70,6 +75,8 @@ pub(crate) struct RequestContext<'a> {
     message_limits: Option<MessageLimits>,
     pub(crate) deferred: DeferredWork,
     pub(crate) turn_steps: TurnSteps,
+    /// See [`Context::note_publish_steps`].
+    publish_steps: Cell<TurnSteps>,
     pub(crate) work: WorkBudget,
     /// The steps that checking payloads against schemas has taken.
     pub(crate) schema_steps: Cell<usize>,
@@ -98,6 +105,7 @@ impl<'a> RequestContext<'a> {
             message_limits: None,
             deferred: DeferredWork::default(),
             turn_steps: TurnSteps::default(),
+            publish_steps: Cell::default(),
             work: WorkBudget::default(),
             schema_steps: Cell::new(0),
             availability: Cell::new(None),
@@ -114,6 +122,30 @@ impl RequestContext<'_> {
             let limits = &self.shared.node.get().limits;
             MessageLimits { payload: limits.message_limit(), max_headers: limits.max_headers }
         })
+    }
+
+    /// Returns `true` if the publishes so far have taken longer than their deliveries show.
+    #[inline]
+    pub(crate) fn has_slow_work(&self) -> bool {
+        self.publish_steps.get().taken() >= SLOW_STEPS
+    }
+
+    /// Returns `true` if further messages that the broker publishes must wait for another event.
+    pub(crate) fn has_published_enough(&self) -> bool {
+        self.turn_steps.is_spent() || self.publish_steps.get().is_spent()
+    }
+
+    /// Notes the work for the subscribers of a message that the broker publishes.
+    pub(crate) fn note_receivers(&self, route: &Route) {
+        self.note_publish_steps(route.receivers() * RECEIVER_STEPS);
+    }
+
+    /// Tells the worker if a publish has been slow.
+    #[inline]
+    pub(crate) fn report_slow_work(&mut self) {
+        if self.has_slow_work() {
+            self.sink.on_slow_work();
+        }
     }
 
     /// Returns the shard of a partition that the request needs.
@@ -527,6 +559,14 @@ impl Context for RequestContext<'_> {
 
     fn add_turn_steps(&mut self, steps: usize) {
         self.turn_steps.add(steps);
+        self.note_publish_steps(steps);
+    }
+
+    #[inline]
+    fn note_publish_steps(&self, steps: usize) {
+        let mut sum = self.publish_steps.get();
+        sum.add(steps);
+        self.publish_steps.set(sum);
     }
 
     fn selector_fields(&self, message: &Message) -> selector::Fields {

@@ -501,6 +501,10 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         self.delivered >= RUN_DELIVERIES || self.should_drain() || self.is_suspended(conn.slot)
     }
 
+    fn on_slow_work(&mut self) {
+        self.delivered = self.delivered.wrapping_add(RUN_DELIVERIES);
+    }
+
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         if conn.worker == self.worker
             && let Some(connection) = self.slab.find(conn)

@@ -135,6 +135,7 @@ impl TenantHandle {
         self.finish_unsubscribe(cx, conn);
         self.execute_run(cx, conn, requests);
         self.end_run_lookups(cx);
+        cx.report_slow_work();
     }
 
     #[inline(always)]
@@ -201,7 +202,7 @@ impl TenantHandle {
                 route = None;
                 self.end_run_lookups(cx);
             }
-            if cx.sink.should_yield(conn) {
+            if cx.has_slow_work() || cx.sink.should_yield(conn) {
                 return;
             }
         }
@@ -220,6 +221,7 @@ impl TenantHandle {
             Request::Publish(publish) => {
                 self.publish(cx, Some(reply_to), publish);
                 self.publish_derived(cx);
+                cx.report_slow_work();
             }
             Request::Write(request) => self.write_request(cx, reply_to, request),
             Request::Read(request) => self.read_request(cx, reply_to, request),

@@ -29,6 +29,8 @@ pub trait ConnectionSink {
     fn should_yield(&self, _conn: ConnId) -> bool {
         false
     }
+    /// Reports that a publish has taken much longer than its deliveries show.
+    fn on_slow_work(&mut self) {}
     /// Counts messages that a connection of this worker has published to streams and to queues.
     fn count_routed(&mut self, _conn: ConnId, _to_streams: usize, _to_queues: usize) {}
 }

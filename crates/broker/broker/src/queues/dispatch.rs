@@ -33,6 +33,8 @@ use crate::context::{Context, EventContext};
 use crate::drops::{DropKind, DropLocation, count_drops};
 use crate::routing::groups::is_shared_queue;
 
+/// The steps of selecting a queue for a message, and of adding the message to it.
+const QUEUE_STEPS: usize = 256;
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
 /// a connection with a full socket can be paused.
 pub(super) const DISPATCH_MAX: usize = 256;
@@ -192,6 +194,7 @@ impl Queues {
             targets.has_streams |= options.is_stream;
             targets.accepted.push(QueueTarget { queue: *id, priority, store_all, offset: None });
         }
+        cx.note_publish_steps(queues.len() * QUEUE_STEPS + input.take_steps());
         Ok(targets)
     }
 

@@ -488,6 +488,10 @@ impl ConnectionSink for LeaderSink<'_> {
             || self.0.slots.get(conn).is_none_or(ServedConnection::is_blocked)
     }
 
+    fn on_slow_work(&mut self) {
+        self.1.on_slow_work();
+    }
+
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         match self.0.slots.get(conn) {
             Some(&ServedConnection { protocol, remote: Some(_), .. })

@@ -167,6 +167,10 @@ impl ConnectionSink for InterceptingSink<'_> {
         self.worker.suspend_requests(conn, is_suspended || is_full);
     }
 
+    fn on_slow_work(&mut self) {
+        self.worker.on_slow_work();
+    }
+
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         self.worker.count_routed(conn, to_streams, to_queues);
     }

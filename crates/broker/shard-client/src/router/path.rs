@@ -325,6 +325,10 @@ impl ConnectionSink for ShardWorkerSink<'_> {
         self.queue_event(conn, Event::Suspended(is_suspended));
     }
 
+    fn on_slow_work(&mut self) {
+        self.worker.on_slow_work();
+    }
+
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         self.worker.count_routed(conn, to_streams, to_queues);
     }

@@ -52,7 +52,7 @@ impl TenantHandle {
         let mut due = due.into_iter();
         while let Some(entry) = due.next() {
             self.publish_entry(cx, entry, &mut publishers);
-            if cx.turn_steps.is_spent() && !due.as_slice().is_empty() {
+            if cx.has_published_enough() && !due.as_slice().is_empty() {
                 scheduler::postpone(cx, due.collect());
                 return;
             }
@@ -149,6 +149,7 @@ impl TenantHandle {
         }
 
         let route = self.route_of(cx, &publish);
+        cx.note_receivers(&route);
         let reply_to = None;
         let found_queues = None;
         match self.route_publish(cx, reply_to, options, publish, &route, found_queues) {

@@ -175,6 +175,7 @@ fn check_payload(
     match registry.validate(schema, payload) {
         Ok(steps) => {
             cx.schema_steps.update(|sum| sum.saturating_add(steps));
+            cx.note_publish_steps(steps);
             Ok(())
         }
         Err(reason) => {

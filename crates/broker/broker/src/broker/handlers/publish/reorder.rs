@@ -28,6 +28,8 @@ use crate::routing::router::{count_subscribers, shared_route};
 
 /// The number of reordered messages after which the others wait for the next event-loop iteration.
 const REORDER_RELEASE_MAX: usize = 256;
+/// A message counts once more against that limit for each so many of its queues.
+const QUEUES_PER_RELEASE: usize = 32;
 
 /// The results of pushing one message into all of its queues.
 #[derive(Default)]
@@ -188,8 +190,10 @@ impl DeliveryHandler<'_> {
             // The buffer is empty, or its first slot still waits for a write.
             let Some(mut publishes) = self.reorder.next(publisher) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
-            released += publishes.len();
             for pending in &mut publishes {
+                let queues = pending.queues.as_deref();
+                let count = queues.map_or(0, |to| to.durable.len() + to.transient.len());
+                released += 1 + count / QUEUES_PER_RELEASE;
                 if pending.dead_letter().is_some() {
                     self.queues.retry_dead_letters(cx);
                 }

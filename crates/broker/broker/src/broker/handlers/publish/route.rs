@@ -35,7 +35,7 @@ use crate::publish::run::{RunLookups, SelectedQueues};
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::queues::room::QueueGrowth;
-use crate::request_context::RequestContext;
+use crate::request_context::{RequestContext, SLOW_STEPS};
 use crate::routing::bindings::declared_name;
 use crate::routing::conditional::resolve_header_bindings;
 use crate::routing::groups::is_shared_queue;
@@ -142,6 +142,9 @@ impl TenantHandle {
             return RouteOutcome::Stopped;
         }
 
+        if !route.conditional.is_empty() {
+            cx.note_publish_steps(SLOW_STEPS);
+        }
         let (mut queues, chained_routes) =
             resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
         if let Some(found_queues) = found_queues {
@@ -445,6 +448,7 @@ impl TenantHandle {
                 Address::Subject(..) | Address::Queue(_) => None,
             })
             .collect();
+        cx.note_publish_steps(SLOW_STEPS);
         let epoch = cx.shared.router.epoch();
         let router = cx.shared.router.read();
         let mut route =
@@ -478,7 +482,11 @@ impl TenantHandle {
         subject: &Subject,
     ) -> Arc<Route> {
         let shared = cx.shared;
-        let compute = || shared.fresh_route(exchange, subject);
+        let compute = || {
+            // The cost of matching the filters is not known.
+            cx.note_publish_steps(SLOW_STEPS);
+            shared.fresh_route(exchange, subject)
+        };
         self.routes.get(&shared.router, &shared.workers, exchange, subject, compute)
     }
 

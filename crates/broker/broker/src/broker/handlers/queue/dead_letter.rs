@@ -76,6 +76,9 @@ impl TenantHandle {
             };
             let Some(dead) = next else { return };
             self.dead_letter_queue_entry(cx, dead);
+            if cx.has_published_enough() {
+                break;
+            }
         }
 
         cx.deferred.dead_letters = false;
@@ -174,6 +177,7 @@ impl TenantHandle {
         dead: PendingDeadLetter,
     ) {
         let route = self.route_with(cx, &copy.address, extra);
+        cx.note_receivers(&route);
         let routing_headers = routing_headers_of(cx, &route, &copy);
         let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
