@@ -71,6 +71,8 @@ pub(crate) enum StreamEvent {
     Promoted(Bytes),
     /// A tail reader may have new records.
     PollTailReader(TailKey),
+    /// The delayed fetch with this id may have enough records.
+    PollFetch(u64),
     /// The write that reserves the producer ids below `upto` has completed.
     ProducerIdsReserved { upto: i64, failed: bool },
     /// The write of a compaction step has completed.

@@ -759,6 +759,7 @@ impl TenantHandle {
             }
 
             StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_readers(cx, [key]),
+            StreamEvent::PollFetch(id) => self.read_handler().try_complete_fetch(cx, id),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)
             }

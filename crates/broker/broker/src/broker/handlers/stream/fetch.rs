@@ -49,6 +49,8 @@ use crate::streams::registry::{
 use crate::streams::source::{PartitionSource, TopicBounds, read_error};
 use crate::streams::view_sweep::create_histories;
 
+/// The number of delayed fetches that a commit completes itself. Each further one gets an event.
+const FETCHES_PER_COMMIT: usize = 32;
 /// Maximum number of partitions per fetch.
 const ITEMS_MAX: usize = 100_000;
 /// Maximum size of one reply in bytes, regardless of the request.
@@ -248,12 +250,17 @@ impl ReadHandler<'_> {
         }
 
         self.poll_tail_readers(cx, tail_readers);
-        for id in fetches {
-            self.try_complete_fetch(cx, id);
+        for (index, id) in fetches.into_iter().enumerate() {
+            if index < FETCHES_PER_COMMIT {
+                self.try_complete_fetch(cx, id);
+            } else {
+                cx.shared.post(cx.worker, StreamEvent::PollFetch(id));
+            }
         }
     }
 
-    fn try_complete_fetch(&self, cx: &mut RequestContext<'_>, id: u64) {
+    /// Reads the partitions of a delayed fetch, and replies if they have enough records.
+    pub(crate) fn try_complete_fetch(&self, cx: &mut RequestContext<'_>, id: u64) {
         loop {
             let (items, max_bytes) = {
                 let mut state = self.broker.lock();

@@ -34,6 +34,8 @@ use crate::streams::tail::{REPLY_BYTES, TailKey, TailRead, TailReader};
 const COUNTED_READERS: usize = 32;
 /// The size of the replies in bytes after which one event polls no further readers.
 const EVENT_BYTES: usize = 4 << 20;
+/// The bytes that count against [`EVENT_BYTES`] for each poll, even if it finds no message.
+const POLL_BYTES: usize = 64 << 10;
 
 impl StreamHandler<'_> {
     /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
@@ -176,7 +178,7 @@ impl ReadHandler<'_> {
         let mut bytes = 0;
         for key @ (conn, _) in keys {
             if bytes < EVENT_BYTES {
-                bytes += self.poll_tail_reader(cx, key);
+                bytes += self.poll_tail_reader(cx, key).max(POLL_BYTES);
             } else {
                 cx.post(conn.worker, StreamEvent::PollTailReader(key));
             }
