@@ -1,4 +1,4 @@
-"""The rates, the default shares and the usage per day of tenants."""
+"""The rates, the default shares, the turns and the usage per day of tenants."""
 
 import contextlib
 import csv
@@ -6,8 +6,9 @@ import os
 import subprocess
 
 import pytest
+from proton.reactor import Selector
 
-from harness import mqtt
+from harness import amqp10, mqtt
 from harness.api import Api
 from harness.ctl import Ctl
 from harness.probes import KafkaProbe, MqttProbe, NatsProbe
@@ -22,16 +23,20 @@ PASSWORD = "a password for tests"
 MESSAGE = {"subject": "a", "value": {"text": "x" * 100}}
 
 
+def add_tenants(admin):
+    for name in ("acme", "beta"):
+        assert admin.request("PUT", f"tenants/{name}")[0] == 200
+        assert admin.request("PUT", f"users/{name}", {"tenant": name, "roles": ["admin"]})[0] == 200
+        assert admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
+
+
 @contextlib.contextmanager
 def two_tenants(directory, more=""):
     """Yields a server and its administrator. The tenants acme and beta have a user of their own name."""
     more = f'[security]\nanonymous = "never"\n{more}'
     with contextlib.closing(start_with_admin(directory, PASSWORD, more=more)) as server:
         admin = Api(server, "admin", PASSWORD)
-        for name in ("acme", "beta"):
-            assert admin.request("PUT", f"tenants/{name}")[0] == 200
-            assert admin.request("PUT", f"users/{name}", {"tenant": name, "roles": ["admin"]})[0] == 200
-            assert admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
+        add_tenants(admin)
         yield server, admin
 
 
@@ -167,3 +172,23 @@ def test_rate_includes_the_messages_to_mailboxes(tmp_path):
         ]
         assert admin.request("PUT", "quotas/tenant:acme", {"messages_in_per_second": 20})[0] == 200
         assert seconds_to_publish(publishers, 25) > 1.2
+
+
+@pytest.mark.parametrize("neighbor", ["acme", "beta"])
+def test_client_is_served_while_many_queues_test_slow_selectors(tmp_path, neighbor):
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(contextlib.closing(start_with_admin(tmp_path, PASSWORD, workers=1)))
+        add_tenants(Api(server, "admin", PASSWORD))
+        other = nats(server, neighbor)
+        connection = stack.enter_context(amqp10.connect(server.address("amqp"), "acme", PASSWORD))
+        links = []
+        for number in range(300):
+            selector = Selector(f"text LIKE '%{'a' * 500}b{number}'")
+            links.append(amqp10.receiver(connection, "topic://news", credit=10, options=selector))
+        sender = amqp10.sender(connection, "topic://news")
+        for _ in range(20):
+            amqp10.send(sender, "x", properties={"text": "a" * 2000})
+
+        # The queues would finish their work if each request waited for one dispatch of every queue.
+        assert all(other.subscribe("a") for _ in range(5))
+        assert any(queue["ready"] for queue in Api(server, "acme", PASSWORD).all("queues"))

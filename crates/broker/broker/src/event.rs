@@ -13,12 +13,14 @@ use crate::cleanup::{CleanupEvent, Unbinding};
 use crate::client_history::ClientHistoryEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
+use crate::context::ids::{ConsumerId, QueueId, SessionId};
 use crate::context::loader::LoadPermit;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::id_archive::ArchiveEvent;
 use crate::limits::LimitEvent;
+use crate::partitions::TailKey;
 use crate::pins::{PinEvent, PinTimer};
 use crate::presence::PresenceEvent;
 use crate::publish::broadcast::Barrier;
@@ -38,7 +40,7 @@ use crate::streams::{StreamEvent, StreamTimer};
 use crate::will::DueWill;
 
 /// Sends events from any thread to a worker, which passes them to its broker handle in the order in
-/// which they were posted.
+/// which they were posted. Only [jobs](BrokerEvent::job) can be overtaken.
 pub trait EventSender: Send + Sync {
     /// Posts an event to a worker and wakes it. Must not block.
     fn post(&self, worker: u16, event: BrokerEvent);
@@ -51,7 +53,45 @@ model::opaque_debug!(dyn EventSender);
 #[derive(Debug)]
 pub struct BrokerEvent(pub(crate) EventKind);
 
+/// Names the object whose work an event continues; see [`BrokerEvent::job`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct JobId(JobKind);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum JobKind {
+    Queue(QueueId),
+    Consumer(ConsumerId),
+    Session(SessionId),
+    TailReader(TailKey),
+    Fetch(u64),
+}
+
 impl BrokerEvent {
+    /// Returns an id if the event is a job, which only asks an object to continue from its current
+    /// state. Later events may overtake a job, and one of several equal jobs is enough.
+    pub fn job(&self) -> Option<JobId> {
+        let kind = if let EventKind::Queue(QueueEvent::Dispatch(id)) = self.0 {
+            JobKind::Queue(id)
+        } else if let EventKind::Consumer(ConsumerEvent::Round(id)) = self.0 {
+            JobKind::Consumer(id)
+        } else if let EventKind::Session(SessionEvent::Resume(id)) = self.0 {
+            JobKind::Session(id)
+        } else if let EventKind::Stream(StreamEvent::PollTailReader(key)) = self.0 {
+            JobKind::TailReader(key)
+        } else if let EventKind::Stream(StreamEvent::PollFetch(id)) = self.0 {
+            JobKind::Fetch(id)
+        } else {
+            return None;
+        };
+        Some(JobId(kind))
+    }
+
+    /// Returns `true` if the event must keep its order with those of all tenants, because it
+    /// separates the events of closed brokers from those of their successors.
+    pub fn is_barrier(&self) -> bool {
+        matches!(self.0, EventKind::Lifecycle(LifecycleEvent::Opening | LifecycleEvent::Opened))
+    }
+
     /// Returns the connection and identity if this event is a successful authentication.
     pub(crate) fn authenticated_identity(&self) -> Option<(ConnId, &Identity)> {
         let EventKind::Auth(AuthEvent::Authenticated(completion)) = &self.0 else { return None };

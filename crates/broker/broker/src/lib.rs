@@ -103,7 +103,7 @@ pub use context::metrics::{BrokerStats, StatEntry};
 pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;
 pub use context::tables::OpenError;
-pub use event::{BrokerEvent, EventSender};
+pub use event::{BrokerEvent, EventSender, JobId};
 pub use id_archive::forget_archived_ids;
 pub use lag::{Lag, LagCounter};
 pub use limits::shares::SHARE_OF_FREE;
@@ -141,4 +141,7 @@ pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
 pub use tenants::reconcile::promotion::{completed_moves, promote_shard};
 pub use tenants::reconcile::{ShardEngines, copy_metadata, is_unused, reconcile_shards};
 pub use tenants::slot::{KernelSlot, SlotDispatcher};
-pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};
+pub use tenants::{
+    DEFAULT_TENANT_ID, OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts,
+    Tenants,
+};

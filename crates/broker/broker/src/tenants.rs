@@ -56,7 +56,7 @@ const DELETING: u32 = 1 << 31;
 pub type TenantId = u32;
 
 /// The id of the default tenant.
-const DEFAULT_TENANT_ID: TenantId = 0;
+pub const DEFAULT_TENANT_ID: TenantId = 0;
 
 /// Sends the events of all tenants to workers, each tagged with its tenant id.
 pub trait TenantEventSender: Send + Sync {

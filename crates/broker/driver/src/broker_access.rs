@@ -9,7 +9,7 @@ use std::time::Instant;
 
 #[cfg(not(feature = "cluster"))]
 pub use broker::ConnectionSink as WorkerSink;
-use broker::{BrokerEvent, RateLimit, SlotDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, RateLimit, SlotDispatcher, TenantId};
 use broker_api::{ClientLabel, ConnId, Now, Request, RequestId, RequestQueue, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
@@ -48,6 +48,11 @@ pub struct NewConnection {
 pub trait BrokerApi: Send + 'static {
     /// The event type that the storage engine's thread posts to the worker's queue.
     type Completion: Send + 'static;
+
+    /// Returns the tenant of a completion, and its event unless the broker is a fake.
+    fn event(_: &Self::Completion) -> (TenantId, Option<&BrokerEvent>) {
+        (broker::DEFAULT_TENANT_ID, None)
+    }
 
     /// Returns the router of a worker in a cluster.
     #[cfg(feature = "cluster")]
@@ -92,8 +97,9 @@ pub trait BrokerApi: Send + 'static {
     /// crosses a water mark or its session's send queue fills up.
     fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn WorkerSink);
 
-    /// Returns `true` if sockets should not be read because the storage write queue is nearly full.
-    fn is_congested(&self) -> bool {
+    /// Returns `true` if the sockets of a tenant should not be read, because its messages or the
+    /// storage write queue take too much memory.
+    fn is_congested(&self, _tenant: TenantId) -> bool {
         false
     }
 
@@ -138,16 +144,20 @@ pub trait BrokerApi: Send + 'static {
         None
     }
 
-    /// Returns the time at which [`BrokerApi::timeout`] must be called.
+    /// Returns the time at which [`BrokerApi::post_due_timers`] must be called.
     fn deadline(&self) -> Option<Instant>;
 
-    /// Runs the timers that are due.
-    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink);
+    /// Posts events to this worker's queue that fire the due timers, if there are any.
+    fn post_due_timers(&mut self, now: Now);
 }
 
 /// While the host has no tenants, the worker has no connections and refuses new ones.
 impl BrokerApi for SlotDispatcher {
     type Completion = TenantEvent;
+
+    fn event((tenant, event): &TenantEvent) -> (TenantId, Option<&BrokerEvent>) {
+        (*tenant, Some(event))
+    }
 
     fn on_connect(&mut self, now: Now, conn: ConnId, new: NewConnection) -> bool {
         let Some(tenants) = self.get_mut() else { return false };
@@ -214,8 +224,8 @@ impl BrokerApi for SlotDispatcher {
         }
     }
 
-    fn is_congested(&self) -> bool {
-        self.get().is_some_and(TenantDispatcher::is_congested)
+    fn is_congested(&self, tenant: TenantId) -> bool {
+        self.get().is_some_and(|tenants| tenants.is_congested(tenant))
     }
 
     fn is_publishing_blocked(&self, conn: ConnId) -> bool {
@@ -256,9 +266,9 @@ impl BrokerApi for SlotDispatcher {
         self.get()?.deadline()
     }
 
-    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink) {
+    fn post_due_timers(&mut self, now: Now) {
         if let Some(tenants) = self.get_mut() {
-            tenants.on_timeout(now, port);
+            tenants.post_due_timers(now);
         }
     }
 }

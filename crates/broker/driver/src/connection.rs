@@ -384,6 +384,14 @@ impl Inbox {
         self.deliveries.iter().chain(pulled)
     }
 
+    /// Estimates the work of passing the contents to the session, in the units of a time slice.
+    #[inline]
+    pub(crate) fn units(&self) -> usize {
+        const BYTES_PER_UNIT: usize = 1024;
+        const EVENT_UNITS: usize = 8;
+        self.deliveries.len() + self.bytes / BYTES_PER_UNIT + EVENT_UNITS * self.events.len()
+    }
+
     /// Appends a reply or notice.
     pub(crate) fn push_event(&mut self, event: InboxEvent) {
         self.events.push(InboxEntry { after: self.deliveries.len(), event });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use broker::{ConnectionSink, RateLimit};
+use broker::{ConnectionSink, RateLimit, TenantId};
 use broker_api::{
     ConnId, Delivery, LoggedClient, Matched, Notice, Now, PeerInfo, Published, Reply, RequestId,
     SlowReceiver,
@@ -66,9 +66,9 @@ pub(crate) struct ConnectionTable<C> {
     pub(crate) worker: u16,
     pub(crate) slab: Slab,
     pub(crate) timers: ConnectionTimers,
-    /// Connections with a socket event or an expired timer.
+    /// Connections with a socket event or an expired timer, until they are sorted by tenant.
     pub(crate) ready: VecDeque<u32>,
-    /// Connections that have an inbox.
+    /// Connections that have got an inbox, until they are drained or sorted by tenant.
     pub(crate) with_inbox: Vec<u32>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) worker_queues: Arc<WorkerQueues<C>>,
@@ -517,10 +517,10 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 }
 
 impl<C> ConnectionTable<C> {
-    /// Returns `true` if this worker should stop reading sockets because another worker's queue
-    /// is congested.
-    pub(crate) fn is_congested(&self) -> bool {
-        let behind = self.worker_queues.others_congested(usize::from(self.worker));
+    /// Returns `true` if this worker should stop reading the sockets of a tenant, because another
+    /// worker has too many waiting messages.
+    pub(crate) fn is_congested(&self, tenant: TenantId) -> bool {
+        let behind = self.worker_queues.others_congested(usize::from(self.worker), tenant);
         if behind {
             self.shared.counters.backpressure.fetch_add(1, Ordering::Relaxed);
         }

@@ -54,6 +54,14 @@ pub(crate) enum ShardConnectionCommand {
     AttachPeer(ShardConnectionId, ShardConnectionStream),
 }
 
+impl ShardConnectionCommand {
+    /// Returns `true` if the command begins or ends the leadership of this node, or is a step of
+    /// that.
+    pub(crate) fn changes_leader(&self) -> bool {
+        matches!(self, Self::Epoch(_) | Self::Handover(_))
+    }
+}
+
 /// A worker's request for a shard connection to another worker, for direct routes (ADR 95).
 #[derive(Debug)]
 pub struct PeerDial {

@@ -12,9 +12,11 @@ mod lame_duck;
 mod memory_poll;
 mod requests;
 mod revocation;
+mod scheduler;
 #[cfg(feature = "cluster")]
 mod shard_connections;
 mod trace_hooks;
+mod turns;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,6 +36,7 @@ use crate::telemetry::otel::WorkerTracer;
 use crate::transport::read_buffer::ReadBuffer;
 use crate::transport::tls::TlsBuffers;
 use crate::worker::acceptor::Acceptor;
+use crate::worker::scheduler::{Scheduler, Turn};
 use crate::worker_queue::{WorkerMessage, WorkerQueues};
 
 /// Maximum number of log lines per second and worker about closed connections and rejected
@@ -62,9 +65,11 @@ pub(crate) struct Worker<R: BrokerApi> {
     lame_duck: Option<Box<lame_duck::LameDuck>>,
     announcement: lame_duck::Announcement,
     revocation: revocation::RevocationScan,
+    scheduler: Scheduler<R::Completion>,
+    turn: Turn,
     /// The time slice of the connection that is being processed.
     slice: TimeSlice,
-    /// The length of the time slices in this iteration, and its upper bound.
+    /// The length of the time slices in this turn, and its upper bound.
     slice_length: Duration,
     slice_max: Duration,
     log: LogThrottle,
@@ -75,6 +80,8 @@ pub(crate) struct Worker<R: BrokerApi> {
     connection_ids: std::hash::RandomState,
     started_at_ms: i64,
     latency: LoopLatency,
+    /// The time of the iterations that `latency` does not contain yet.
+    unrecorded_time: Duration,
     /// The current overload level.
     load: OverloadLevel,
     /// `None` if OpenTelemetry tracing is disabled.
@@ -115,6 +122,8 @@ impl<R: BrokerApi> Worker<R> {
             lame_duck: None,
             announcement: lame_duck::Announcement::default(),
             revocation: revocation::RevocationScan::new(),
+            scheduler: Scheduler::new(),
+            turn: Turn::default(),
             slice: TimeSlice::default(),
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,
@@ -124,6 +133,7 @@ impl<R: BrokerApi> Worker<R> {
             connection_ids: std::hash::RandomState::new(),
             started_at_ms: read_clocks().unix_ms,
             latency: LoopLatency::default(),
+            unrecorded_time: Duration::ZERO,
             load: OverloadLevel::Normal,
             tracing,
             #[cfg(feature = "cluster")]

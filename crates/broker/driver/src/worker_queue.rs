@@ -24,8 +24,9 @@ use crate::transport::state::BridgedPeer;
 /// The poll token of a worker's waker.
 pub(crate) const WAKE: Token = Token(usize::MAX);
 
-/// Worker queue size above which the other workers stop reading their sockets.
-const CONGESTED_BYTES: usize = 16 * 1024 * 1024;
+/// Worker queue size above which the other workers stop reading their sockets. The same size of the
+/// messages that wait for the turns of one tenant stops only the sockets of that tenant.
+pub(crate) const CONGESTED_BYTES: usize = 16 * 1024 * 1024;
 
 /// Size of the local clients' queue above which transient messages for them are dropped.
 const MAX_LOCAL_BYTES: usize = 1024 * 1024;
@@ -82,6 +83,26 @@ impl<C> WorkerMessage<C> {
             return *shard;
         }
         if let Self::Trace(receiver, _) = self { receiver.shard } else { ShardId::META }
+    }
+
+    /// Returns `true` for a delivery, a reply or a notice.
+    #[inline]
+    pub(crate) fn is_output(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        if let Self::ShardOutput(..) = self {
+            return true;
+        }
+        matches!(self, Self::Deliver(..) | Self::Reply(..) | Self::Notice(..))
+    }
+
+    /// Returns the approximate size in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        #[cfg(feature = "cluster")]
+        if let Self::ShardOutput(_, _, shard_client::Output::Delivery(delivery)) = self {
+            return MESSAGE_OVERHEAD + delivery.message.record.size();
+        }
+        let Self::Deliver(_, delivery) = self else { return MESSAGE_OVERHEAD };
+        MESSAGE_OVERHEAD + delivery.message.record.size()
     }
 
     /// Returns the receiver and its shard, if the message needs no acknowledgement.
@@ -156,6 +177,10 @@ struct WorkerQueue<C> {
     messages: Mutex<Vec<WorkerMessage<C>>>,
     /// Approximate size of the queued messages.
     bytes: AtomicUsize,
+    /// The tenants for whose turns too many messages wait on this worker.
+    congested_tenants: Mutex<Vec<TenantId>>,
+    /// Whether `congested_tenants` is non-empty. Readable without the lock.
+    has_congested_tenants: AtomicBool,
     waker: WorkerQueueWaker,
     /// The worker looks at the queue before it sleeps again, so a new message needs no wake-up.
     is_awake: AtomicBool,
@@ -163,9 +188,14 @@ struct WorkerQueue<C> {
 
 impl<C> WorkerQueue<C> {
     fn new(waker: WorkerQueueWaker) -> Self {
-        let bytes = AtomicUsize::new(0);
-        let is_awake = AtomicBool::new(false);
-        Self { messages: Mutex::new(Vec::new()), bytes, waker, is_awake }
+        Self {
+            messages: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+            congested_tenants: Mutex::default(),
+            has_congested_tenants: AtomicBool::new(false),
+            waker,
+            is_awake: AtomicBool::new(false),
+        }
     }
 }
 
@@ -343,11 +373,21 @@ impl<C> WorkerQueues<C> {
         worker_queue.lock().is_empty()
     }
 
-    /// Returns `true` if the queue of any other worker is congested.
-    pub(crate) fn others_congested(&self, worker: usize) -> bool {
-        self.queues[..self.local_index()].iter().enumerate().any(|(number, worker_queue)| {
-            number != worker && worker_queue.bytes.load(Ordering::Relaxed) > CONGESTED_BYTES
-        })
+    /// Records whether too many messages wait for the turns of a tenant on a worker.
+    pub(crate) fn set_congested(&self, worker: u16, tenant: TenantId, is_congested: bool) {
+        let worker_queue = &self.queues[usize::from(worker)];
+        let mut tenants = worker_queue.congested_tenants();
+        tenants.retain(|other| *other != tenant);
+        if is_congested {
+            tenants.push(tenant);
+        }
+        worker_queue.has_congested_tenants.store(!tenants.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Returns `true` if any other worker is congested, as a whole or for this tenant.
+    pub(crate) fn others_congested(&self, worker: usize, tenant: TenantId) -> bool {
+        let mut workers = self.queues[..self.local_index()].iter().enumerate();
+        workers.any(|(number, worker_queue)| number != worker && worker_queue.is_congested(tenant))
     }
 
     /// Wakes a worker.
@@ -413,6 +453,16 @@ impl TenantEventSender for WorkerQueues<(TenantId, BrokerEvent)> {
 impl<C> WorkerQueue<C> {
     fn lock(&self) -> MutexGuard<'_, Vec<WorkerMessage<C>>> {
         self.messages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn congested_tenants(&self) -> MutexGuard<'_, Vec<TenantId>> {
+        self.congested_tenants.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_congested(&self, tenant: TenantId) -> bool {
+        self.bytes.load(Ordering::Relaxed) > CONGESTED_BYTES
+            || (self.has_congested_tenants.load(Ordering::Relaxed)
+                && self.congested_tenants().contains(&tenant))
     }
 
     fn wake(&self) {

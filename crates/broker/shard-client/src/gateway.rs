@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, SlotDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, DEFAULT_TENANT_ID, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId, log_client};
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 use model::log_throttle::LogThrottle;
@@ -31,7 +31,7 @@ use crate::transport::{ClosedShardConnection, KEEP_ALIVE, ShardConnectionId};
 use crate::uplink::Uplink;
 use crate::worker::{Output, WorkerSink};
 
-/// The number of turns that one [`Gateway::step`] runs.
+/// The number of turns that one [`Gateway::step`] runs for each tenant.
 const TURNS_PER_STEP: usize = 256;
 
 /// The unit in which memory is charged, so that small changes do not touch the shared counters.
@@ -191,7 +191,8 @@ impl Gateway {
 
     /// Returns `true` if no more requests must be read from clients or executed for now.
     pub fn is_congested(&self) -> bool {
-        self.uplink.as_ref().map_or_else(|| self.leader.is_congested(), Uplink::is_congested)
+        let is_leader_congested = || self.leader.is_congested(DEFAULT_TENANT_ID);
+        self.uplink.as_ref().map_or_else(is_leader_congested, Uplink::is_congested)
     }
 
     /// Starts a shard connection to the leader on a new byte stream. It ends at once unless the
@@ -496,18 +497,31 @@ impl Gateway {
         self.leader.call(worker, |tenants, sink| tenants.on_timeout(now, sink));
     }
 
+    /// See [`TenantDispatcher::post_due_timers`].
+    pub fn post_due_timers(&mut self, now: Now) {
+        self.leader.post_due_timers(now);
+    }
+
     /// Returns `true` if remote connections wait for a turn, even if the brokers are congested.
     pub fn has_ready(&self) -> bool {
         self.leader.has_ready()
     }
 
-    /// Gives the next remote connection a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) -> bool {
-        let can_run = self.leader.has_ready() && !self.leader.is_congested();
-        if can_run {
-            self.leader.run_turn(now, &mut self.resumption.intercept(worker));
-        }
-        can_run
+    /// Returns the tenants whose remote connections can have a turn now.
+    pub fn runnable_tenants(&self) -> impl Iterator<Item = TenantId> {
+        self.leader.runnable_tenants()
+    }
+
+    /// Gives the next remote connection of a tenant a short turn, which ends early once `has_time`
+    /// returns `false`. Returns `false` if none can run now.
+    pub fn run_turn(
+        &mut self,
+        now: Now,
+        tenant: TenantId,
+        has_time: &mut dyn FnMut() -> bool,
+        worker: &mut dyn WorkerSink,
+    ) -> bool {
+        self.leader.run_turn(now, tenant, has_time, &mut self.resumption.intercept(worker))
     }
 
     /// Ends an iteration: applies flow control, continues a failover or a handover (a planned
@@ -577,9 +591,11 @@ impl Gateway {
             self.on_timeout(now, worker);
         }
         self.begin_batch();
-        for _ in 0..TURNS_PER_STEP {
-            if !self.run_turn(now, worker) {
-                break;
+        for tenant in self.runnable_tenants().collect::<Vec<_>>() {
+            for _ in 0..TURNS_PER_STEP {
+                if !self.run_turn(now, tenant, &mut || true, worker) {
+                    break;
+                }
             }
         }
         self.end_batch(worker);
@@ -591,7 +607,7 @@ impl Gateway {
         !self.lost.is_empty()
             || self.can_restore()
             || self.leader.has_flow_changes()
-            || (self.leader.has_ready() && !self.leader.is_congested())
+            || self.runnable_tenants().next().is_some()
     }
 
     /// Returns the time at which [`Gateway::step`] must be called.

@@ -116,6 +116,12 @@ impl Leader {
         }
     }
 
+    pub(crate) fn post_due_timers(&mut self, now: Now) {
+        if let Some(tenants) = self.dispatcher.get_mut() {
+            tenants.post_due_timers(now);
+        }
+    }
+
     pub(crate) fn begin_batch(&mut self) {
         if let Some(tenants) = self.dispatcher.get_mut() {
             tenants.begin_batch();
@@ -261,8 +267,9 @@ impl Leader {
         let account = tenants.memory_account(conn);
         let quota = Some(account.quota()).filter(|quota| *quota < account.limit());
         let tenant = tenants.tenant_of(conn);
-        if remote.tenant != (tenant, quota) {
-            remote.tenant = (tenant, quota);
+        remote.tenant = tenant;
+        if remote.announced_tenant != (tenant, quota) {
+            remote.announced_tenant = (tenant, quota);
             self.connections.send_control(conn, &FromLeader::Tenant(tenant, quota));
         }
     }
@@ -302,11 +309,11 @@ impl Leader {
             || connections.throttled.iter().any(|conn| !connections.is_behind(*conn))
     }
 
-    /// Returns `true` if no request must be executed now.
-    pub(crate) fn is_congested(&self) -> bool {
+    /// Returns `true` if no request of a tenant must be executed now.
+    pub(crate) fn is_congested(&self, tenant: TenantId) -> bool {
         self.epoch().is_some()
             && (self.gate().memory() > CONGESTED_BYTES
-                || self.tenants().is_some_and(TenantDispatcher::is_congested))
+                || self.tenants().is_some_and(|tenants| tenants.is_congested(tenant)))
     }
 
     pub(crate) fn memory(&self) -> usize {

@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{BrokerEvent, SlotDispatcher, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, DEFAULT_TENANT_ID, SlotDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Login, Now, Request, RequestId, ShardId};
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
@@ -54,7 +54,7 @@ use crate::worker::{Output, WorkerSink};
 /// The memory of all waiting requests above which the worker reads no more clients.
 const CONGESTED_BYTES: usize = 256 << 20;
 
-/// The number of turns that one [`ShardRouter::step`] runs.
+/// The number of turns that one [`ShardRouter::step`] runs for each tenant.
 const TURNS_PER_STEP: usize = 256;
 
 /// The unit in which memory is charged, so that small changes do not touch the shared counters.
@@ -296,6 +296,14 @@ impl ShardRouter {
     #[inline]
     pub fn is_congested(&self) -> bool {
         self.waiting_bytes > CONGESTED_BYTES
+    }
+
+    /// Returns `true` if a named tenant has so many waiting messages in a local kernel that its
+    /// clients must not be read. Those of the default tenant make their shard congested instead.
+    #[inline]
+    pub fn is_tenant_congested(&self, tenant: TenantId) -> bool {
+        let mut kernels = self.gateways().filter_map(Gateway::tenants);
+        tenant != DEFAULT_TENANT_ID && kernels.any(|tenants| tenants.has_own_backlog(tenant))
     }
 
     /// See [`Gateway::dial`]. For an unknown shard, the shard connection ends at once.
@@ -591,19 +599,36 @@ impl ShardRouter {
         });
     }
 
+    /// See [`Gateway::post_due_timers`].
+    pub fn post_due_timers(&mut self, now: Now) {
+        self.paths.iter_mut().for_each(|path| path.gateway.post_due_timers(now));
+    }
+
+    /// See [`Gateway::runnable_tenants`]. A tenant occurs once for each shard.
+    pub fn runnable_tenants(&self) -> impl Iterator<Item = TenantId> {
+        self.gateways().flat_map(Gateway::runnable_tenants)
+    }
+
     /// See [`Gateway::has_ready`].
     pub fn has_ready(&self) -> bool {
         self.gateways().any(Gateway::has_ready)
     }
 
-    /// Gives a remote connection of the next shard a short turn. Returns `false` if none can run now.
-    pub fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) -> bool {
+    /// See [`Gateway::run_turn`]. The shards take turns.
+    pub fn run_turn(
+        &mut self,
+        now: Now,
+        tenant: TenantId,
+        has_time: &mut dyn FnMut() -> bool,
+        worker: &mut dyn WorkerSink,
+    ) -> bool {
         let cx = &mut Context { now, worker };
         let mut has_run = false;
         for _ in 0..self.paths.len() {
             self.turn = (self.turn + 1) % self.paths.len();
-            has_run =
-                self.paths.call_at(cx, self.turn, |gateway, worker| gateway.run_turn(now, worker));
+            has_run = self.paths.call_at(cx, self.turn, |gateway, worker| {
+                gateway.run_turn(now, tenant, has_time, worker)
+            });
             if has_run {
                 break;
             }
@@ -660,9 +685,11 @@ impl ShardRouter {
     pub fn step(&mut self, now: Now, worker: &mut dyn WorkerSink) {
         self.on_timeout(now, worker);
         self.begin_batch();
-        for _ in 0..TURNS_PER_STEP {
-            if !self.run_turn(now, worker) {
-                break;
+        for tenant in self.runnable_tenants().collect::<BTreeSet<_>>() {
+            for _ in 0..TURNS_PER_STEP {
+                if !self.run_turn(now, tenant, &mut || true, worker) {
+                    break;
+                }
             }
         }
         self.end_batch(now, worker);

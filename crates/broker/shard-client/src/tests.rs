@@ -455,6 +455,34 @@ fn connection_without_credit_is_suspended_until_its_requests_ran() {
     assert!(cluster.broker.worker.suspended.is_empty() && !cluster.broker.gateway.is_congested());
 }
 
+/// Creates the tenant of [`UNKNOWN_PORT`], and connects clients of the broker node to it.
+fn connect_to_named_tenant<const COUNT: usize>(cluster: &mut Cluster) -> [ConnId; COUNT] {
+    cluster.leader.gateway.tenants().unwrap().tenants().create("missing").unwrap();
+    let conns = [(); COUNT].map(|()| cluster.broker.connect(cluster.now, UNKNOWN_PORT));
+    cluster.run();
+    cluster.broker.worker.take();
+    conns
+}
+
+#[test]
+fn remote_requests_run_only_in_the_turns_of_their_tenant_and_while_it_has_time() {
+    let mut cluster = Cluster::new();
+    let [named] = connect_to_named_tenant(&mut cluster);
+    let other = cluster.broker.connect(cluster.now, 1);
+    cluster.broker.request(cluster.now, named, Some(1), subscribe());
+    cluster.broker.request(cluster.now, named, Some(2), publish("b", 1));
+    cluster.broker.request(cluster.now, other, Some(3), publish("b", 1));
+    cluster.broker.send_to(cluster.now, &mut cluster.leader);
+
+    let Node { gateway, worker, .. } = &mut cluster.leader;
+    let tenants: Vec<_> = gateway.runnable_tenants().collect();
+    let turns = [0, 1].map(|index| {
+        let has_run = |_: &u8| gateway.run_turn(cluster.now, tenants[index], &mut || false, worker);
+        (0..10).take_while(has_run).count()
+    });
+    assert_eq!(turns, [1, 2]);
+}
+
 #[test]
 fn blocked_connection_leaves_the_shard_conn_its_credit() {
     let mut cluster = Cluster::new();

@@ -52,7 +52,7 @@ use crate::streams::{StreamEvent, StreamTimer};
 const CONGESTED_BYTES: u64 = 16 << 20;
 /// Bytes of messages held behind their publishers' writes above which a worker stops reading
 /// sockets.
-pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
+const HELD_BYTES_MAX: usize = 4 << 20;
 /// Bytes of broadcasts and the messages behind them above which workers stop reading sockets.
 const BROADCAST_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of publishes in a run. The worker checks its time slice between two runs.
@@ -619,8 +619,12 @@ impl TenantHandle {
     /// Returns `true` if the write backlog is so large that the engine would soon reject writes, or
     /// if too many messages are held behind writes.
     pub fn is_congested(&self) -> bool {
-        self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES
-            || self.order.bytes() > HELD_BYTES_MAX
+        self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES || self.has_own_backlog()
+    }
+
+    /// Returns `true` if too many messages of this tenant wait for their writes or their delivery.
+    pub(crate) fn has_own_backlog(&self) -> bool {
+        self.order.bytes() > HELD_BYTES_MAX
             || self.fan_outs.waiting_bytes() as u64 > 4 * CONGESTED_BYTES
             || self.broker.shared.broadcast_bytes.load(Ordering::Relaxed) > BROADCAST_BYTES_MAX
     }
@@ -653,6 +657,14 @@ impl TenantHandle {
         let broker = self.local.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         self.fire_timers(&mut cx);
+    }
+
+    /// Posts an event that fires the timers that are due. There is no deadline until it is handled.
+    pub(crate) fn post_due_timers(&self, now: Now) {
+        if self.deadline().is_some_and(|deadline| deadline <= now.instant) {
+            self.broker.lock().timers.set_paused(true);
+            self.broker.shared.post(self.worker, EventKind::ResumeTimers);
+        }
     }
 
     /// Fires a limited number of timers. The others fire in the next event-loop iteration.

@@ -26,7 +26,6 @@ use crate::auth::authenticator::{AuthCompletion, AuthResult};
 use crate::auth::authorizer::login::{can_select_tenant, takes_tenant_of_port};
 use crate::auth::principal::Principal;
 use crate::broker::TenantBroker;
-use crate::broker::dispatch::HELD_BYTES_MAX;
 use crate::broker::handle::TenantHandle;
 use crate::client_history::record::{HistoryEvent, HistoryEventKind, RefusalCause};
 use crate::context::sink::ConnectionSink;
@@ -53,8 +52,6 @@ pub struct TenantDispatcher {
     protocol_tenant_by_conn: HashMap<ConnId, TenantId>,
     /// The next timer of each non-default tenant.
     deadlines: BTreeSet<(Instant, TenantId)>,
-    /// The bytes that the non-default tenants hold behind their publishers' writes.
-    waiting_bytes: usize,
     /// While a batch is open, the non-default tenants that have joined it.
     batch: Option<Vec<TenantId>>,
     routers: RouterConnections,
@@ -106,13 +103,6 @@ impl TenantDispatcher {
         }
         let entry = self.others.get_mut(&tenant)?;
 
-        // The closure can change the tenant's waiting bytes, so take them out of the total and add
-        // them again afterwards.
-        debug_assert!(
-            self.waiting_bytes >= entry.handle.order.bytes(),
-            "the total includes every tenant"
-        );
-        self.waiting_bytes -= entry.handle.order.bytes();
         // A tenant joins the worker's open batch of writes at its first use.
         if let Some(tenants_in_batch) = &mut self.batch
             && !entry.handle.batch.is_open
@@ -121,9 +111,8 @@ impl TenantDispatcher {
             entry.handle.begin_batch();
         }
         let result = act(&mut entry.handle);
-        self.waiting_bytes += entry.handle.order.bytes();
 
-        // The closure can also have changed the tenant's next timer.
+        // The closure can have changed the tenant's next timer.
         let deadline = entry.handle.deadline();
         if deadline != entry.deadline {
             if let Some(deadline) = deadline {
@@ -620,12 +609,9 @@ impl TenantDispatcher {
     fn drop_closed_tenant(&mut self, tenant: TenantId) {
         let is_unused = |other: &HandleEntry| other.connections == 0 && other.handle.is_closed();
         if self.others.get(&tenant).is_some_and(is_unused)
-            && let Some(HandleEntry { handle, deadline, .. }) = self.others.remove(&tenant)
+            && let Some(HandleEntry { deadline: Some(deadline), .. }) = self.others.remove(&tenant)
         {
-            self.waiting_bytes -= handle.order.bytes();
-            if let Some(deadline) = deadline {
-                self.deadlines.remove(&(deadline, tenant));
-            }
+            self.deadlines.remove(&(deadline, tenant));
         }
     }
 
@@ -816,10 +802,18 @@ impl TenantDispatcher {
         self.handle(conn).rate_limits(conn)
     }
 
-    /// Returns `true` if the shared engine's write backlog is so large that sockets should not be
-    /// read.
-    pub fn is_congested(&self) -> bool {
-        self.first.is_congested() || self.waiting_bytes > HELD_BYTES_MAX
+    /// Returns `true` if the sockets of a tenant should not be read, because of its own waiting
+    /// messages or of the shared engine's write backlog.
+    pub fn is_congested(&self, tenant: TenantId) -> bool {
+        match self.others.get(&tenant) {
+            Some(other) => other.handle.is_congested(),
+            None => self.first.is_congested(),
+        }
+    }
+
+    /// Like [`Self::is_congested`] for a named tenant, without the shared engine.
+    pub fn has_own_backlog(&self, tenant: TenantId) -> bool {
+        self.others.get(&tenant).is_some_and(|other| other.handle.has_own_backlog())
     }
 
     /// Reports to all tenants whether this worker is overloaded.
@@ -844,7 +838,18 @@ impl TenantDispatcher {
         [self.first.deadline(), other].into_iter().flatten().min()
     }
 
-    /// Fires the due timers of all tenants.
+    /// Posts an event to this worker for each tenant whose timers are due, so that they fire in the
+    /// turn of that tenant.
+    pub fn post_due_timers(&mut self, now: Now) {
+        self.first.post_due_timers(now);
+        while let Some((deadline, tenant)) = self.deadlines.first().copied()
+            && deadline <= now.instant
+        {
+            self.with_tenant(tenant, |handle| handle.post_due_timers(now));
+        }
+    }
+
+    /// Fires the due timers of all tenants at once, for a caller that needs no time limits.
     pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
         self.first.on_timeout(now, sink);
         while let Some((deadline, tenant)) = self.deadlines.first().copied()
@@ -899,7 +904,6 @@ impl Tenants {
             tenant_by_conn: HashMap::new(),
             protocol_tenant_by_conn: HashMap::new(),
             deadlines: BTreeSet::new(),
-            waiting_bytes: 0,
             batch: None,
             routers: RouterConnections::default(),
         }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{RateLimit, TenantId};
+use broker::{BrokerEvent, RateLimit, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
@@ -17,6 +17,10 @@ use crate::clock::read_clocks;
 /// connection's rate limits, and tells it if publishing is blocked.
 impl BrokerApi for ShardRouter {
     type Completion = TenantEvent;
+
+    fn event((tenant, event): &TenantEvent) -> (TenantId, Option<&BrokerEvent>) {
+        (*tenant, Some(event))
+    }
 
     fn router(&mut self) -> Option<&mut ShardRouter> {
         Some(self)
@@ -71,8 +75,8 @@ impl BrokerApi for ShardRouter {
         Self::set_paused(self, now, conn, paused, port);
     }
 
-    fn is_congested(&self) -> bool {
-        Self::is_congested(self)
+    fn is_congested(&self, tenant: TenantId) -> bool {
+        Self::is_congested(self) || self.is_tenant_congested(tenant)
     }
 
     fn is_publishing_blocked(&self, conn: ConnId) -> bool {
@@ -112,7 +116,7 @@ impl BrokerApi for ShardRouter {
         self.broker_deadline()
     }
 
-    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink) {
-        self.on_timeout(now, port);
+    fn post_due_timers(&mut self, now: Now) {
+        Self::post_due_timers(self, now);
     }
 }

@@ -64,8 +64,8 @@ impl OverloadLevel {
     }
 }
 
-/// An exponential moving average of a worker's iteration time, which approximates how long a
-/// client's input waits.
+/// An exponential moving average of a worker's iteration time, which approximates how long a new
+/// client's input waits. The iterations of one pass of the default tenant count as one.
 #[derive(Debug, Default)]
 pub(crate) struct LoopLatency(Duration);
 

@@ -1,4 +1,4 @@
-//! The time that one connection may use in one event-loop iteration (ADR 36).
+//! The time that one connection may use in one pass of its tenant (ADR 36).
 //!
 //! The cost of a request is not known from its size, so the limit is a duration. Reading the clock
 //! for every small publish would slow down the message path. Work is therefore counted in units,
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// one unit, and work of unknown cost counts as this many.
 pub(crate) const CHECK_UNITS: usize = 32;
 
-/// The time that the ready connections of one iteration share.
-const ITERATION: Duration = Duration::from_millis(10);
+/// The time that the ready connections of one pass share.
+const PASS: Duration = Duration::from_millis(10);
 
 /// The longest slice.
 pub(crate) const SLICE_MAX: Duration = Duration::from_millis(2);
@@ -30,9 +30,9 @@ pub(crate) struct TimeSlice {
 }
 
 impl TimeSlice {
-    /// Returns the length of a slice when `ready` connections share an iteration.
+    /// Returns the length of a slice when `ready` connections share a pass.
     pub(crate) fn length(ready: usize, max: Duration) -> Duration {
-        let share = ITERATION / u32::try_from(ready.max(1)).unwrap_or(u32::MAX);
+        let share = PASS / u32::try_from(ready.max(1)).unwrap_or(u32::MAX);
         share.clamp(max / SLICE_MIN_DIVISOR, max)
     }
 
@@ -59,7 +59,7 @@ impl TimeSlice {
         self.is_over |= condition;
     }
 
-    /// Returns `true` if the connection must wait for the next iteration.
+    /// Returns `true` if the connection must wait for the next pass.
     pub(crate) fn is_over(&self) -> bool {
         self.is_over
     }

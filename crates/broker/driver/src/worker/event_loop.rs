@@ -1,5 +1,4 @@
-//! The event loop of a worker: polling, accepting, worker queue messages, timers, shedding and
-//! shutdown.
+//! The event loop of a worker: polling, accepting, timers, shedding and shutdown.
 //!
 //! A slot is the index of a connection in this worker's table. The connection's inbox holds the
 //! broker's output, and draining it passes that output to the session. In lame duck mode, the
@@ -10,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker::ConnectionSink;
+use broker::{ConnectionSink, TenantId};
 use broker_api::{Close, Notice, Outbox};
 use mio::event::Event;
 use mio::{Events, Token};
@@ -21,7 +20,6 @@ use crate::clock::read_clocks;
 use crate::connection::Connection;
 use crate::limits::connections::Admission;
 use crate::limits::overload::OverloadLevel;
-use crate::limits::time_slice::TimeSlice;
 use crate::shared::Settings;
 use crate::telemetry::metrics::{ProtocolTotals, add};
 use crate::transport::close::CloseReason;
@@ -38,9 +36,6 @@ pub(super) const EVENTS: usize = 256;
 
 /// Maximum number of connection timers that fire per iteration.
 const TIMERS_PER_ITERATION: usize = 512;
-
-/// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
-const ROUNDS: usize = 8;
 
 /// The time after which the collected publishes are submitted, although more connections are ready.
 pub(super) const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
@@ -120,13 +115,13 @@ impl<R: BrokerApi> Worker<R> {
 
         self.close_unwanted_connections();
         self.accept();
+        self.run_timers();
         self.receive();
         #[cfg(feature = "cluster")]
         self.read_shard_conns();
-        self.run_timers();
         #[cfg(feature = "cluster")]
-        self.process_remote();
-        self.process_ready();
+        self.schedule_remote();
+        self.run_turns();
         #[cfg(feature = "cluster")]
         self.write_shard_conns();
         self.table.flush_to_worker_queues();
@@ -169,7 +164,12 @@ impl<R: BrokerApi> Worker<R> {
         let busy = poll_start.saturating_duration_since(self.now.instant);
         self.now = read_clocks();
         let idle = self.now.instant.saturating_duration_since(poll_start);
-        self.latency.record(busy, idle);
+        // A new connection starts in the default tenant, so it waits for a whole pass of that
+        // tenant. The passes of other tenants do not make the worker overloaded.
+        self.unrecorded_time += busy;
+        if !self.scheduler.is_default_tenant_behind() {
+            self.latency.record(std::mem::take(&mut self.unrecorded_time), idle);
+        }
 
         self.tls_handshake_steps = 0;
         self.table.begin_iteration(self.now);
@@ -216,7 +216,8 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn timeout(&self) -> Option<Duration> {
         let can_accept_now =
             self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
-        if !self.table.with_inbox.is_empty() || can_accept_now || self.announcement.is_pending() {
+        let has_unsorted_work = !self.table.with_inbox.is_empty() || !self.table.ready.is_empty();
+        if has_unsorted_work || can_accept_now || self.announcement.is_pending() {
             return Some(Duration::ZERO);
         }
         // From this call on, a message in the queue of this worker wakes it.
@@ -224,8 +225,9 @@ impl<R: BrokerApi> Worker<R> {
         if !is_queue_empty {
             return Some(Duration::ZERO);
         }
-        if !self.table.ready.is_empty() {
-            return Some(if self.is_congested() { BACKOFF } else { Duration::ZERO });
+        if !self.scheduler.tenants().is_empty() {
+            let can_run = self.scheduler.can_run(|tenant| self.is_congested(tenant));
+            return Some(if can_run { Duration::ZERO } else { BACKOFF });
         }
         let is_shutting_down = self.draining.is_some();
         if is_shutting_down {
@@ -417,50 +419,7 @@ impl<R: BrokerApi> Worker<R> {
         self.table.shared.limiter.release(admission);
     }
 
-    /// Handles the messages in the worker queue.
-    fn receive(&mut self) {
-        let mut incoming = std::mem::take(&mut self.incoming);
-        self.table.receive(&mut incoming);
-
-        for message in incoming.drain(..) {
-            // In a cluster, the router takes its own messages and returns the others.
-            #[cfg(feature = "cluster")]
-            let Some(message) = self.on_shard_conn_message(message) else { continue };
-            match message {
-                WorkerMessage::Deliver(conn, delivery) => self.table.deliver(conn, delivery),
-                WorkerMessage::Reply(conn, token, reply) => self.table.reply(conn, token, *reply),
-                WorkerMessage::Notice(conn, notice) => self.table.notice(conn, notice),
-                WorkerMessage::Completion(completion) => {
-                    self.broker.complete(self.now, *completion, &mut self.table);
-                }
-                WorkerMessage::Adopt(stream, info, bridged) => self.adopt(stream, info, bridged),
-                WorkerMessage::Pace(conn) => self.table.pace(conn),
-                WorkerMessage::Evict(conn, limit) => self.evict(conn, limit),
-                WorkerMessage::Query(query) => {
-                    let broker = &self.broker;
-                    self.table.answer_query(query, |conn| broker.tenant(conn));
-                }
-                #[cfg(feature = "cluster")]
-                WorkerMessage::ShardConnection(..)
-                | WorkerMessage::ShardEvent(..)
-                | WorkerMessage::ShardOutput(..) => {
-                    debug_assert!(false, "a single node has no shard connections")
-                }
-                WorkerMessage::Connected(_)
-                | WorkerMessage::Disconnected(_)
-                | WorkerMessage::Trace(..) => {
-                    debug_assert!(false, "this message goes only to local clients")
-                }
-            }
-
-            if self.table.should_drain() {
-                self.drain_inboxes(None);
-            }
-        }
-        self.incoming = incoming;
-    }
-
-    /// Handles the timers of connections, rate limiters and the broker that are due.
+    /// Schedules the work of the due timers of connections, rate limiters and the broker.
     fn run_timers(&mut self) {
         self.run_connection_timers();
 
@@ -468,12 +427,7 @@ impl<R: BrokerApi> Worker<R> {
             self.table.resume(slot, allowed);
         }
 
-        while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
-            self.broker.timeout(self.now, &mut self.table);
-            if self.table.should_drain() {
-                self.drain_inboxes(None);
-            }
-        }
+        self.broker.post_due_timers(self.now);
     }
 
     /// Queues the connections whose deadlines have passed, a limited number per call.
@@ -499,62 +453,8 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Processes the ready connections, then drains the inboxes.
-    fn process_ready(&mut self) {
-        self.slice_length = TimeSlice::length(self.table.ready.len(), self.slice_max);
-        if !self.table.ready.is_empty() && !self.table.is_congested() {
-            self.process_ready_queue();
-        }
-
-        // Drain the inboxes without reading the sockets. This takes several rounds, because a
-        // session can respond with requests that fill inboxes again.
-        for _ in 0..ROUNDS {
-            if self.table.with_inbox.is_empty() {
-                break;
-            }
-            for slot in self.table.take_ready() {
-                self.process(slot, None);
-            }
-        }
-    }
-
-    /// Gives each ready connection one time slice, until the broker is congested.
-    #[inline]
-    fn process_ready_queue(&mut self) {
-        // The requests of many connections share one batch of writes. The loop ends the batch
-        // after `BATCH_DELAY_MAX`, so that the first of them do not wait too long.
-        self.broker.begin_batch();
-        let mut batch_due = self.now.instant + BATCH_DELAY_MAX;
-        // A connection that is queued again waits for the next iteration.
-        for _ in 0..self.table.ready.len() {
-            // Checked before each socket, because many sockets can fill the write queue in one
-            // iteration.
-            if self.broker.is_congested() {
-                break;
-            }
-
-            let Some(slot) = self.table.ready.pop_front() else { break };
-            if let Some(connection) = self.table.slab.get(slot) {
-                connection.queued = false;
-            }
-
-            let started_at = Instant::now();
-            if started_at >= batch_due {
-                self.broker.end_batch(&mut self.table);
-                self.broker.begin_batch();
-                batch_due = started_at + BATCH_DELAY_MAX;
-            }
-            self.process(slot, Some(started_at));
-            if self.table.should_drain() {
-                self.drain_inboxes(None);
-            }
-        }
-        // End the batch now, so that the disk works while the inboxes are drained.
-        self.broker.end_batch(&mut self.table);
-    }
-
-    fn is_congested(&self) -> bool {
-        self.table.is_congested() || self.broker.is_congested()
+    fn is_congested(&self, tenant: TenantId) -> bool {
+        self.table.is_congested(tenant) || self.broker.is_congested(tenant)
     }
 
     /// Returns `true` if the server is shutting down.
@@ -636,7 +536,7 @@ fn new_tls(settings: &Settings, info: ListenerInfo, now: Instant) -> Option<Box<
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::io::Write;
     use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixStream;
@@ -695,12 +595,12 @@ mod tests {
             None
         }
 
-        fn timeout(&mut self, _: Now, _: &mut dyn WorkerSink) {}
+        fn post_due_timers(&mut self, _: Now) {}
     }
 
-    /// Creates a worker whose loop latency has settled at `iteration`.
-    fn worker(iteration: Duration) -> Worker<NullBroker> {
-        let (polls, worker_queues) = worker_queues(1).expect("file descriptors are available");
+    /// Creates the first of two workers.
+    pub(in crate::worker) fn worker_with<R: BrokerApi>(broker: R) -> Worker<R> {
+        let (polls, worker_queues) = worker_queues(2).expect("file descriptors are available");
         let poll = polls.0.into_iter().next().expect("one poll per worker");
         let settings = Settings {
             protocols: Arc::default(),
@@ -720,15 +620,25 @@ mod tests {
             websocket: Arc::default(),
             topics: Vec::new(),
         };
-        let shared = Shared::new(settings, 1);
-        let mut worker = Worker::new(0, poll, NullBroker, worker_queues, shared, None)
-            .expect("there is no listener to register");
+        let shared = Shared::new(settings, 2);
+        Worker::new(0, poll, broker, worker_queues, shared, None)
+            .expect("there is no listener to register")
+    }
+
+    /// Creates a worker whose loop latency has settled at `iteration`.
+    fn worker(iteration: Duration) -> Worker<NullBroker> {
+        let mut worker = worker_with(NullBroker);
         worker.slice_max = Duration::from_secs(600);
         for _ in 0..100 {
             worker.latency.record(iteration, Duration::ZERO);
         }
         worker.update_load(PressureLevel::Normal);
         worker
+    }
+
+    /// Gives the default tenant a turn that is long enough for a whole pass.
+    fn run_pass(worker: &mut Worker<NullBroker>) {
+        worker.run_turn(0, Instant::now() + Duration::from_secs(600));
     }
 
     #[test]
@@ -762,7 +672,7 @@ mod tests {
         worker.table.queue(0);
         let sent = [true, false].map(|is_suspended| {
             worker.table.suspend_requests(worker.id(0), is_suspended);
-            worker.process_ready();
+            run_pass(&mut worker);
             assert!(worker.table.ready.is_empty());
             worker.table.slab.get(0).map(|connection| connection.sent)
         });
@@ -787,7 +697,7 @@ mod tests {
             });
             worker.table.queue(0);
             [(); 2].map(|()| {
-                worker.process_ready();
+                run_pass(&mut worker);
                 worker.table.slab.get(0).map(|connection| connection.sent)
             })
         };

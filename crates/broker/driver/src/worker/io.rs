@@ -1,9 +1,9 @@
 //! Per-connection I/O: feeds input to the session, passes its requests to the broker, writes its
 //! output to the socket, and closes the connection.
 //!
-//! A connection's inbox holds the broker's output until its session takes it. The ready queue gives
-//! each connection with input a turn, which lasts for at most one time slice. Requests that do not
-//! fit in it are deferred to the next turn.
+//! A connection's inbox holds the broker's output until its session takes it. The ready queue of
+//! its tenant gives each connection with input a turn, which lasts for at most one time slice.
+//! Requests that do not fit in it are deferred to the next turn.
 //!
 //! A connection is blocked while its socket or its rate limit takes no more output. It gets no time
 //! slice while the broker has suspended it.
@@ -124,7 +124,8 @@ impl<R: BrokerApi> Worker<R> {
         // can nest, because a request can drain the inboxes of other connections.
         let slice = TimeSlice::new(self.slice_length, read_slice_start);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
-        self.slice.end_if(self.table.is_suspended(slot));
+        // Requests are executed only in the turns of their tenant.
+        self.slice.end_if(self.table.is_suspended(slot) || !self.turn.is_running());
         self.processing.push(slot);
 
         if has_session_ended {
@@ -191,6 +192,7 @@ impl<R: BrokerApi> Worker<R> {
                         let buffered = connection.buffered.take().unwrap_or_default();
                         self.feed_buffered(slot, *buffered, out)?;
                         self.slice.spend(CHECK_UNITS);
+                        self.turn.count(CHECK_UNITS);
                     }
                     ClientWork::Read if read_budget > 0 => {
                         read_budget = read_budget.saturating_sub(self.read(slot, out)?);
@@ -422,15 +424,28 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Delivers the contents of all inboxes before more input is read. Skips `except`, the
+    /// Delivers the contents of the new inboxes before more input is read. Skips `except`, the
     /// connection that is being processed.
     pub(super) fn drain_inboxes(&mut self, except: Option<u32>) {
         self.table.flush_to_worker_queues();
-        for slot in self.table.take_ready() {
+        let slots = self.table.take_ready();
+        self.drain_slots(slots, except);
+    }
+
+    /// Drains the inboxes of these connections. Those that remain at the end of the turn are left
+    /// for the start of the next one.
+    pub(super) fn drain_slots(&mut self, slots: Vec<u32>, except: Option<u32>) {
+        for (index, &slot) in slots.iter().enumerate() {
             if except == Some(slot) {
                 self.table.with_inbox.push(slot);
-            } else {
-                self.process(slot, None);
+                continue;
+            }
+
+            self.process(slot, None);
+            self.turn.count(1);
+            if self.turn.is_over() {
+                self.turn.undrained.extend(&slots[index + 1..]);
+                return;
             }
         }
     }
@@ -458,6 +473,8 @@ impl<R: BrokerApi> Worker<R> {
         {
             connection.traffic.on_delivered(slot, self.now, &inbox.deliveries);
         }
+
+        self.turn.count(inbox.units());
 
         let mut rest = inbox.deliveries.as_slice();
         // Feed a large inbox one message at a time, so that the output can be flushed in between.

@@ -142,8 +142,11 @@ impl<R: BrokerApi> Worker<R> {
         let is_outermost = self.processing.len() == 1;
         if is_outermost && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));
+            // The turn can have ended before all inboxes were drained.
+            self.slice.end_if(!self.turn.undrained.is_empty());
         }
         self.slice.spend(units);
+        self.turn.count(units);
         self.slice.end_if(self.table.is_suspended(conn.slot));
     }
 

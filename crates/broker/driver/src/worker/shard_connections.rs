@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use broker::{DEFAULT_TENANT_ID, TenantId};
 use broker_api::ShardId;
 use mio::event::Event;
 use mio::{Registry, Token};
@@ -31,6 +32,7 @@ use crate::transport::listener::ListenerInfo;
 use crate::transport::shard_connection_stream::ShardConnectionStream;
 use crate::worker::Worker;
 use crate::worker::event_loop::{Accepted, BACKOFF, BATCH_DELAY_MAX};
+use crate::worker::scheduler::TURN;
 use crate::worker_queue::WorkerMessage;
 
 /// The first poll token of the shard connections. It is between those of connections and of
@@ -43,9 +45,6 @@ const READS_PER_ITERATION: usize = 16;
 
 /// The bytes after which a shard connection stops writing for this iteration.
 const WRITE_BYTES: usize = 4 << 20;
-
-/// The time that the remote connections of one iteration share.
-const REMOTE_TIME: Duration = Duration::from_millis(5);
 
 /// The time for which a new connection waits for a leader.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -335,10 +334,6 @@ impl<R: BrokerApi> Worker<R> {
             | WorkerMessage::Disconnected(_)
             | WorkerMessage::Trace(..)) => return Some(other),
         }
-
-        if self.table.should_drain() {
-            self.drain_inboxes(None);
-        }
         None
     }
 
@@ -490,11 +485,16 @@ impl<R: BrokerApi> Worker<R> {
             shard_conns.sockets.iter().filter(|(_, socket)| socket.is_readable || is_deadline_due);
         for id in readable.map(|(id, _)| *id).collect::<Vec<_>>() {
             for _ in 0..READS_PER_ITERATION {
+                self.table.delivered = 0;
                 let has_more = self.read_shard_conn(id);
-                if self.table.should_drain() {
+                // The output of all tenants shares the shard connection, so it cannot wait for their
+                // turns. The inboxes that turns have left count only if they can have grown.
+                if self.table.should_drain() && self.table.delivered > 0 {
+                    self.drain_all_inboxes();
+                } else if self.table.should_drain() {
                     self.drain_inboxes(None);
                 }
-                if !has_more {
+                if !has_more || Instant::now() >= self.now.instant + TURN {
                     break;
                 }
             }
@@ -532,33 +532,43 @@ impl<R: BrokerApi> Worker<R> {
         socket.is_readable
     }
 
-    /// Starts waiting connections, and executes the requests of remote connections for a limited time.
-    pub(super) fn process_remote(&mut self) {
+    /// Starts waiting connections, and schedules the tenants whose remote connections have requests.
+    pub(super) fn schedule_remote(&mut self) {
         self.resume_waiting();
-        if !self.broker.router().is_some_and(|router| router.has_ready())
-            || self.table.is_congested()
-        {
-            return;
+        let Some(router) = self.broker.router() else { return };
+        for tenant in router.runnable_tenants() {
+            self.scheduler.work(tenant);
+        }
+    }
+
+    /// Executes the requests of a tenant's remote connections for at most `time_left`. Returns the
+    /// rest of that time if the turn has ended first.
+    pub(super) fn run_remote(&mut self, tenant: TenantId, time_left: Duration) -> Option<Duration> {
+        let has_requests = self.broker.router()?.runnable_tenants().any(|other| other == tenant);
+        if !has_requests || self.table.is_congested(tenant) {
+            return None;
         }
 
-        let started_at = Instant::now();
-        let mut batch_due = started_at + BATCH_DELAY_MAX;
+        let mut now = Instant::now();
+        let ends_at = now + time_left;
+        let mut batch_due = now + BATCH_DELAY_MAX;
         self.broker.begin_batch();
-        while let Some(router) = self.broker.router() {
-            let has_run = router.run_turn(self.now, &mut self.table);
+        while now < ends_at
+            && !self.turn.is_over_at(now)
+            && let Some(router) = self.broker.router()
+        {
+            let has_time = &mut || !self.turn.is_over_at(Instant::now());
+            let has_run = router.run_turn(self.now, tenant, has_time, &mut self.table);
             if !has_run {
-                break;
+                self.broker.end_batch(&mut self.table);
+                return None;
             }
             if self.table.should_drain() {
-                let skipped_slot = None;
-                self.drain_inboxes(skipped_slot);
+                self.drain_inboxes(None);
             }
 
-            let now = Instant::now();
-            if now >= started_at + REMOTE_TIME {
-                break;
-            }
             // End a long batch of writes early, so that its first requests do not wait too long.
+            now = Instant::now();
             if now >= batch_due {
                 self.broker.end_batch(&mut self.table);
                 self.broker.begin_batch();
@@ -566,6 +576,7 @@ impl<R: BrokerApi> Worker<R> {
             }
         }
         self.broker.end_batch(&mut self.table);
+        (now < ends_at).then(|| ends_at - now)
     }
 
     /// Ends an iteration: carries out what the router has asked for (confirmations of leadership
@@ -615,8 +626,14 @@ impl<R: BrokerApi> Worker<R> {
         let is_busy = |(id, socket): (&ShardConnectionId, &ShardConnectionSocket)| {
             socket.is_readable || (!socket.is_blocked && !router.output(*id).is_empty())
         };
+        // Work that belongs to no tenant waits with that of the default tenant.
+        let mut tenants = router.runnable_tenants().peekable();
+        let is_congested = match tenants.peek() {
+            Some(_) => tenants.all(|tenant| self.table.is_congested(tenant)),
+            None => self.table.is_congested(DEFAULT_TENANT_ID),
+        };
         let can_admit_waiting = router.is_available() && !shard_conns.waiting.is_empty();
-        let can_run_router = router.has_work() && !self.table.is_congested();
+        let can_run_router = router.has_work() && !is_congested;
         if can_admit_waiting || can_run_router || shard_conns.sockets.iter().any(is_busy) {
             return Some(Duration::ZERO);
         }

@@ -1,9 +1,9 @@
 //! The shard connections of a leader: their frames, and the execution of the requests that arrive
 //! on them.
 //!
-//! Reading a shard connection only queues requests. The connections then take turns, so that one
-//! client cannot delay the others, and so that a shard connection can be read while the brokers are
-//! congested.
+//! Reading a shard connection only queues requests. The connections of each tenant then take turns,
+//! so that one client cannot delay the others, and so that a shard connection can be read while the
+//! brokers are congested. The worker decides which tenant runs.
 //!
 //! A remote connection is a client of another node. Frames name it by its [`Target`], and the
 //! brokers by a [`ConnId`] of this worker. A turn is limited by a number of units of work.
@@ -13,7 +13,9 @@
 //! the state, so that the next leader can miss its effect.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 
+use broker::TenantId;
 use broker_api::{
     ConnId, DirectNotice, DirectRequest, DirectRouteId, Notice, Now, Request, SessionRequest,
     ShardRequest,
@@ -294,9 +296,41 @@ impl Leader {
         !self.connections.ready.is_empty()
     }
 
-    /// Executes some requests of the next remote connection, and ends it after its last one.
-    pub(crate) fn run_turn(&mut self, now: Now, worker: &mut dyn WorkerSink) {
-        let Some(conn) = self.connections.ready.pop_front() else { return };
+    /// Returns the tenants whose remote connections can have a turn now.
+    pub(crate) fn runnable_tenants(&self) -> impl Iterator<Item = TenantId> {
+        self.connections.ready.keys().copied().filter(|tenant| !self.is_congested(*tenant))
+    }
+
+    /// Gives the next remote connection of a tenant its turn, which ends early once `has_time`
+    /// returns `false`. Returns `false` if none can run now.
+    pub(crate) fn run_turn(
+        &mut self,
+        now: Now,
+        tenant: TenantId,
+        has_time: &mut dyn FnMut() -> bool,
+        worker: &mut dyn WorkerSink,
+    ) -> bool {
+        if !self.has_ready() || self.is_congested(tenant) {
+            return false;
+        }
+        let ready = self.connections.ready.get_mut(&tenant);
+        let Some(conn) = ready.and_then(VecDeque::pop_front) else { return false };
+
+        self.execute_requests(now, conn, has_time, worker);
+        if self.connections.ready.get(&tenant).is_some_and(VecDeque::is_empty) {
+            self.connections.ready.remove(&tenant);
+        }
+        true
+    }
+
+    /// Executes some requests of a remote connection, and ends it after its last one.
+    fn execute_requests(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        has_time: &mut dyn FnMut() -> bool,
+        worker: &mut dyn WorkerSink,
+    ) {
         if self.has_handover_snapshot()
             && let Some(remote) = self.connections.slots.remote(conn)
         {
@@ -311,6 +345,9 @@ impl Leader {
             // The connection has no more requests, or is blocked.
             let Some(spent) = work_done else { break };
             work_units += spent;
+            if !has_time() {
+                break;
+            }
         }
 
         let Some(remote) = self.connections.slots.remote(conn) else {
@@ -319,6 +356,8 @@ impl Leader {
         };
         // The connection has left `ready`. `schedule_remote` adds it again if work remains.
         remote.is_ready = false;
+        let tenant = self.dispatcher.get().map_or(remote.tenant, |tenants| tenants.tenant_of(conn));
+        let has_moved = std::mem::replace(&mut remote.tenant, tenant) != tenant;
         if remote.requests.is_empty() {
             debug_assert!(remote.costs.is_empty(), "only waiting requests have a cost");
             debug_assert_eq!(
@@ -340,6 +379,10 @@ impl Leader {
         if remote.credit_to_return >= CREDIT_STEP {
             let credit = FromLeader::Credit(std::mem::take(&mut remote.credit_to_return));
             self.connections.send_control(conn, &credit);
+        }
+        if has_moved {
+            // A request has moved the connection to another tenant, which its node must learn.
+            self.connections.changed.push(conn);
         }
         self.connections.schedule_remote(conn);
     }

@@ -67,8 +67,10 @@ pub(super) struct RemoteConnection {
     pub(super) has_failed: bool,
     /// A request was executed after a handover had copied the state.
     pub(super) has_late_request: bool,
+    /// The tenant in whose turns the requests run.
+    pub(super) tenant: TenantId,
     /// The tenant and its memory quota, as the connection's node knows them.
-    pub(super) tenant: (TenantId, Option<u64>),
+    pub(super) announced_tenant: (TenantId, Option<u64>),
     unsent: UnsentOutput,
     /// The position in the shard connection's output of the last report of a dropped message.
     overflow_end: u64,
@@ -87,7 +89,8 @@ impl RemoteConnection {
             is_closing: false,
             has_failed: false,
             has_late_request: false,
-            tenant: (0, None),
+            tenant: 0,
+            announced_tenant: (0, None),
             unsent: UnsentOutput::default(),
             overflow_end: 0,
         }
@@ -192,8 +195,9 @@ pub(super) struct Connections {
     pub(super) slots: ConnectionSlots,
     pub(super) gate: QuorumGate,
     pub(super) shard_conns: BTreeMap<ShardConnectionId, Downlink>,
-    /// The remote connections whose requests can be executed, or which have closed.
-    pub(super) ready: VecDeque<ConnId>,
+    /// The remote connections whose requests can be executed, or which have closed, by tenant. No
+    /// queue is empty between two turns.
+    pub(super) ready: BTreeMap<TenantId, VecDeque<ConnId>>,
     pub(super) throttled: Vec<ConnId>,
     /// The connections whose pause or tenant may have changed during a call of the broker.
     pub(super) changed: Vec<ConnId>,
@@ -434,7 +438,7 @@ impl Connections {
             let has_work = remote.is_closing || !remote.requests.is_empty();
             if has_work && !remote.is_ready {
                 remote.is_ready = true;
-                self.ready.push_back(conn);
+                self.ready.entry(remote.tenant).or_default().push_back(conn);
             }
         } else if self.waiting_bytes < PARKED_BYTES_MAX
             && let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn)

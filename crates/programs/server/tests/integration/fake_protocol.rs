@@ -346,7 +346,7 @@ impl BrokerApi for FakeBroker {
         None
     }
 
-    fn timeout(&mut self, _: Now, _: &mut dyn driver::WorkerSink) {}
+    fn post_due_timers(&mut self, _: Now) {}
 }
 
 /// A running driver and the thread that answers its requests.

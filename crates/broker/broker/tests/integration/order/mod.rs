@@ -30,12 +30,12 @@ fn held_messages_congest_the_worker_until_the_write_commits() {
         broker.publish(conn(2), "b", &body, AtMostOnce);
     }
     assert!(broker.take(conn(3)).is_empty());
-    assert!(broker.dispatcher(0).is_congested() && !broker.dispatcher(1).is_congested());
+    assert!(broker.dispatcher(0).is_congested(0) && !broker.dispatcher(1).is_congested(0));
     engine.release_all();
     broker.run_until_idle();
     let received = broker.take(conn(3));
     assert_eq!((received.len(), &*received[0]), (151, "first"));
-    assert!(!broker.dispatcher(0).is_congested());
+    assert!(!broker.dispatcher(0).is_congested(0));
 }
 
 #[test]
