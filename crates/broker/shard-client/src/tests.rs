@@ -24,6 +24,7 @@ use storage::memory::MemoryEngine;
 
 use crate::frame::{CONNECTION_WINDOW, SHARD_CONNECTION_WINDOW};
 use crate::framing::{Target, write_with};
+use crate::uplink::tenant_credit::TENANT_WINDOW;
 use crate::{Client, Gateway, Output, ShardConnectionError, ShardConnectionId, WorkerSink};
 
 #[derive(Default)]
@@ -462,6 +463,19 @@ fn connect_to_named_tenant<const COUNT: usize>(cluster: &mut Cluster) -> [ConnId
     cluster.run();
     cluster.broker.worker.take();
     conns
+}
+
+#[test]
+fn tenant_leaves_the_others_credit_of_the_shard_conn() {
+    let mut cluster = Cluster::new();
+    let [large, small] = connect_to_named_tenant(&mut cluster);
+    let other = cluster.broker.connect(cluster.now, 1);
+    cluster.broker.request(cluster.now, large, None, publish("b", TENANT_WINDOW));
+    cluster.broker.request(cluster.now, small, None, publish("b", 1));
+    cluster.broker.request(cluster.now, other, None, publish("b", 1));
+    assert_eq!(cluster.broker.worker.suspended, [large, small]);
+    cluster.run();
+    assert!(cluster.broker.worker.suspended.is_empty());
 }
 
 #[test]

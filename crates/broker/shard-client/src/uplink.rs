@@ -2,8 +2,11 @@
 //! what the leader sends back.
 //!
 //! Requests take credit, which the leader returns when it has executed them. A connection without
-//! credit is suspended. Without credit for the shard connection, the worker stops reading its
-//! clients. The shard connection itself is always read.
+//! credit is suspended, and so is one whose tenant has used up its share. Without credit for the
+//! shard connection, the worker stops reading its clients. The shard connection itself is always
+//! read.
+
+pub(crate) mod tenant_credit;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,6 +18,7 @@ use broker_api::{ConnId, Message, Notice, Request, RequestId, log_client};
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 
+use self::tenant_credit::TenantCredit;
 use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::{
@@ -39,6 +43,7 @@ pub(crate) struct Uplink {
     connections: HashMap<ConnId, UplinkConnection>,
     /// The cost of the requests for which the shard connection has not got its credit back.
     spent_credit: usize,
+    tenant_credit: TenantCredit,
     messages: ReceivedMessages,
     bulk: FrameReader,
     budget: Arc<MemoryBudget>,
@@ -55,8 +60,16 @@ struct UplinkConnection {
     /// The cost of the requests for which the connection has not got its credit back.
     spent_credit: usize,
     tenant: TenantId,
+    /// The connection is suspended until its tenant has credit again.
+    awaits_tenant_credit: bool,
     /// A frame of the connection was lost, so its later requests must not be executed.
     has_failed: bool,
+}
+
+impl UplinkConnection {
+    fn is_suspended(&self) -> bool {
+        self.spent_credit >= CONNECTION_WINDOW || self.awaits_tenant_credit
+    }
 }
 
 impl Uplink {
@@ -76,6 +89,7 @@ impl Uplink {
             worker_index,
             connections: HashMap::new(),
             spent_credit: 0,
+            tenant_credit: TenantCredit::default(),
             messages: ReceivedMessages::default(),
             bulk: FrameReader::default(),
             budget,
@@ -120,10 +134,16 @@ impl Uplink {
 
         // `spent_credit` is the cost of the requests for which the leader has not returned credit
         // yet.
-        let had_credit = connection.spent_credit < CONNECTION_WINDOW;
-        connection.spent_credit += request_cost(bytes);
-        self.spent_credit += request_cost(bytes);
-        if had_credit && connection.spent_credit >= CONNECTION_WINDOW {
+        let was_suspended = connection.is_suspended();
+        let cost = request_cost(bytes);
+        connection.spent_credit += cost;
+        self.spent_credit += cost;
+        self.tenant_credit.spend(connection.tenant, cost);
+        if !connection.awaits_tenant_credit {
+            connection.awaits_tenant_credit =
+                self.tenant_credit.must_suspend(connection.tenant, conn, self.spent_credit);
+        }
+        if !was_suspended && connection.is_suspended() {
             worker.suspend_requests(conn, true);
         }
         true
@@ -136,7 +156,8 @@ impl Uplink {
     }
 
     pub(crate) fn disconnect(&mut self, conn: ConnId) {
-        if self.connections.remove(&conn).is_some() {
+        if let Some(connection) = self.connections.remove(&conn) {
+            self.tenant_credit.release(connection.tenant, connection.spent_credit);
             self.transport.send(Target::of(conn), &ToLeader::Disconnect);
         }
     }
@@ -206,8 +227,11 @@ impl Uplink {
                     is_in_use || has_quota
                 });
             }
-            // The amount comes from another node, and a faulty one can return more than was spent.
-            FromLeader::Credit(cost) => self.spent_credit = self.spent_credit.saturating_sub(cost),
+            FromLeader::Credit(cost) => {
+                // The amount comes from another node, and a faulty one can return more than was spent.
+                self.spent_credit = self.spent_credit.saturating_sub(cost);
+                self.resume_tenants(worker);
+            }
             FromLeader::Deliveries(receivers) => {
                 receivers.into_iter().for_each(|receiver| self.deliver(receiver, worker));
             }
@@ -238,6 +262,17 @@ impl Uplink {
             }
         }
         Ok(())
+    }
+
+    /// Resumes the connections that have waited only for the credit of their tenant.
+    fn resume_tenants(&mut self, worker: &mut dyn WorkerSink) {
+        for conn in self.tenant_credit.take_resumed(self.spent_credit) {
+            let Some(connection) = self.connections.get_mut(&conn) else { continue };
+            connection.awaits_tenant_credit = false;
+            if !connection.is_suspended() {
+                worker.suspend_requests(conn, false);
+            }
+        }
     }
 
     fn deliver(&mut self, receiver: Receiver, worker: &mut dyn WorkerSink) {
@@ -277,16 +312,20 @@ impl Uplink {
             }
             FromLeader::Credit(cost) => {
                 // Resume the client's requests if this credit brings it back within its window.
-                let had_credit = connection.spent_credit < CONNECTION_WINDOW;
-                // Saturate, because a faulty leader can return more than was spent.
-                connection.spent_credit = connection.spent_credit.saturating_sub(cost);
-                if !had_credit && connection.spent_credit < CONNECTION_WINDOW {
+                let was_suspended = connection.is_suspended();
+                // A faulty leader can return more than was spent.
+                let cost = cost.min(connection.spent_credit);
+                connection.spent_credit -= cost;
+                self.tenant_credit.release(connection.tenant, cost);
+                if was_suspended && !connection.is_suspended() {
                     worker.suspend_requests(conn, false);
                 }
             }
             FromLeader::Refused => worker.on_refused(conn),
             FromLeader::RateLimit(limits) => worker.set_rate_limit(conn, &limits),
             FromLeader::Tenant(tenant, quota) => {
+                self.tenant_credit.release(connection.tenant, connection.spent_credit);
+                self.tenant_credit.spend(tenant, connection.spent_credit);
                 connection.tenant = tenant;
                 let create = || Arc::new(MemoryAccount::new(self.budget.clone()));
                 let account = self.accounts.entry(tenant).or_insert_with(create);
