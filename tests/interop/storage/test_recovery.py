@@ -216,7 +216,7 @@ def test_zeroed_sector_loses_only_the_records_that_an_alarm_names(site, seed):
     least, most = all_but(lost + possible, COUNT + 3), all_but(lost, COUNT + 3)
     for name, numbers in found.items():
         assert set(least[name]) <= set(numbers) <= set(most[name]) and numbers == sorted(set(numbers)), name
-    assert not lost + possible or path.suffix in (".seg", ".pack", ".log", ".wal", ".idx")
+    assert not lost + possible or path.suffix in (".seg", ".pack", ".log", ".wal")
 
 
 @pytest.mark.parametrize("option", ["--lost", pytest.param("--below", marks=pytest.mark.performance)])

@@ -273,10 +273,10 @@ impl FileSet {
         }
 
         // An index file is verified together with its batches.
-        if file.name.ends_with(".idx") {
+        let (id, kind) = data_file::parse_name(&file.name)?;
+        if file.name != data_file::data_name(id, kind) {
             return None;
         }
-        let (id, kind) = data_file::parse_name(&file.name)?;
         data_file::verify(vfs, id, kind).first().map(|corruption| corruption.reason.to_string())
     }
 

@@ -125,9 +125,9 @@ impl FileRole {
                  damaged data."
             }
             Self::DataFile => {
-                "Readers skip the records in the corrupt region. Restore the data directory \
-                 from a backup onto a healthy disk, or run `robust-server storage repair` to \
-                 continue without them."
+                "Readers replace a corrupt index with its copy, and skip corrupt records. Restore \
+                 the data directory from a backup onto a healthy disk, or run `robust-server \
+                 storage repair` to continue with all records that are intact."
             }
             Self::OtherVersion => {
                 "The file is not corrupt. Use the server version that wrote the data directory."

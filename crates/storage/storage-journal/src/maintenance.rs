@@ -886,7 +886,8 @@ pub(crate) fn needs_manifest(name: &str) -> bool {
 }
 
 /// Returns the first file that the manifest references but that does not exist. Except with
-/// [`OnDamage::Fail`], missing data files are left to the first maintenance step.
+/// [`OnDamage::Fail`], missing data files are left to the first maintenance step. So is a missing
+/// index in any case, because its copy replaces it.
 pub(crate) fn first_missing_file(
     vfs: &dyn Vfs,
     content: &ManifestState,
@@ -895,9 +896,8 @@ pub(crate) fn first_missing_file(
     let names: HashSet<String> = vfs.list("")?.into_iter().collect();
     let mut required = Vec::new();
     if on_damage == OnDamage::Fail {
-        for (id, meta) in &content.data_files {
-            required.extend(data_file::names(*id, meta.kind));
-        }
+        let data_files = content.data_files.iter();
+        required.extend(data_files.map(|(id, meta)| data_file::data_name(*id, meta.kind)));
     }
     required.extend(content.state.iter().map(|file| state_table::name(file.id)));
     Ok(required.into_iter().find(|name| !names.contains(name)))

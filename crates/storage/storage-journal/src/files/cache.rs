@@ -22,7 +22,7 @@ use storage::{Offset, ReadError, StoredBatch};
 use crate::files::FileId;
 use crate::files::data_file::{
     self, BlockCache, DamageSink, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch,
-    ReadRanges, RecordFilter,
+    NO_RECORDS, ReadRanges, RecordFilter,
 };
 use crate::format::tier_rows::ObjectExtent;
 use crate::fs::vfs::{Vfs, VfsFile};
@@ -31,8 +31,6 @@ use crate::fs::vfs::{Vfs, VfsFile};
 const OPEN_MAX: usize = 256;
 /// The memory that the cache itself needs for each index, which is as much as a small index has.
 const INDEX_ENTRY_BYTES: usize = 128;
-/// The unreadable offsets of damage that affects no record.
-const NO_RECORDS: std::ops::Range<Offset> = 0..0;
 
 /// Opens data files on demand and runs queries on their extents.
 #[derive(Debug)]
@@ -106,7 +104,8 @@ impl DataFileCache {
     }
 
     /// Returns the file from the cache or the disk, or `None` if it has been removed. A damaged
-    /// header or footer is an error, unless the caller passes a `damage` sink to report it to.
+    /// header or footer, or a missing index file, is an error unless the caller passes a `damage`
+    /// sink to report it to.
     fn open(
         &self,
         id: FileId,
@@ -169,12 +168,13 @@ impl DataFileCache {
         &self,
         data_file: &DataFile,
         extent: &Extent,
+        damage: Option<&dyn DamageSink>,
     ) -> Result<Arc<ExtentIndex>, DataFileError> {
         let key = (FileId(extent.file), extent.section.0);
         if let Some(index) = lock(&self.indexes).get(&key) {
             return Ok(index);
         }
-        let index = Arc::new(data_file.index(extent.section)?);
+        let index = Arc::new(data_file.index_or_copy(extent.section, damage)?);
         lock(&self.indexes).insert(key, index.clone(), INDEX_ENTRY_BYTES + index.memory_bytes());
         Ok(index)
     }
@@ -219,8 +219,8 @@ pub(crate) struct ExtentQueries<'a> {
 }
 
 impl ExtentQueries<'_> {
-    /// Runs `query` with a reader for the extent. With a damage sink, an extent whose file or index
-    /// is damaged is reported and skipped, and the result is `T::default()`.
+    /// Runs `query` with a reader for the extent. With a damage sink, an extent whose file or both
+    /// copies of whose index are damaged is reported and skipped, and the result is `T::default()`.
     fn with<T: Default>(
         &self,
         extent: &Extent,
@@ -262,7 +262,7 @@ impl ExtentQueries<'_> {
             None => self.cache.open(FileId(extent.file), self.damage)?,
         };
         let Some(data_file) = data_file else { return Ok(None) };
-        Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
+        Ok(Some((self.cache.index(&data_file, extent, self.damage)?, data_file)))
     }
 
     /// Returns the last visible offset of each subject in an extent.

@@ -5,10 +5,12 @@
 //! There are three kinds of data file, which share one implementation:
 //!
 //! - A *pack* holds the extents of many logs, sorted by log, followed by their index.
-//! - A *dedicated file* holds one extent. Its `.log` file contains only the blocks.
-//!   The index is in a separate `.idx` file.
+//! - A *dedicated file* holds one extent. Its blocks are in a `.log` file, and its index is in a
+//!   separate `.idx` file.
 //! - An *adopted segment* is a former WAL segment with a separate index. Each batch is a block, and
 //!   the other bytes of the segment lie unused between the blocks.
+//!
+//! Every kind also has a [copy](index_copy) of its index part, apart from the original.
 //!
 //! ```text
 //!  <file id>.pack         [header][data part][index part][directory][footer]
@@ -16,12 +18,15 @@
 //!  <base>.<file id>.idx   [header][index part][directory][footer]
 //!  <file id>.wal          a WAL segment
 //!  <file id>.idx          as for a dedicated file
+//!  <file id>.idx.copy     [index copy]                               only for an adopted segment
 //!
 //!  header      0 [magic: 8 bytes][format: u16][kind: u8][zero: u8]
 //!             12 [compat: u32][ro_compat: u32][incompat: u32]       feature flags
-//!             24 [file id: u64][key id: u64 = 0][base: u64][zero: 12 bytes]
+//!             24 [file id: u64][key id: u64 = 0][base: u64]
+//!             48 [end of the index copy: u64][zero: u32]            0 except in a pack
 //!             60 [crc: u32]                                         not seeded, over 0..60
 //!  data part   (blocks of one extent)*                              in the order of the directory
+//!              [index copy][zeros]                                   zeros only in a pack
 //!  index part  ([columns][section])*                                in the order of the directory
 //!  section     0 [crc: u32][blocks: u32][subjects: u32][name bytes: u32]
 //!             16 [log: u64][data position: u64][column bytes: u64]
@@ -60,8 +65,8 @@
 //! A block is stored as its batches or in [compressed](compression) form. Its `length` and `crc`
 //! describe the stored bytes, so damage is found before decompression.
 //!
-//! Except in an adopted segment, there is no padding. Every byte belongs to the header, the footer
-//! or exactly one checksummed part, which [`DataFile::verify`] checks.
+//! Except in an adopted segment, every byte belongs to the header, the footer, the zeros after the
+//! index copy or exactly one checksummed part, which [`DataFile::verify`] checks.
 //!
 //! The manifest determines which files are valid, and the caller's [`RecordFilter`] determines
 //! which records are visible.
@@ -82,6 +87,7 @@ mod column;
 mod compression;
 mod directory;
 mod extent_index;
+mod index_copy;
 mod layout;
 mod open;
 mod reader;
@@ -104,6 +110,8 @@ pub use writer::DataFileWriter;
 pub const BLOCK_BYTES: usize = 64 << 10;
 /// The maximum size of a batch, for both writing and reading.
 pub const BATCH_BYTES_MAX: usize = crate::format::frame::FRAME_BYTES_MAX;
+/// The unreadable offsets of damage that affects no record.
+pub(crate) const NO_RECORDS: Range<Offset> = 0..0;
 
 /// The kind of a data file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -120,10 +128,10 @@ pub enum DataFileKind {
     Adopted,
 }
 
-/// Returns the file names of a data file: the file with the batches, then the index file if it is
-/// separate.
+/// Returns the file names of a data file: the file with the batches, then the index and its copy
+/// if they are separate files.
 pub fn names(id: FileId, kind: DataFileKind) -> impl Iterator<Item = String> {
-    std::iter::once(data_name(id, kind)).chain(index_name(id, kind))
+    std::iter::once(data_name(id, kind)).chain(index_name(id, kind)).chain(copy_name(id, kind))
 }
 
 pub(crate) fn data_name(id: FileId, kind: DataFileKind) -> String {
@@ -143,6 +151,15 @@ fn index_name(id: FileId, kind: DataFileKind) -> Option<String> {
     }
 }
 
+/// Returns the name of the separate file with the copy of the index, if there is one.
+fn copy_name(id: FileId, kind: DataFileKind) -> Option<String> {
+    match kind {
+        DataFileKind::Pack | DataFileKind::Dedicated { .. } => None,
+        // Nothing can be appended to the file with the batches, which the WAL may still use.
+        DataFileKind::Adopted => Some(format!("{id}.idx.copy")),
+    }
+}
+
 /// Parses a file name. Returns `None` if [`names`] could not have produced it.
 pub fn parse_name(name: &str) -> Option<(FileId, DataFileKind)> {
     // An offset has the same number of digits as a file id.
@@ -151,6 +168,7 @@ pub fn parse_name(name: &str) -> Option<(FileId, DataFileKind)> {
     match extension {
         "pack" => Some((FileId::parse(stem)?, DataFileKind::Pack)),
         "wal" | "idx" if !stem.contains('.') => Some((FileId::parse(stem)?, DataFileKind::Adopted)),
+        "copy" => Some((FileId::parse(stem.strip_suffix(".idx")?)?, DataFileKind::Adopted)),
         "log" | "idx" => {
             let (base, id) = stem.split_once('.')?;
             Some((FileId::parse(id)?, DataFileKind::Dedicated { base: offset(base)? }))
@@ -347,7 +365,7 @@ mod tests {
         for (kind, count) in [
             (DataFileKind::Pack, 1),
             (DataFileKind::Dedicated { base: u64::MAX }, 2),
-            (DataFileKind::Adopted, 2),
+            (DataFileKind::Adopted, 3),
         ] {
             assert_eq!(names(id, kind).count(), count);
             for name in names(id, kind) {
@@ -360,6 +378,7 @@ mod tests {
             "",
             "00000000000000000001.seg",
             "1.pack",
+            "00000000000000000001.state.copy",
             "+0000000000000000001.pack",
             "99999999999999999999.pack",
             "00000000000000000007.log",

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::fs::vfs::VfsFile;
 
-/// A file in memory that is written from start to end.
+/// A file in memory that is written without gaps.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryFile(Mutex<Vec<u8>>);
 
@@ -22,10 +22,14 @@ impl VfsFile for MemoryFile {
 
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
         let mut content = self.content();
-        if position != content.len() as u64 {
+        if position > content.len() as u64 {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        content.extend_from_slice(bytes);
+
+        let existing = &mut content[position as usize..];
+        let (overwritten, appended) = bytes.split_at(bytes.len().min(existing.len()));
+        existing[..overwritten.len()].copy_from_slice(overwritten);
+        content.extend_from_slice(appended);
         Ok(bytes.len())
     }
 

@@ -176,7 +176,11 @@ fn startup_quarantines_damage_to_every_kind_of_file() {
         let lost = check_losses(&journal, &all, &case);
         lossy += usize::from(lost > 0);
         assert!(journal.get("one", b"k").is_some(), "{case}");
-        assert!(lost == 0 || !name.contains(".state"), "{case}");
+        assert!(lost == 0 || !(name.contains(".state") || name.ends_with(".idx")), "{case}");
+        if name.ends_with(".log") {
+            // No read finds damage in the copy of the index, which is the end of this file.
+            journal.scan_files();
+        }
         while journal.maintain() {}
         for log in LOGS {
             let committed = commit(&journal, durable([record(log, 0, 1, &[])])).expect("space");
@@ -263,9 +267,8 @@ fn damage_while_running_is_skipped_by_queries_and_removed_by_maintenance() {
     let (intact, all) = populated();
     let first =
         |end: &str| intact.list("").expect("alive").into_iter().find(|name| name.ends_with(end));
-    let [pack, log, index] =
-        [".pack", ".log", ".idx"].map(|end| (first(end).expect("exists"), 200));
-    for (name, at) in [newest_record(&intact), pack, log, (index.0, 100)] {
+    let [pack, log] = [".pack", ".log"].map(|end| (first(end).expect("exists"), 200));
+    for (name, at) in [newest_record(&intact), pack, log] {
         let sim = intact.fork(1);
         let journal = open(&sim, OnDamage::Fail).expect("intact");
         Harm::Flip(at).apply(&sim, &name);

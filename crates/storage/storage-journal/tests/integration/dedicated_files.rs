@@ -8,6 +8,7 @@ use storage::{
     Append, Body, CursorState, Engine, LogId, Op, ReadLimits, StoredRecord, WriteBatch, WriteMode,
     batch, suite,
 };
+use storage_journal::files::data_file::{self, DataFile};
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
@@ -47,8 +48,14 @@ fn commit(journal: &JournalEngine, ops: Vec<Op>) {
     suite::commit(journal, WriteBatch { ops, mode: WriteMode::Async }).expect("space");
 }
 
-/// Returns the first and end offset of a file, and checks that it contains only batches.
-fn offsets(bytes: &[u8]) -> (u64, u64) {
+/// Returns the first and end offset of a file, and checks that only batches precede its index copy.
+fn offsets(sim: &SimFs, name: &str) -> (u64, u64) {
+    let (id, kind) = data_file::parse_name(name).expect("a data file");
+    let vfs: Arc<dyn Vfs> = Arc::new(sim.clone());
+    let directory = DataFile::open(&vfs, id, kind).and_then(|file| file.directory());
+    let block_bytes = directory.expect("intact")[0].compressed_bytes as usize;
+    let bytes = &sim.contents(name).expect("there")[..block_bytes];
+
     let number = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight"));
     let length = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four"));
     let mut at = 0;
@@ -69,7 +76,7 @@ fn files(sim: &SimFs) -> Vec<String> {
 }
 
 #[test]
-fn dedicated_files_merge_in_tiers_and_contain_only_batches() {
+fn dedicated_files_merge_in_tiers_and_start_with_their_batches() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
     let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
@@ -92,7 +99,7 @@ fn dedicated_files_merge_in_tiers_and_contain_only_batches() {
     let mut ranges: Vec<_> = named
         .iter()
         .map(|name| {
-            let (base, end) = offsets(&sim.contents(name).expect("there"));
+            let (base, end) = offsets(&sim, name);
             assert!(name.starts_with(&format!("{base:020}.")), "{name}");
             (base, end)
         })
@@ -137,7 +144,7 @@ fn trimmed_dedicated_file_is_rewritten_without_dead_records() {
         commit(&journal, (end..end + 10).map(|number| record(LOG, number)).collect());
         while journal.maintain() {}
     }
-    let held = || offsets(&sim.contents(&files(&sim)[0]).expect("there"));
+    let held = || offsets(&sim, &files(&sim)[0]);
     let (_, end) = held();
     assert!(end > 40, "the remainder is less than half of {end} records");
     commit(&journal, vec![Op::Trim { log: LOG, first: end - 20 }]);

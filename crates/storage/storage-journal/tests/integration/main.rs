@@ -6,6 +6,7 @@ mod conformance;
 mod data_files;
 mod dedicated_files;
 mod erasure;
+mod index_damage;
 mod manifest;
 mod non_blocking;
 mod pool;

@@ -82,6 +82,21 @@ fn scan_finds_damage_in_every_kind_of_file_and_the_repair_loses_nothing() {
 }
 
 #[test]
+fn damaged_index_fails_no_read_and_is_repaired_without_a_peer() {
+    let [node, intact] = replicas();
+    let pack = node.files(".pack").pop().expect("exists");
+    // The section of the only extent precedes the directory and the footer.
+    flip(&node, ".pack", 0, node.disk.contents(&pack).expect("exists").len() - 200);
+    node.replica.close();
+    let node = node.crash(CrashModel::Kill);
+
+    assert_eq!(node.digest().1, intact.digest().1);
+    assert_eq!(node.replica.damage().len(), 1);
+    repair(&node, &[]);
+    assert_eq!((node.replica.damage(), node.digest().1), (Vec::new(), intact.digest().1));
+}
+
+#[test]
 fn scan_of_intact_files_writes_nothing() {
     let [node] = replicas();
     let before = node.disk.counts();

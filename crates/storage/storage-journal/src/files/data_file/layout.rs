@@ -12,15 +12,17 @@ pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FOOTER_BYTES: usize = 64;
 /// The position of the checksum in the footer. It covers the bytes before it.
 const FOOTER_CRC_AT: usize = 52;
+/// The position of the header's field with the end of the index copy.
+const COPY_END_AT: usize = 48;
 
 const MAGIC: &[u8; 8] = b"RMQUNIT\0";
 const FOOTER_MAGIC: &[u8; 8] = b"RMQUNEND";
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 
 /// An open file with its name, for error messages.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct NamedFile {
     name: String,
     file: Arc<dyn VfsFile>,
@@ -42,6 +44,10 @@ impl NamedFile {
             Ok(file) => Ok(Self { name, file }),
             Err(source) => Err(DataFileError::Io { file: name, source }),
         }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
     }
 
     pub(super) fn length(&self) -> Result<u64, DataFileError> {
@@ -95,8 +101,9 @@ fn kind_byte(kind: DataFileKind) -> (u8, u64) {
     }
 }
 
-/// Encodes the header of a pack, or of a dedicated file's index.
-pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
+/// Encodes the header of a pack, or of a dedicated file's index. Only a pack has a `copy_end`
+/// other than 0, which is the position after its index copy.
+pub(super) fn header(id: FileId, kind: DataFileKind, copy_end: u64) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     let (kind, base) = kind_byte(kind);
     let mut out = header.as_mut_slice();
@@ -109,17 +116,24 @@ pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
     // The key id.
     out.put_u64_le(0);
     out.put_u64_le(base);
+    out.put_u64_le(copy_end);
     let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
     put(&mut header, HEADER_BYTES - 4, &crc.to_le_bytes());
     header
 }
 
-/// Checks that the file starts with the header for this id and kind.
-pub(super) fn check_header(
+/// Returns the position after the index copy of a pack.
+pub(super) fn read_copy_end(pack: &NamedFile, id: FileId) -> Result<u64, DataFileError> {
+    let header = read_header(pack, id, DataFileKind::Pack)?;
+    Ok(u64_at(&header, COPY_END_AT).expect("the header is complete"))
+}
+
+/// Reads the header, and checks that it belongs to this id and kind.
+pub(super) fn read_header(
     file: &NamedFile,
     id: FileId,
     kind: DataFileKind,
-) -> Result<(), DataFileError> {
+) -> Result<Bytes, DataFileError> {
     let corrupt = |reason| DataFileError::from(file.corruption(0, reason));
     let bytes = file.read(0, HEADER_BYTES)?;
     if !bytes.starts_with(MAGIC) {
@@ -144,7 +158,7 @@ pub(super) fn check_header(
     if !is_this_file {
         return Err(corrupt("the header belongs to another data file"));
     }
-    Ok(())
+    Ok(bytes)
 }
 
 /// The footer of a pack, or of a dedicated file's index.
@@ -240,13 +254,13 @@ mod tests {
     #[test]
     fn data_file_header_with_unknown_features_is_rejected() {
         let sim = SimFs::new(1);
-        let mut bytes = header(FileId(7), DataFileKind::Pack);
+        let mut bytes = header(FileId(7), DataFileKind::Pack, 0);
         put(&mut bytes, 20, &4_u32.to_le_bytes());
         let crc = crc32c::crc32c(&bytes[..HEADER_BYTES - 4]);
         put(&mut bytes, HEADER_BYTES - 4, &crc.to_le_bytes());
         sim.create("a").expect("new").pwrite(&bytes, 0).expect("writes");
         let file = NamedFile::open(&sim, "a".into()).expect("exists");
-        let rejected = check_header(&file, FileId(7), DataFileKind::Pack);
+        let rejected = read_header(&file, FileId(7), DataFileKind::Pack);
         assert!(matches!(
             rejected,
             Err(DataFileError::OtherVersion { format: FORMAT, features: 4, .. })

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use storage::state::query::WantedPart;
 
 use super::extent_index::{ColumnsLocation, ExtentIndex, SECTION_HEADER_BYTES};
+use super::index_copy::IndexCopy;
 use super::layout::{self, Footer, NamedFile, seed};
 use super::{
-    Corruption, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId, data_name,
-    directory, index_name,
+    Corruption, DamageSink, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId,
+    NO_RECORDS, copy_name, data_name, directory, index_name,
 };
 use crate::fs::vfs::{Vfs, VfsFile};
 
@@ -23,6 +24,8 @@ pub struct DataFile {
     pub(super) data: NamedFile,
     /// The index file of a dedicated file.
     separate_index: Option<NamedFile>,
+    /// The file with the index copy of an adopted segment.
+    separate_copy: Option<NamedFile>,
     pub(super) footer: Footer,
     /// `false` if the footer is unknown, so that positions cannot be checked against it.
     has_footer: bool,
@@ -35,30 +38,52 @@ impl DataFile {
     ///
     /// Returns [`DataFileError`] if the file is unreadable, corrupt or too new.
     pub fn open(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Result<Self, DataFileError> {
-        let unchecked = Self::open_unchecked(vfs, id, kind)?;
-        layout::check_header(unchecked.index_file(), id, kind)?;
-        let footer = Footer::read(unchecked.index_file(), id, kind)?;
-        Ok(Self { footer, has_footer: true, ..unchecked })
+        let open = |name| NamedFile::open(vfs.as_ref(), name);
+        let mut file = Self::from_data(id, kind, open(data_name(id, kind))?);
+        file.separate_index = index_name(id, kind).map(open).transpose()?;
+        file.separate_copy = copy_name(id, kind).map(open).transpose()?;
+
+        layout::read_header(file.index_file(), id, kind)?;
+        let footer = Footer::read(file.index_file(), id, kind)?;
+        Ok(Self { footer, has_footer: true, ..file })
     }
 
     /// Opens a data file without reading its header and footer. Its extents are readable, because
-    /// their checksums depend only on the file id, but its directory is not.
+    /// their checksums depend only on the file id, but its directory is not. The file with the
+    /// index, or the one with its copy, can be missing.
     pub(crate) fn open_unchecked(
         vfs: &Arc<dyn Vfs>,
         id: FileId,
         kind: DataFileKind,
     ) -> Result<Self, DataFileError> {
-        let data = NamedFile::open(vfs.as_ref(), data_name(id, kind))?;
-        let index_file = index_name(id, kind).map(|name| NamedFile::open(vfs.as_ref(), name));
-        let separate_index = index_file.transpose()?;
-        Ok(Self { id, kind, data, separate_index, footer: Footer::default(), has_footer: false })
+        let open = |name| NamedFile::open(vfs.as_ref(), name);
+        let mut file = Self::from_data(id, kind, open(data_name(id, kind))?);
+        file.separate_copy = match copy_name(id, kind).map(open).transpose() {
+            Err(error) if error.is_damage() => None,
+            opened => opened?,
+        };
+        file.separate_index = match index_name(id, kind).map(open).transpose() {
+            Err(error) if error.is_damage() => Some(file.index_copy()?.into_file()),
+            opened => opened?,
+        };
+        Ok(file)
     }
 
     /// Wraps a pack that is not in the data directory, as [`Self::open_unchecked`] opens one.
     pub(crate) fn from_pack(id: FileId, name: String, file: Arc<dyn VfsFile>) -> Self {
-        let kind = DataFileKind::Pack;
-        let data = NamedFile::new(name, file);
-        Self { id, kind, data, separate_index: None, footer: Footer::default(), has_footer: false }
+        Self::from_data(id, DataFileKind::Pack, NamedFile::new(name, file))
+    }
+
+    fn from_data(id: FileId, kind: DataFileKind, data: NamedFile) -> Self {
+        Self {
+            id,
+            kind,
+            data,
+            separate_index: None,
+            separate_copy: None,
+            footer: Footer::default(),
+            has_footer: false,
+        }
     }
 
     /// Returns the file id.
@@ -71,7 +96,7 @@ impl DataFile {
         self.kind
     }
 
-    /// Returns the total size, including a separate index file.
+    /// Returns the total size, including a separate index file but not a separate copy of it.
     pub fn disk_bytes(&self) -> u64 {
         let index = self.footer.directory + self.footer.directory_length;
         let index = index.saturating_add(layout::FOOTER_BYTES as u64);
@@ -106,8 +131,62 @@ impl DataFile {
     ///
     /// Returns [`DataFileError`] if the index is unreadable or corrupt.
     pub fn index(&self, section: (u64, u32)) -> Result<ExtentIndex, DataFileError> {
+        self.index_in(self.index_file(), section)
+    }
+
+    /// Like [`Self::index`]. With a `damage` sink, it reads a damaged section from the copy.
+    pub(crate) fn index_or_copy(
+        &self,
+        section: (u64, u32),
+        damage: Option<&dyn DamageSink>,
+    ) -> Result<ExtentIndex, DataFileError> {
+        self.read_index_or_copy(damage, |file| self.index_in(file, section))
+    }
+
+    /// Runs `read` on the index. With a `damage` sink, a read that finds damage is repeated on the
+    /// copy. If that succeeds, the sink gets damage without a loss, so that the file is rewritten.
+    pub(super) fn read_index_or_copy<T>(
+        &self,
+        damage: Option<&dyn DamageSink>,
+        read: impl Fn(&NamedFile) -> Result<T, DataFileError>,
+    ) -> Result<T, DataFileError> {
+        let Some(damage) = damage else { return read(self.index_file()) };
+        // A failure counts as damage only if it repeats.
+        let index_error = match read(self.index_file()).or_else(|_| read(self.index_file())) {
+            Err(error) if error.is_damage() => error,
+            result => return result,
+        };
+
+        match self.index_copy().and_then(|copy| read(&copy.into_file())) {
+            Ok(value) => {
+                damage.skip(NO_RECORDS, &index_error);
+                Ok(value)
+            }
+            Err(error) if error.is_damage() => Err(index_error),
+            // The copy can be intact, so the caller must not give up the records.
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens the copy of the index part.
+    pub(super) fn index_copy(&self) -> Result<IndexCopy, DataFileError> {
+        let file = match self.kind {
+            DataFileKind::Pack | DataFileKind::Dedicated { .. } => &self.data,
+            DataFileKind::Adopted => {
+                let missing = || self.data.corruption(0, "the copy of its index is missing");
+                self.separate_copy.as_ref().ok_or_else(missing)?
+            }
+        };
+        IndexCopy::open(file, self.id, self.kind)
+    }
+
+    /// Reads a section from `file`, which is the index or its copy.
+    fn index_in(
+        &self,
+        file: &NamedFile,
+        section: (u64, u32),
+    ) -> Result<ExtentIndex, DataFileError> {
         let (position, length) = section;
-        let file = self.index_file();
         let corrupt = |reason| DataFileError::from(file.corruption(position, reason));
 
         // Without a footer, the bounds of the file's parts are unknown and are not checked.

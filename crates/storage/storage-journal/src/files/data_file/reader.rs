@@ -16,7 +16,7 @@ use storage::{Offset, Subjects};
 use super::column::{self, BatchEntry, Columns, Span};
 use super::compression::{self, CompressedBlock};
 use super::extent_index::{Block, ColumnsLocation};
-use super::layout::seed;
+use super::layout::{NamedFile, seed};
 use super::select::SubjectSelection;
 use super::{BLOCK_BYTES, DamageSink, DataFile, DataFileError, ExtentIndex, FlushedBatch};
 
@@ -127,14 +127,24 @@ impl ExtentReader<'_> {
 
     /// Reads the batches of one block.
     pub(super) fn block(&self, at: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
-        let columns = self.columns(at..at + 1)?;
+        let columns = self.intact_column(at)?;
         let data = self.data(at..at + 1)?;
         self.batches(at, &columns, &data, &mut Names::new(), 0, usize::MAX)
     }
 
     /// Reads and decodes the column part of one block.
     pub(super) fn column(&self, at: usize) -> Result<Columns, DataFileError> {
-        self.decoded(at, &self.columns(at..at + 1)?, &SubjectSelection::All)
+        self.decoded(at, &self.intact_column(at)?, &SubjectSelection::All)
+    }
+
+    /// Reads the column part of one block. A reader that skips damage takes a damaged one from the
+    /// copy of the index.
+    fn intact_column(&self, at: usize) -> Result<Chunk, DataFileError> {
+        self.data_file.read_index_or_copy(self.damage, |file| {
+            let column = self.columns_in(file, at..at + 1)?;
+            self.stored_column(&self.index.blocks[at], &column)?;
+            Ok(column)
+        })
     }
 
     /// Like [`Self::read`], but fails on a damaged first block instead of skipping it.
@@ -262,6 +272,11 @@ impl ExtentReader<'_> {
 
     /// Reads the column parts of some blocks without validating them. The result may be short.
     pub(super) fn columns(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
+        self.columns_in(self.data_file.index_file(), blocks)
+    }
+
+    /// Like [`Self::columns`], from `file`, which is the index or its copy.
+    fn columns_in(&self, file: &NamedFile, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
         let (start, end) = self.byte_range(&blocks, |block| (block.column, block.column_length));
         let length = usize::try_from(end - start).unwrap_or(usize::MAX);
         let bytes = match &self.index.columns {
@@ -269,9 +284,7 @@ impl ExtentReader<'_> {
                 let start = usize::try_from(start).unwrap_or(usize::MAX);
                 if start <= inline.len() { inline.slice(start..) } else { Bytes::new() }
             }
-            ColumnsLocation::At(position) => {
-                self.data_file.index_file().read_some(position + start, length)?
-            }
+            ColumnsLocation::At(position) => file.read_some(position + start, length)?,
         };
         Ok(Chunk { blocks, start, bytes })
     }
@@ -302,20 +315,29 @@ impl ExtentReader<'_> {
         selection: &SubjectSelection,
     ) -> Result<Columns, DataFileError> {
         let block = self.index.blocks.get(block_index).copied().unwrap_or_default();
-        let file = self.data_file.index_file();
-        let (section_position, _) = self.index.section;
-        let error_position = match self.index.columns {
-            ColumnsLocation::Inline(_) => section_position,
-            ColumnsLocation::At(position) => position + block.column,
-        };
-        let corrupt = |reason| DataFileError::from(file.corruption(error_position, reason));
+        let bytes = self.stored_column(&block, columns)?;
+        column::decode(&bytes, &block, self.index.subject_count(), selection)
+            .map_err(|reason| self.column_corruption(&block, reason))
+    }
 
+    /// Returns the column part of a block, if it has its checksum.
+    fn stored_column(&self, block: &Block, columns: &Chunk) -> Result<Bytes, DataFileError> {
+        let corrupt = |reason| self.column_corruption(block, reason);
         let bytes = columns.slice(block.column, block.column_length);
         let bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a column"))?;
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.column_crc {
             return Err(corrupt("column checksum mismatch"));
         }
-        column::decode(&bytes, &block, self.index.subject_count(), selection).map_err(corrupt)
+        Ok(bytes)
+    }
+
+    fn column_corruption(&self, block: &Block, reason: &'static str) -> DataFileError {
+        let (section_position, _) = self.index.section;
+        let position = match self.index.columns {
+            ColumnsLocation::Inline(_) => section_position,
+            ColumnsLocation::At(position) => position + block.column,
+        };
+        self.data_file.index_file().corruption(position, reason).into()
     }
 
     /// Returns the bytes that the file has for a block, if they have its checksum.

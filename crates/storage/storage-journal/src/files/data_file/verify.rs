@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::extent_index::{ColumnsLocation, ExtentIndex};
+use super::index_copy::IndexCopy;
 use super::layout::{self, FOOTER_BYTES, Footer};
 
 use super::{Corruption, DataFile, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId};
@@ -32,12 +33,15 @@ pub(crate) struct Verifier {
     sections: Vec<(u64, u32)>,
     /// The current extent and its next block.
     extent: Option<(ExtentIndex, usize)>,
+    /// The copy of the index, and its next chunk.
+    copy: IndexCopy,
+    next_chunk: usize,
     /// `false` if the batches were not in the page cache, and must not stay there.
     was_cached: bool,
 }
 
 impl Verifier {
-    /// Checks the header, the footer and the directory.
+    /// Checks the header, the footer, the directory and the list of chunks of the index copy.
     pub(crate) fn open(
         vfs: &Arc<dyn Vfs>,
         id: FileId,
@@ -46,11 +50,13 @@ impl Verifier {
         let data_file = DataFile::open(vfs, id, kind)?;
         let was_cached = data_file.data.is_cached(data_file.footer.data_end / 2);
         let sections = data_file.directory()?.iter().rev().map(|meta| meta.section).collect();
-        Ok(Self { data_file, sections, extent: None, was_cached })
+        let copy = data_file.index_copy()?;
+        copy.verify_padding()?;
+        Ok(Self { data_file, sections, extent: None, copy, next_chunk: 0, was_cached })
     }
 
-    /// Checks one block or index section and returns its size, or `None` at the end of the file.
-    /// After an error, the next call checks the same part.
+    /// Checks one block, index section or chunk of the index copy, and returns its size, or `None`
+    /// at the end of the file. After an error, the next call checks the same part.
     pub(crate) fn verify_next(&mut self) -> Result<Option<u64>, DataFileError> {
         if let Some((index, at)) = &mut self.extent
             && let Some(block) = index.blocks.get(*at)
@@ -61,6 +67,12 @@ impl Verifier {
             reader.column(*at)?;
             *at += 1;
             return Ok(Some(block.length.into()));
+        }
+
+        if self.next_chunk < self.copy.chunk_count() {
+            let stored = self.copy.stored_chunk(self.next_chunk)?;
+            self.next_chunk += 1;
+            return Ok(Some(stored.len() as u64));
         }
 
         let Some(&section) = self.sections.last() else {
@@ -83,7 +95,7 @@ impl DataFile {
     pub fn verify(&self) -> Vec<Corruption> {
         let mut corruptions = Corruptions::default();
         let part = self.index_file();
-        if let Err(error) = layout::check_header(part, self.id(), self.kind()) {
+        if let Err(error) = layout::read_header(part, self.id(), self.kind()) {
             corruptions.add(error);
         }
         match Footer::read(part, self.id(), self.kind()) {
@@ -129,13 +141,31 @@ impl DataFile {
             expected_index = section_position.saturating_add(section_length.into());
         }
 
-        if is_dense && expected_data != self.footer.data_end {
-            corruptions.push(self.data.corruption(expected_data, "bytes outside any extent"));
+        if let Err(error) = self.verify_index_copy(expected_data) {
+            corruptions.add(error);
         }
         if expected_index != self.footer.directory {
             let reason = "bytes outside any index section";
             corruptions.push(self.index_file().corruption(expected_index, reason));
         }
+    }
+
+    /// Checks the copy of the index. Unless it has its own file, it must fill the data part from
+    /// `blocks_end` on.
+    fn verify_index_copy(&self, blocks_end: u64) -> Result<(), DataFileError> {
+        let copy = self.index_copy()?;
+        for number in 0..copy.chunk_count() {
+            copy.chunk(number)?;
+        }
+        copy.verify_padding()?;
+
+        let is_in_place = self.kind() == DataFileKind::Adopted
+            || (copy.stored.start == blocks_end && copy.padding.end == self.footer.data_end);
+        let index_part = self.footer.index_start(self.kind())..self.footer.directory;
+        if !is_in_place || copy.index != index_part {
+            return Err(self.data.corruption(blocks_end, "the index copy is misplaced").into());
+        }
+        Ok(())
     }
 
     /// Checks that the index of an extent, including its columns, begins at `expected`.

@@ -21,8 +21,8 @@ use super::compression::{BlockCompressor, CompressedBlock};
 use super::extent_index::{Block, SectionDraft};
 use super::layout::{self, Footer, seed};
 use super::{
-    BATCH_BYTES_MAX, BLOCK_BYTES, DataFileKind, Entry, ExtentMeta, FileId, data_name, directory,
-    index_name,
+    BATCH_BYTES_MAX, BLOCK_BYTES, DataFileKind, Entry, ExtentMeta, FileId, copy_name, data_name,
+    directory, index_copy, index_name,
 };
 use crate::fs::vfs::{self, SYNC_BYTES, Vfs, VfsFile};
 
@@ -42,6 +42,8 @@ pub struct DataFileWriter {
     data: Arc<dyn VfsFile>,
     /// The separate index file, which a pack does not have.
     index_file: Option<Arc<dyn VfsFile>>,
+    /// The file for the index copy of an adopted segment.
+    copy_file: Option<Arc<dyn VfsFile>>,
     /// The closed blocks that are not written yet, followed by the batches of the open block.
     buffer: Vec<u8>,
     /// The size of those batches.
@@ -81,7 +83,8 @@ impl DataFileWriter {
         index_file: Option<Arc<dyn VfsFile>>,
     ) -> Self {
         let buffer = match kind {
-            DataFileKind::Pack => layout::header(id, kind).to_vec(),
+            // The header is written last, because it has the position of the index copy.
+            DataFileKind::Pack => vec![0; layout::HEADER_BYTES],
             DataFileKind::Dedicated { .. } | DataFileKind::Adopted => Vec::new(),
         };
         Self {
@@ -89,6 +92,7 @@ impl DataFileWriter {
             kind,
             data,
             index_file,
+            copy_file: None,
             buffer,
             open_bytes: 0,
             batch_bytes: 0,
@@ -102,13 +106,18 @@ impl DataFileWriter {
         }
     }
 
-    /// Gives the WAL segment `segment` the name of a data file, and creates its index file.
+    /// Gives the WAL segment `segment` the name of a data file, and creates its index files.
     pub(crate) fn adopt(vfs: &Arc<dyn Vfs>, id: FileId, segment: &str) -> io::Result<Self> {
         let kind = DataFileKind::Adopted;
         vfs.link(segment, &data_name(id, kind))?;
         let data = vfs.open(&data_name(id, kind))?;
         let index_file = index_name(id, kind).map(|name| vfs.create(&name)).transpose()?;
-        Ok(Self { written: data.length()?, ..Self::on_files(id, kind, data, index_file) })
+        let copy_file = copy_name(id, kind).map(|name| vfs.create(&name)).transpose()?;
+        Ok(Self {
+            written: data.length()?,
+            copy_file,
+            ..Self::on_files(id, kind, data, index_file)
+        })
     }
 
     /// Like [`Self::push`], for a batch that an adopted segment has at `position`.
@@ -314,10 +323,30 @@ impl DataFileWriter {
         Ok(())
     }
 
+    /// Writes the copy of the index part to its own file, or else as the end of the data part.
+    fn write_index_copy(&mut self) -> io::Result<()> {
+        let mut copy = index_copy::encode(&self.index, self.id);
+        if let Some(file) = &self.copy_file {
+            vfs::write_all(file.as_ref(), &copy, 0)?;
+            return file.fdatasync();
+        }
+
+        let copy_end = self.written + copy.len() as u64;
+        copy.resize(copy.len() + index_copy::padding_bytes(self.kind, copy_end), 0);
+        vfs::write_all(self.data.as_ref(), &copy, self.written)?;
+        self.written += copy.len() as u64;
+
+        if self.kind == DataFileKind::Pack {
+            vfs::write_all(self.data.as_ref(), &layout::header(self.id, self.kind, copy_end), 0)?;
+        }
+        Ok(())
+    }
+
     /// Ends the data part, writes the index, the directory and the footer, and syncs the files.
     fn write_index(&mut self) -> io::Result<()> {
         self.end_extent()?;
         self.flush()?;
+        self.write_index_copy()?;
         let data_end = self.written;
 
         // The index follows the batches, unless it has its own file, where it follows the header.
@@ -325,7 +354,7 @@ impl DataFileWriter {
             None => (&self.data, data_end),
             Some(file) => {
                 self.data.fdatasync()?;
-                let header = layout::header(self.id, self.kind);
+                let header = layout::header(self.id, self.kind, 0);
                 vfs::write_all(file.as_ref(), &header, 0)?;
                 (file, header.len() as u64)
             }
