@@ -148,6 +148,21 @@ def test_compaction_keeps_newest_record_per_key(admin, robustmq, token):
     assert read(address, token, 23)[-1] == (22, b"k1", b"new")
 
 
+def test_last_tombstone_removes_its_values_and_the_idempotent_producer_continues(admin, robustmq, token):
+    address = robustmq.address("kafka")
+    create(admin, token, cleanup_policy="compact", max_compaction_lag_ms=100)
+    producer = confluent_kafka.Producer(config(address, **{"enable.idempotence": True, "linger.ms": 1000}))
+    for batch in ([("a", "1"), ("b", "1")], [("a", "2"), ("a", None)]):
+        for key, value in batch:
+            producer.produce(token, value, key)
+        assert producer.flush(TIMEOUT) == 0
+    wait_until(lambda: read(address, token, 4) == [(1, b"b", b"1"), (3, b"a", None)], "both values are removed", 30)
+
+    producer.produce(token, "1", "c")
+    assert producer.flush(TIMEOUT) == 0
+    assert read(address, token, 5)[-1] == (4, b"c", b"1")
+
+
 def test_compacted_topic_keeps_mqtt_messages_published_before_creation(admin, robustmq, token):
     address = robustmq.address("kafka")
     with Client(robustmq.address("mqtt")) as client:

@@ -22,7 +22,7 @@ pub struct RecordRules {
     /// node's limit applies too.
     pub erase_within_ms: Option<u64>,
     /// Compaction spares the records that are younger than this many milliseconds, as Kafka spares its
-    /// active segment. With `None`, it spares only the newest batch.
+    /// active segment. With `None`, it spares no record.
     pub spared_ms: Option<u64>,
     /// The approximate maximum size of those records in bytes, per partition.
     pub spared_bytes: Option<u64>,

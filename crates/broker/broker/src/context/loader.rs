@@ -23,7 +23,7 @@ use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryClass};
 use model::subject::Subject;
 use storage::batch::BatchHeader;
-use storage::{Engine, Isolation, LogId, ReadError, ReadLimits, StoredBatch};
+use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
 
 use super::batch_cache::BatchCache;
 
@@ -82,8 +82,6 @@ impl Drop for LoadPermit {
 pub(crate) enum Lookup {
     /// An offset below which all records were appended more than this many milliseconds ago.
     OlderThan(u64),
-    /// The base offset of the newest batch.
-    NewestBatch,
     /// The first timestamp of the batch at this offset, cast to `u64`.
     TimestampAt(u64),
     /// The end offset of a subject. The engine remembers it, so later queries need no file.
@@ -92,32 +90,23 @@ pub(crate) enum Lookup {
 
 impl Lookup {
     /// Returns a value that changes whenever the answer can change.
-    fn version(&self, engine: &dyn Engine, log: LogId) -> u64 {
+    fn version(&self, engine: &dyn Engine) -> u64 {
         match self {
             Self::OlderThan(_) | Self::SubjectEnd(_) => engine.clock_ms().cast_unsigned(),
-            Self::NewestBatch => engine.bounds(log).map_or(0, |bounds| bounds.end),
             Self::TimestampAt(_) => 0,
         }
     }
 
     /// Performs the lookup. The value is a timestamp for `TimestampAt`, and otherwise an offset.
     fn run(&self, engine: &dyn Engine, log: LogId) -> Result<Answer, ReadError> {
-        // The version identifies the state for which the answer holds: the engine time for
-        // `OlderThan`, and the end offset for `NewestBatch`.
-        let version = self.version(engine, log);
+        // The version identifies the state for which the answer holds, which is the engine time for
+        // `OlderThan`.
+        let version = self.version(engine);
         let value = match self {
             Self::OlderThan(age_ms) => {
                 let clock_ms = version.cast_signed();
                 let oldest = clock_ms.saturating_sub_unsigned(*age_ms);
                 Some(engine.appended_since(log, oldest)?)
-            }
-            Self::NewestBatch => {
-                let end_offset = version;
-                let last = end_offset.saturating_sub(1);
-                // Include transaction markers in the read, because the newest batch can be one.
-                let batches =
-                    engine.read_isolated(log, last, 1, Isolation::CommittedWithMarkers)?;
-                first_header(&batches).map(|header| header.base)
             }
             Self::TimestampAt(offset) => {
                 let one_batch = ReadLimits { max_bytes: 1, include_pinned: false };
@@ -282,7 +271,7 @@ impl Loader {
             }
         }
 
-        let version = lookup.version(self.engine(), log);
+        let version = lookup.version(self.engine());
         let key = (log, lookup);
         if self.queue_lookup(&key, version) {
             self.submit(0, |_, _, permit| permit.loader.run_lookups());

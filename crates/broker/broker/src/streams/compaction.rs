@@ -1,8 +1,8 @@
 //! Log compaction: keeps only the newest record of each key.
 //!
 //! ```text
-//!  start ------------ cleaned ------------ upper --- newest batch
-//!    | one record per key |     dirty      |  not touched
+//!  start ------------ cleaned ------------ upper ------------ end
+//!    | one record per key |     dirty      |  recent records
 //!    delete superseded <--+-- map keys ----'
 //! ```
 //!
@@ -13,8 +13,11 @@
 //!
 //! A tombstone (a record without a value) is kept for the stream's delete retention after the log
 //! was first cleaned past it, so that a reader that starts from the beginning within that time sees
-//! the deletion. These times are stored in the cleaner state row. The newest batch is never
-//! changed, so a log never ends in a gap.
+//! the deletion. These times are stored in the cleaner state row.
+//!
+//! Every committed record supersedes older ones, also in its own batch. Only the last offset of a
+//! log is never deleted, even if it is a tombstone or a transaction marker, so a log never ends in
+//! a gap.
 //!
 //! A Kafka topic also keeps the recent records that Kafka's active segment could have, so that a
 //! reader that is briefly away sees every update.
@@ -37,7 +40,6 @@ use model::subject::Subject;
 use storage::{Bounds, Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch, ranges};
 
 use super::{StreamEvent, StreamTimer};
-use crate::context::loader::Lookup;
 use crate::context::metrics::{Counters, add};
 use crate::context::tables::table;
 use crate::context::timers::{Timers, add_ms};
@@ -257,6 +259,7 @@ impl Compactor {
             state: due.state,
             keys: OffsetMap { newest: HashMap::new(), capacity: keys_max.max(1), secret },
             upper: due.upper,
+            last_offset: due.last_offset,
             tombstones_upto: due.tombstones_upto,
             older,
             deleted: Vec::new(),
@@ -312,6 +315,8 @@ impl Compactor {
         let tombstones_upto =
             state.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
 
+        let last_offset = bounds.end.saturating_sub(1);
+
         // If the last check found too few dirty records, it has saved the log's end and settings.
         // Another check is pointless until one of them changes.
         let idle_state = (bounds.end, compaction);
@@ -320,7 +325,13 @@ impl Compactor {
                 DirtyRange::Due { upper } => {
                     let state = CleanerState { cleaned, ..state.clone() };
                     let dirty_percent = Some(dirty_percent(&bounds, cleaned..upper));
-                    return Some(DueLog { state, upper, tombstones_upto, dirty_percent });
+                    return Some(DueLog {
+                        state,
+                        upper,
+                        last_offset,
+                        tombstones_upto,
+                        dirty_percent,
+                    });
                 }
                 DirtyRange::AwaitsTime => *last_idle_state = None,
                 DirtyRange::AwaitsRecords => *last_idle_state = Some(idle_state),
@@ -332,6 +343,7 @@ impl Compactor {
         has_expired_tombstones.then(|| DueLog {
             state: state.clone(),
             upper: state.cleaned,
+            last_offset,
             tombstones_upto,
             dirty_percent: None,
         })
@@ -466,6 +478,8 @@ pub(crate) struct CompactionRun {
     keys: OffsetMap,
     /// The offset at which the run ends.
     upper: u64,
+    /// The last offset of the log at the start of the run, which is not deleted.
+    last_offset: u64,
     /// Tombstones below this offset are deleted.
     tombstones_upto: u64,
     older: Option<OlderRecords>,
@@ -474,7 +488,7 @@ pub(crate) struct CompactionRun {
     next_offset: u64,
     /// The ascending offsets whose deletion has not been submitted.
     deleted: Vec<u64>,
-    /// At least one tombstone remains.
+    /// At least one tombstone remains below `last_offset`.
     has_tombstones: bool,
     /// The run has skipped the records of a lost object.
     has_skipped_lost: bool,
@@ -568,15 +582,17 @@ impl CompactionRun {
         }
 
         // Also delete the transaction markers and aborted records, which the read has left out.
-        let examined = from..self.next_offset.min(self.upper);
-        match excluded_offsets(engine, self.log, examined, &batches) {
-            Ok(excluded) => deleted.extend(excluded),
-            Err(error) => {
-                // Go back, so that the repetition of the step finds the same deletions again.
-                self.next_offset = from;
-                return Err(error);
-            }
+        let examined = from..self.next_offset.min(self.deletable_end());
+        let excluded = excluded_offsets(engine, self.log, examined, &batches)
+            // Go back, so that the repetition of the step finds the same deletions again.
+            .inspect_err(|_| self.next_offset = from)?;
+        if let Some(unread) = excluded.unread_from {
+            // The next step examines the rest again, because an idle log gets no further run.
+            self.next_offset = unread;
+            deleted.retain(|offset| *offset < unread);
         }
+
+        deleted.extend(excluded.offsets);
         deleted.sort_unstable();
         Ok(deleted)
     }
@@ -646,7 +662,9 @@ impl CompactionRun {
 
     /// Adds the superseded records and the expired tombstones of a batch to `deleted`.
     fn collect_obsolete(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) {
-        let unexamined = self.next_offset..self.upper;
+        // Nothing supersedes the last record. If it is a tombstone, its retention starts with the
+        // first run after it has got a successor.
+        let unexamined = self.next_offset..self.deletable_end();
         for record in records.iter().filter(|record| unexamined.contains(&record.offset)) {
             // A record without a key is always kept.
             let Some(key) = &record.key else { continue };
@@ -664,6 +682,11 @@ impl CompactionRun {
         }
     }
 
+    /// Returns the offset below which the run can delete records.
+    fn deletable_end(&self) -> u64 {
+        self.upper.min(self.last_offset)
+    }
+
     /// Returns the cleaner state after a finished run.
     fn final_cleaner_state(&self, now_ms: i64) -> CleanerState {
         let mut state = self.state.clone();
@@ -671,8 +694,8 @@ impl CompactionRun {
         state.marks.retain(|(offset, _)| *offset > self.tombstones_upto);
         if !self.has_tombstones {
             state.marks.clear();
-        } else if state.marks.last().is_none_or(|(offset, _)| *offset < self.upper) {
-            state.add_mark(self.upper, now_ms, retention_ms(self.compaction));
+        } else if state.marks.last().is_none_or(|(offset, _)| *offset < self.deletable_end()) {
+            state.add_mark(self.deletable_end(), now_ms, retention_ms(self.compaction));
         }
         state
     }
@@ -735,6 +758,7 @@ struct NextLog<'a> {
 struct DueLog {
     state: CleanerState,
     upper: u64,
+    last_offset: u64,
     tombstones_upto: u64,
     /// The dirty ratio, or `None` if the run only removes expired tombstones.
     dirty_percent: Option<u64>,
@@ -765,8 +789,7 @@ fn check_dirty_range(
     let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
     let mut can_become_overdue = false;
     if let Some(lag_ms) = compaction.max_lag_ms {
-        let is_overdue = cx.loader().older_than(log, lag_ms) > cleaned;
-        if is_overdue {
+        if exceeds_max_lag(cx, stream, log, cleaned) {
             // A dirty record is older than the maximum lag, so any dirty share is enough.
             min_percent = 0;
             // Spare at most half of the lag, so that a busy log is not overdue again at once.
@@ -779,28 +802,20 @@ fn check_dirty_range(
         upper > cleaned && dirty_percent(bounds, cleaned..upper) >= u64::from(min_percent)
     };
 
-    // Check the whole dirty range first, because each of the exclusions below costs a lookup.
+    // Check the whole dirty range first, because the exclusion below costs lookups.
     if !is_dirty_enough(bounds.end) {
         return if can_become_overdue { DirtyRange::AwaitsTime } else { DirtyRange::AwaitsRecords };
     }
 
     // Exclude the recent records, which become cleanable as they age.
-    let recent_from = cleanable_end(cx, stream, log, bounds, spared_ms);
-    if !is_dirty_enough(recent_from) {
-        return DirtyRange::AwaitsTime;
-    }
+    let upper = cleanable_end(cx, stream, log, bounds, spared_ms);
+    if is_dirty_enough(upper) { DirtyRange::Due { upper } } else { DirtyRange::AwaitsTime }
+}
 
-    // Exclude the newest batch. The lookup does not wait for the disk, so its answer can be missing
-    // or outdated.
-    let newest_batch = cx.loader().look_up(log, Lookup::NewestBatch);
-    let upper = recent_from.min(newest_batch.value.unwrap_or(0));
-    if is_dirty_enough(upper) {
-        DirtyRange::Due { upper }
-    } else if can_become_overdue || recent_from < bounds.end || !newest_batch.is_current {
-        DirtyRange::AwaitsTime
-    } else {
-        DirtyRange::AwaitsRecords
-    }
+/// Returns `true` if a record from the offset `cleaned` on is older than the stream's maximum lag.
+fn exceeds_max_lag(cx: &impl Context, stream: &Stream, log: LogId, cleaned: u64) -> bool {
+    let max_lag_ms = stream.retention.compaction.max_lag_ms;
+    max_lag_ms.is_some_and(|lag_ms| cx.loader().older_than(log, lag_ms) > cleaned)
 }
 
 /// The result of one step.
@@ -812,14 +827,22 @@ pub(crate) struct StepResult {
     done: bool,
 }
 
+/// The transaction markers and aborted records that one read has found in a range.
+#[derive(Default)]
+struct Excluded {
+    offsets: Vec<u64>,
+    /// The offset at which the read has stopped, if that is within the range.
+    unread_from: Option<u64>,
+}
+
 /// Returns the offsets of the transaction markers and aborted records in `range`: those of the
-/// batches that are not in `committed`. It reads only once, and leaves the rest to later runs.
+/// batches that are not in `committed`.
 fn excluded_offsets(
     engine: &dyn Engine,
     log: LogId,
     range: std::ops::Range<u64>,
     committed: &[storage::StoredBatch],
-) -> Result<Vec<u64>, ReadError> {
+) -> Result<Excluded, ReadError> {
     // If the committed batches cover the whole range, no second read is needed.
     let spanned: u64 = committed
         .iter()
@@ -827,7 +850,7 @@ fn excluded_offsets(
         .map(|batch| (batch.last + 1).min(range.end).saturating_sub(batch.base.max(range.start)))
         .sum();
     if spanned >= range.end.saturating_sub(range.start) {
-        return Ok(Vec::new());
+        return Ok(Excluded::default());
     }
 
     let all =
@@ -836,7 +859,10 @@ fn excluded_offsets(
         batch.last < range.end
             && committed.binary_search_by_key(&batch.base, |stored| stored.base).is_err()
     };
-    Ok(all.iter().filter(is_excluded).flat_map(|batch| batch.base..=batch.last).collect())
+    let offsets =
+        all.iter().filter(is_excluded).flat_map(|batch| batch.base..=batch.last).collect();
+    let unread_from = all.last().map(|batch| batch.last + 1).filter(|end| *end < range.end);
+    Ok(Excluded { offsets, unread_from })
 }
 
 fn cleaner_state_key(log: LogId) -> Bytes {

@@ -1,6 +1,6 @@
 //! Log compaction by key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::{
@@ -9,8 +9,10 @@ use broker_api::{
 };
 use bytes::{Bytes, BytesMut};
 use model::record::DeliveryGuarantee;
+use model::subject::Subject;
 use proptest::prelude::*;
-use storage::batch::{self, BuiltBy, EncodedRecord};
+use storage::batch::{self, BuiltBy, EncodedRecord, TransactionOutcome};
+use storage::{BatchKind, Body, Engine, Isolation, LogId, Op, Producer, WriteBatch, WriteMode};
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, TestConfig, conn, message};
@@ -99,7 +101,7 @@ fn compact(broker: &mut TestBroker) {
 }
 
 #[test]
-fn compaction_removes_superseded_records_and_keeps_offsets_and_newest_batch() {
+fn compaction_removes_superseded_records_and_keeps_offsets() {
     let mut broker = setup();
     declare(&mut broker, "t", "t", compacted(eager()));
     append(&mut broker, "t", &[(Some("a"), Some("1")), (Some("b"), Some("1"))]);
@@ -110,7 +112,7 @@ fn compaction_removes_superseded_records_and_keeps_offsets_and_newest_batch() {
         .into_iter()
         .map(|(offset, key, value)| format!("{offset}{key}{}", value.unwrap()))
         .collect();
-    assert_eq!(seen, ["1b1", "2a2", "3c1", "4b2", "5b3"], "the newest batch is not compacted");
+    assert_eq!(seen, ["2a2", "3c1", "5b3"]);
     append(&mut broker, "t", &[(Some("d"), Some("1"))]);
     compact(&mut broker);
     let offsets: Vec<u64> = all(&mut broker, "t").into_iter().map(|(offset, ..)| offset).collect();
@@ -152,11 +154,7 @@ fn compaction_with_delete_policy_expires_predecessor_records_by_age() {
         append(&mut broker, "t", &[(Some("a"), Some(value))]);
     }
     compact(&mut broker);
-    assert_eq!(
-        visible(&mut broker, "t"),
-        ["before", "2", "3"],
-        "compaction removed the first value"
-    );
+    assert_eq!(visible(&mut broker, "t"), ["before", "3"], "compaction removed the older values");
     append(&mut broker, "t", &[(Some("a"), Some("4"))]);
     advance_secs(&mut broker, 50);
     assert_eq!(visible(&mut broker, "t"), ["4"]);
@@ -183,7 +181,7 @@ fn compaction_scans_keyless_predecessor_records_once() {
     compact(&mut broker);
     assert_eq!(
         visible(&mut broker, "t"),
-        ["2", "new", "3"],
+        ["new", "3"],
         "the new record has the same key as the old ones"
     );
 }
@@ -200,7 +198,7 @@ fn fetch_below_start_offset_continues_after_compaction_but_fails_after_retention
     }
     compact(&mut broker);
     let found = records(broker.request(conn(9), read_from(name("compacted"), 0, 0)));
-    assert_eq!(found, [(1, "2".to_owned()), (2, "3".to_owned())]);
+    assert_eq!(found, [(2, "3".to_owned())]);
     let reply = broker.request(conn(9), read_from(name("limited"), 0, 0));
     let Some(Reply::Read(outcomes)) = reply else { panic!("{reply:?}") };
     assert_eq!(outcomes[0].error, Some(RequestError::OutOfRange));
@@ -240,6 +238,83 @@ fn compaction_removes_tombstone_after_delete_retention() {
 }
 
 #[test]
+fn last_tombstone_supersedes_values_in_its_batch_and_stays_until_a_record_follows() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    let compaction = Compaction { delete_retention_ms: Some(0), ..eager() };
+    declare(&mut broker, "t", "t", compacted(compaction));
+    append(&mut broker, "t", &[(Some("a"), Some("1")), (Some("b"), Some("1"))]);
+    append(&mut broker, "t", &[(Some("b"), None), (Some("a"), Some("2")), (Some("a"), None)]);
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t"), [(4, "a".to_owned(), None)]);
+
+    engine.take_batches_read();
+    compact(&mut broker);
+    assert_eq!(engine.take_batches_read(), 0, "the remaining tombstone causes no further run");
+
+    append(&mut broker, "t", &[(Some("c"), Some("1"))]);
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t"), [(5, "c".to_owned(), Some("1".to_owned()))]);
+}
+
+/// Returns a broker with a value and its tombstone in the stream `t`, and the log of that stream.
+fn with_tombstone() -> (TestBroker, LogId) {
+    let mut broker = setup();
+    declare(&mut broker, "t", "t", compacted(eager()));
+    append(&mut broker, "t", &[(Some("a"), Some("1"))]);
+    append(&mut broker, "t", &[(Some("a"), None)]);
+    let has_both = |log: &LogId| broker.engine.bounds(*log).is_some_and(|bounds| bounds.end == 2);
+    let log = (1..60).map(LogId).find(has_both).unwrap();
+    (broker, log)
+}
+
+/// Appends a batch of producer 1 without the broker, which would need a coordinator.
+fn append_as_producer(
+    engine: &dyn Engine,
+    log: LogId,
+    bytes: Bytes,
+    kind: BatchKind,
+    first_sequence: i32,
+) {
+    let producer = Some(Producer { id: 1, epoch: 0, first_sequence, count: 1, kind });
+    let subject = Subject::from_canonical(Bytes::from_static(b"t")).unwrap();
+    let body = Body::Batch { bytes, subject, producer };
+    let append = storage::Append { log, body, targets: Vec::new(), dedup_id: None, rules: None };
+    commit(engine, Op::Append(append));
+}
+
+fn commit(engine: &dyn Engine, op: Op) {
+    let write = WriteBatch { ops: vec![op], mode: WriteMode::Durable };
+    engine.submit(write, Box::new(|result| drop(result.unwrap())));
+}
+
+#[test]
+fn compaction_removes_a_long_aborted_transaction_and_keeps_the_last_marker() {
+    let (mut broker, log) = with_tombstone();
+    let engine = broker.engine.clone();
+    let aborted = client_batch(&[(Some("a"), Some(&"x".repeat(600_000)))]);
+    for sequence in 0..5 {
+        append_as_producer(&*engine, log, aborted.clone(), BatchKind::Transactional, sequence);
+    }
+    let marker = batch::marker(1, 0, TransactionOutcome::Abort, 1_000);
+    append_as_producer(&*engine, log, marker, BatchKind::Abort, -1);
+
+    compact(&mut broker);
+    let stored = engine.read_isolated(log, 1, usize::MAX, Isolation::Uncommitted).unwrap();
+    assert_eq!(stored.iter().map(|batch| batch.base).collect::<Vec<_>>(), [1, 7]);
+    assert_eq!(all(&mut broker, "t"), [(1, "a".to_owned(), None)]);
+}
+
+#[test]
+fn last_tombstone_supersedes_older_values_when_a_crash_has_left_a_gap_after_it() {
+    let (broker, log) = with_tombstone();
+    commit(&*broker.engine, Op::Advance { log, end: 1 << 20, is_exact: false });
+    let mut broker = broker.restarted();
+    compact(&mut broker);
+    assert_eq!(broker.engine.bounds(log).unwrap().records, 1);
+}
+
+#[test]
 fn compaction_skips_records_younger_than_min_lag() {
     let mut broker = setup();
     let compaction = Compaction { min_lag_ms: Some(60_000), ..eager() };
@@ -251,7 +326,7 @@ fn compaction_skips_records_younger_than_min_lag() {
     assert_eq!(all(&mut broker, "t").len(), 3);
     advance_secs(&mut broker, 60);
     compact(&mut broker);
-    assert_eq!(all(&mut broker, "t").len(), 2, "the newest batch is not compacted");
+    assert_eq!(all(&mut broker, "t").len(), 1);
 }
 
 #[test]
@@ -266,12 +341,12 @@ fn compaction_waits_for_min_dirty_ratio() {
     append(&mut broker, "t", &[(Some("k1"), Some("2"))]);
     compact(&mut broker);
     let before = all(&mut broker, "t").len();
-    assert_eq!(before, 12, "only two of twelve records are dirty");
+    assert_eq!(before, 11, "only one of eleven records is dirty");
     for n in 0..10 {
         append(&mut broker, "t", &[(Some(&format!("k{n}")), Some("3"))]);
     }
     compact(&mut broker);
-    assert_eq!(all(&mut broker, "t").len(), 11, "the last key also occurs in the newest batch");
+    assert_eq!(all(&mut broker, "t").len(), 10);
 }
 
 #[test]
@@ -302,7 +377,7 @@ fn compaction_ignores_the_dirty_ratio_after_max_lag() {
     append(&mut broker, "t", &[(Some("k0"), Some("2"))]);
     append(&mut broker, "t", &[(Some("y"), Some("1"))]);
     compact(&mut broker);
-    assert_eq!(all(&mut broker, "t").len(), 13, "only two of twelve records are dirty");
+    assert_eq!(all(&mut broker, "t").len(), 13, "only two of thirteen records are dirty");
     advance_secs(&mut broker, 60);
     compact(&mut broker);
     assert_eq!(all(&mut broker, "t").len(), 12);
@@ -334,7 +409,7 @@ fn compaction_spares_records_until_segment_time_max_lag_or_erasure_limit() {
         compact(&mut broker);
         assert_eq!(all(&mut broker, "t").len(), 100);
         compact(&mut broker);
-        assert_eq!(all(&mut broker, "t").len(), 2);
+        assert_eq!(all(&mut broker, "t").len(), 1);
     }
 }
 
@@ -363,14 +438,14 @@ fn compaction_takes_the_dirtiest_log_first() {
         totals.push(broker.stats().compacted);
     }
     totals.dedup();
-    assert_eq!(totals, [0, 19, 22, 23]);
+    assert_eq!(totals, [0, 20, 24, 26]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     /// For random batches with few keys and occasional compaction, the newest record of each key is
-    /// present, and no record is invented, moved or resurrected.
+    /// present, a run leaves no older one, and no record is invented, moved or resurrected.
     #[test]
     fn compaction_always_keeps_newest_record_of_each_key(
         batches in prop::collection::vec(
@@ -412,6 +487,12 @@ proptest! {
                     prop_assert!(*offset >= end || before.iter().any(|(o, ..)| o == offset));
                 }
             }
+            if cleans {
+                let keys: BTreeSet<_> = seen.iter().map(|(_, key, _)| key).collect();
+                prop_assert_eq!(keys.len(), seen.len(), "a superseded record remains");
+            }
+            let last_offset = seen.last().map(|(offset, ..)| *offset);
+            prop_assert_eq!(last_offset, Some(sent.len() as u64 - 1), "the log ends in a gap");
             before = Some(seen);
         }
     }
