@@ -400,7 +400,7 @@ def test_compaction_continues_past_a_lost_object(site):
     site.start()
     options = {"bootstrap.servers": "{}:{}".format(*site.address("kafka")), "log_level": 0}
     admin, producer = AdminClient(options), Producer(options)
-    config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01", "segment.ms": "100"}
+    config = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1000", "segment.ms": "100"}
     admin.create_topics([NewTopic("table", 1, config=config)])["table"].result()
     producer.produce("table", b"first value", b"first")
     producer.flush()
@@ -415,6 +415,7 @@ def test_compaction_continues_past_a_lost_object(site):
         producer.produce("table", b"value", b"key")
     producer.flush()
     wait_until(lambda: site.api.get("streams/table")["records"] <= 3, "the later records are compacted", 90)
+    wait_until(lambda: metric(site, "storage_erasure_overdue_seconds") > 0, "the unfinished compaction is overdue", 30)
 
 
 @pytest.mark.performance

@@ -437,11 +437,13 @@ impl TenantBroker {
     }
 
     /// Returns the delays of the background jobs.
-    pub(crate) fn job_delays(&self) -> [storage::JobDelay; 4] {
+    pub(crate) fn job_delays(&self) -> [storage::JobDelay; 5] {
         let state = self.lock();
         let now_ms = self.shared.engine.clock_ms();
         let jobs = [
             ("compaction", state.compactor.oldest_waiting().unzip()),
+            // The storage reports this job too, but it knows only the records that are deleted.
+            (storage::JobDelay::ERASURE, state.compactor.first_overdue().unzip()),
             ("expiry", state.expiry.oldest_waiting().unzip()),
             ("retention", (state.retention.waiting_since_ms(), None)),
             ("scheduler", (state.scheduler.first_due_ms(), None)),

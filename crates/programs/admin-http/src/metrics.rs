@@ -639,9 +639,14 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     out.gauge("storage_stalled_seconds", help, monitor.stalled().as_secs_f64())?;
     let help = "Time for which the oldest work of a background job has been due.";
     let mut family = out.gauges("background_delay_seconds", help)?;
-    for delay in monitor.job_delays() {
+    let delays = monitor.job_delays();
+    for delay in &delays {
         family.sample(&[("task", delay.job)], delay.delay_ms / 1_000)?;
     }
+    let erasure = delays.iter().find(|delay| delay.job == storage::JobDelay::ERASURE);
+    let overdue_seconds = erasure.map_or(0.0, |delay| delay.delay_ms as f64 / 1_000.0);
+    let help = "Time by which an erasure on the disk or a compaction has exceeded its limit, or 0.";
+    out.gauge("storage_erasure_overdue_seconds", help, overdue_seconds)?;
 
     let serial = monitor.serial_work();
     let help =

@@ -171,7 +171,7 @@ impl Counters {
 
         EngineStats {
             delays: vec![
-                delay("erasure", &self.erasure_overdue_ms),
+                delay(storage::JobDelay::ERASURE, &self.erasure_overdue_ms),
                 delay("merge", &self.merge_delay_ms),
                 delay("upload", &self.upload_delay_ms),
                 delay("scrub", &self.scan_delay_ms),
@@ -472,7 +472,7 @@ impl ReadState {
     }
 
     /// Returns the metrics for the rewrites that compress data or erase deleted data.
-    pub(crate) fn rewrite_metrics(&self) -> [Metric; 3] {
+    pub(crate) fn rewrite_metrics(&self) -> [Metric; 2] {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         [
             Metric {
@@ -484,11 +484,6 @@ impl ReadState {
                 name: "erasures_total",
                 help: "Completed passes that erase deleted data from the disk.",
                 value: read(&self.counters.erasures),
-            },
-            Metric {
-                name: "erasure_overdue_seconds",
-                help: "Time by which deleted data on the disk has exceeded its limit, or 0.",
-                value: read(&self.counters.erasure_overdue_ms) / 1000.0,
             },
         ]
     }

@@ -80,6 +80,11 @@ pub struct JobDelay {
     pub object: Option<String>,
 }
 
+impl JobDelay {
+    /// The job whose delay is the time by which deleted or superseded data has exceeded its limit.
+    pub const ERASURE: &str = "erasure";
+}
+
 /// An engine-specific counter or gauge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {

@@ -62,6 +62,8 @@ const LONG_ROUND_LOGS: usize = 32;
 const WRITE_OFFSETS: usize = 16_384;
 /// A log with spared records rests after a run for a quarter of their time, but at most this long.
 const REST_MAX_MS: u64 = 15_000;
+/// The time after its maximum lag within which the compaction of a log is not overdue.
+const OVERDUE_AFTER_MS: u64 = 10_000;
 /// Maximum size of the offset map, in bytes and as a percentage of the memory budget.
 const KEYS_BYTES_MAX: usize = 64 << 20;
 const KEYS_SHARE: u64 = 2;
@@ -146,6 +148,8 @@ struct WaitingLog {
     stream: Bytes,
     /// The engine time at which it became due.
     since_ms: i64,
+    /// The engine time by which a dirty record exceeds the stream's maximum lag, if it has one.
+    lag_exceeded_ms: Option<i64>,
     dirty_percent: u64,
 }
 
@@ -184,7 +188,10 @@ impl Compactor {
             looked_at += 1;
             if stream.retention.cleanup.compacts() {
                 looked_at += stream.logs.len();
-                stream.logs.iter().for_each(|log| self.enqueue_if_due(cx, stream, LogId(*log)));
+                for log in stream.logs.iter().copied().map(LogId) {
+                    self.enqueue_if_due(cx, stream, log);
+                    self.check_max_lag(cx, stream, log);
+                }
             }
             if looked_at >= LOGS_PER_TICK {
                 self.last_stream = Some(stream.name.clone());
@@ -209,6 +216,14 @@ impl Compactor {
         self.waiting.values().map(|log| (log.since_ms, &log.stream)).min()
     }
 
+    /// Returns the earliest time from which a waiting log is overdue, and the name of its stream.
+    /// That time can be in the future.
+    pub(crate) fn first_overdue(&self) -> Option<(i64, &Bytes)> {
+        let exceeded =
+            self.waiting.values().filter_map(|log| Some((log.lag_exceeded_ms?, &log.stream)));
+        exceeded.min().map(|(time_ms, stream)| (add_ms(time_ms, OVERDUE_AFTER_MS), stream))
+    }
+
     fn is_paused(&self, log: LogId, now_ms: i64) -> bool {
         self.logs.get(&log).is_some_and(|progress| now_ms < progress.paused_until_ms)
     }
@@ -220,9 +235,26 @@ impl Compactor {
             && !self.is_paused(log, since_ms)
             && let Some(due) = self.plan(cx, stream, log)
         {
+            // This bound holds even if the ages of the records cannot be read.
+            let max_lag_ms = due.dirty_percent.and(stream.retention.compaction.max_lag_ms);
+            let lag_exceeded_ms = max_lag_ms.map(|lag_ms| add_ms(since_ms, lag_ms));
             let stream = stream.name.clone();
             let dirty_percent = due.dirty_percent.unwrap_or(0);
-            self.waiting.insert(log, WaitingLog { stream, since_ms, dirty_percent });
+            let waiting = WaitingLog { stream, since_ms, lag_exceeded_ms, dirty_percent };
+            self.waiting.insert(log, waiting);
+        }
+    }
+
+    /// Notes when a waiting log exceeds its maximum lag, which can be long after it became due.
+    fn check_max_lag(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
+        let Some(waiting) = self.waiting.get_mut(&log) else { return };
+        let now_ms = cx.engine().clock_ms();
+        if waiting.lag_exceeded_ms.is_none_or(|time_ms| time_ms > now_ms)
+            && let Some(progress) = self.logs.get(&log)
+            && let Some(bounds) = cx.engine().bounds(log)
+            && exceeds_max_lag(cx, stream, log, progress.state.cleaned.max(bounds.first))
+        {
+            waiting.lag_exceeded_ms = Some(now_ms);
         }
     }
 

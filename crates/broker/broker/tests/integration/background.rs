@@ -39,7 +39,7 @@ fn assert_slow_streams_have(broker: &mut TestBroker, values: &[&str]) {
     (0..SLOW).for_each(|n| assert_eq!(visible(broker, &format!("slow{n}")), values, "stream {n}"));
 }
 
-fn delay_secs(broker: &TestBroker, job: &str) -> u64 {
+pub fn delay_secs(broker: &TestBroker, job: &str) -> u64 {
     broker.tenants.job_delays().iter().find(|delay| delay.job == job).unwrap().delay_ms / 1_000
 }
 

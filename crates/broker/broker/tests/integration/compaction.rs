@@ -14,8 +14,10 @@ use proptest::prelude::*;
 use storage::batch::{self, BuiltBy, EncodedRecord, TransactionOutcome};
 use storage::{BatchKind, Body, Engine, Isolation, LogId, Op, Producer, WriteBatch, WriteMode};
 
+use crate::background::delay_secs;
+use crate::harness::cold_engine::ColdEngine;
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::{TestBroker, TestConfig, conn, message};
+use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 use crate::publish::{name, read_from, records};
 use crate::retention::{advance_secs, declare, setup, visible};
 
@@ -312,6 +314,28 @@ fn last_tombstone_supersedes_older_values_when_a_crash_has_left_a_gap_after_it()
     let mut broker = broker.restarted();
     compact(&mut broker);
     assert_eq!(broker.engine.bounds(log).unwrap().records, 1);
+}
+
+#[test]
+fn erasure_is_overdue_while_a_compaction_exceeds_its_max_lag() {
+    let engine = Arc::new(ColdEngine::new(Arc::new(memory())));
+    let mut broker = TestBroker::on(engine.clone());
+    let compaction = Compaction { max_lag_ms: Some(60_000), ..eager() };
+    declare(&mut broker, "t", "t", compacted(compaction));
+    append(&mut broker, "t", &[(Some("a"), Some("1"))]);
+    append(&mut broker, "t", &[(Some("a"), None)]);
+    engine.stall();
+
+    (0..60).for_each(|_| advance_secs(&mut broker, 1));
+    assert!(delay_secs(&broker, "compaction") > 50);
+    assert_eq!(delay_secs(&broker, "erasure"), 0, "the maximum lag has not passed");
+    advance_secs(&mut broker, 60);
+    assert!((45..=50).contains(&delay_secs(&broker, "erasure")));
+
+    engine.resume();
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t").len(), 1);
+    assert_eq!(delay_secs(&broker, "erasure"), 0);
 }
 
 #[test]
